@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 from types import FunctionType, MethodType
 from typing import Any
 
+from celeriac.app.task_options import would_hide_method
 from celeriac.client.protocols import TaskLike
 from celeriac.core.options import TASK_OPTIONS, advice_on_name, check_spelling
 from celeriac.model.errors import ImproperlyConfigured
@@ -39,6 +40,8 @@ def annotate(task: TaskLike, annotations: Any) -> None:
             elif name == "preload":
                 _set_attribute(task, "has_preload_option", True)
                 _set_attribute(task, name, value)
+            elif would_hide_method(type(task), name, value):
+                _warn_if_guessed(name)
             else:
                 _check_name(task, name)
                 _set_attribute(task, name, MethodType(value, task) if isinstance(value, FunctionType) else value)
@@ -56,8 +59,12 @@ def _check_name(task: TaskLike, name: str) -> None:
     """Refuse a misspelled option, and warn of a guessed one. A name that the task's class declares is its own."""
     if not hasattr(type(task), name):
         check_spelling(name, TASK_OPTIONS, "task option in task_annotations")
-        if advice := advice_on_name(name, TASK_OPTIONS):
-            warn_no_effect(f"task option in task_annotations {name!r} has no effect: {advice}")
+        _warn_if_guessed(name)
+
+
+def _warn_if_guessed(name: str) -> None:
+    if advice := advice_on_name(name, TASK_OPTIONS):
+        warn_no_effect(f"task option in task_annotations {name!r} has no effect: {advice}")
 
 
 def _set_attribute(task: TaskLike, name: str, value: Any) -> None:

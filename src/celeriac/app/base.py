@@ -57,7 +57,12 @@ from celeriac.app.report import bugreport
 from celeriac.app.sending import as_own_result, publish_call
 from celeriac.app.task import Task as BaseTask
 from celeriac.app.task import TaskBase
-from celeriac.app.task_options import check_task_options, task_options_signature, warn_of_task_options
+from celeriac.app.task_options import (
+    check_task_options,
+    task_options_signature,
+    warn_of_task_options,
+    would_hide_method,
+)
 from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
@@ -513,7 +518,8 @@ class Celeriac(MissingAttributeHints):
         instance = task() if isinstance(task, type) else task
         check_task_options({"base": type(instance), **options})
         for option, value in options.items():
-            setattr(instance, option, value)
+            if not would_hide_method(type(instance), option, value):
+                setattr(instance, option, value)
         if "preload" in options:
             instance.has_preload_option = True
         if not getattr(instance, "name", None):

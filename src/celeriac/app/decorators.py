@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol
 from celeriac._state import Proxy, get_current_app, register_app_callback
 from celeriac.app.batches import batch_decorator
 from celeriac.app.task import CoroutineTask, Task
-from celeriac.app.task_options import check_task_options, task_options_signature
+from celeriac.app.task_options import check_task_options, task_options_signature, would_hide_method
 from celeriac.model.errors import DuplicateTaskNameWarning
 
 if TYPE_CHECKING:
@@ -136,6 +136,7 @@ def task_class(
     """Return a subclass of `base` with `function` as its body (a method if `bind`) and `options` as attributes."""
     short_name = getattr(function, "__name__", "task")
     body = function if bind else staticmethod(function)
+    ignored = _WITHOUT_EFFECT | {option for option, value in options.items() if would_hide_method(base, option, value)}
     attributes = {
         "name": name,
         "run": body,
@@ -144,8 +145,9 @@ def task_class(
         "__module__": function.__module__,
         "__name__": short_name,  # for the instance; the class gets its name from type() below
         "__qualname__": getattr(function, "__qualname__", short_name),
+        "__task_options__": options,  # for ``doctor``
         "abstract": False,
-        **{option: value for option, value in options.items() if option not in _WITHOUT_EFFECT},
+        **{option: value for option, value in options.items() if option not in ignored},
     }
     if "preload" in options:
         attributes.update(preload=staticmethod(options["preload"]), has_preload_option=True)

@@ -101,6 +101,11 @@ def check_task_options(options: Mapping[str, Any]) -> None:
             check_spelling(name, TASK_OPTIONS, "task option")
 
 
+def would_hide_method(base: type, name: str, value: object) -> bool:
+    """Return whether a guessed option, such as ``retry=5``, has the name of a method. It must not become an attribute."""
+    return callable(getattr(base, name, None)) and not callable(value) and bool(advice_on_name(name, TASK_OPTIONS))
+
+
 def warn_of_task_options(task_name: str, base: type, body: Callable[..., Any], options: Mapping[str, Any]) -> None:
     """Warn of each option that has no effect on a new task."""
     for name, advice in find_ineffective_task_options(base, body, options):
@@ -122,8 +127,7 @@ def find_ineffective_task_options(
         if name in _WITHOUT_EFFECT and value:
             yield name, _WITHOUT_EFFECT[name]
         advice = advice_on_name(name, TASK_OPTIONS)
-        hides_method = callable(getattr(base, name, None)) and not callable(value)  # as retry=5 does
         has_meant_option = any(meant != name and meant in options for meant in meanings_of(name))
         is_own = name in read or hasattr(base, name) or has_meant_option
-        if advice and (hides_method or not is_own):
+        if advice and (would_hide_method(base, name, value) or not is_own):
             yield name, advice

@@ -86,6 +86,27 @@ def test_registered_classes_and_annotations_are_checked_too(app):
         annotated.task(job).annotate()
 
 
+@pytest.mark.parametrize("place", ["decorator", "register_task", "task_annotations"])
+def test_an_option_with_the_name_of_a_method_leaves_the_method_working(app, place):
+    options = {"retry": False, "delay": 5}
+
+    def run(self):
+        return self.request.retries or self.retry(countdown=0)
+
+    def declare():
+        if place == "register_task":
+            app.register_task(type("Job", (Task,), {"name": "job", "run": run}), **options)
+        elif place == "decorator":
+            app.task(run, name="job", bind=True, **options)
+        else:
+            app.conf.task_annotations = {"job": options}
+            app.task(run, name="job", bind=True).annotate()
+        assert app.tasks["job"].delay().state == "PENDING"
+        assert app.tasks["job"].apply().get() == 1
+
+    assert len(set(warnings_of(declare))) == len(options)
+
+
 def test_the_applications_own_attributes_and_properties_get_no_warning(app):
     class Http(Task):
         timeout = 1

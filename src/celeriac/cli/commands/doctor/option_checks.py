@@ -29,7 +29,7 @@ def check_options(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> It
     for task in tasks.values():
         cls = task.__class__
         # Only the decorator's options are known to be meant as options.
-        options = vars(cls) if "__wrapped__" in vars(cls) else {}
+        options = vars(cls).get("__task_options__", {})
         for name, advice in find_ineffective_task_options(cls.__base__, task.run, options):
             yield Finding("warning", "habit", f"task {task.name}: {name} has no effect: {advice}", place_of_task(task))
 
