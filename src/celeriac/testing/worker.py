@@ -10,6 +10,7 @@ from typing import Any
 
 from celeriac._state import use_as_current
 from celeriac.app.base import Celeriac
+from celeriac.model.tolerance import warn_no_effect
 from celeriac.result.in_tasks import allow_join_result
 from celeriac.runtime import logger_names
 from celeriac.runtime.dispatch import Signal
@@ -35,7 +36,7 @@ _WITHOUT = ("without_mingle", "without_gossip")
 def start_worker(
     app: Celeriac,
     concurrency: int = 1,
-    pool: str = "solo",  # noqa: ARG001 - tasks always run on threads
+    pool: str = "solo",
     loglevel: str | int | None = None,
     logfile: str | None = None,
     perform_ping_check: bool = True,
@@ -48,7 +49,7 @@ def start_worker(
     Args:
         app: The app whose tasks to run.
         concurrency: The number of tasks that run at once.
-        pool: Ignored; tasks always run on threads.
+        pool: Tasks always run on threads, so any other than ``solo`` and ``threads`` causes a warning.
         loglevel: The level of the ``celeriac`` logger, unless the app has logging disabled.
         logfile: Passed to `app.worker_config`.
         perform_ping_check: Wait until the worker has run the ``celery.ping`` task.
@@ -61,6 +62,8 @@ def start_worker(
         TimeoutError: The worker did not answer the ping in time (`celeriac.exceptions.TimeoutError`).
         RuntimeError: The worker failed, or did not stop in time.
     """
+    if pool not in ("solo", "threads"):
+        warn_no_effect(f"pool={pool!r} has no effect: a test worker uses threads; for that pool, run `celeriac worker`")
     importlib.import_module("celeriac.testing.tasks")
     for name in _WITHOUT:
         worker.pop(name, None)

@@ -8,6 +8,7 @@ import os
 import pytest
 
 from celeriac import Celeriac
+from celeriac.exceptions import NoEffectWarning
 from celeriac.testing import start_worker
 from support.waiting import eventually
 
@@ -27,3 +28,12 @@ def test_a_worker_that_has_ended_leaves_no_file_open():
             pass
         # A thread of it may still be about to close its own.
         eventually(lambda: files() <= before)
+
+
+def test_a_pool_of_processes_is_reported_as_having_no_effect():
+    with (
+        Celeriac("pool", broker="memory://pool", set_as_current=False) as app,
+        pytest.warns(NoEffectWarning, match="pool='prefork' has no effect: a test worker uses threads"),
+        start_worker(app, pool="prefork"),
+    ):
+        pass
