@@ -57,7 +57,12 @@ from celeriac.app.report import bugreport
 from celeriac.app.sending import as_own_result, publish_call
 from celeriac.app.task import Task as BaseTask
 from celeriac.app.task import TaskBase
-from celeriac.app.task_options import check_task_options, task_options_signature, warn_of_task_options
+from celeriac.app.task_options import (
+    check_task_options,
+    task_options_signature,
+    warn_of_task_options,
+    would_hide_method,
+)
 from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
@@ -90,7 +95,7 @@ from celeriac.result.diagnosis import warn_if_stuck
 from celeriac.result.groups import BoundGroupResult
 from celeriac.result.remote_tracebacks import attach_frames
 from celeriac.runtime.alchemy import is_asynchronous
-from celeriac.runtime.dispatch import Signal
+from celeriac.runtime.dispatch import Signal, StartupSignal
 from celeriac.runtime.signals import import_modules
 from celeriac.security import enable_signing
 from celeriac.settings import Settings
@@ -215,8 +220,8 @@ class Celeriac(MissingAttributeHints):
         given = {name: value for name, value in given.items() if value is not None}
         if not hasattr(type(self), "on_configure"):  # a subclass may define a method instead
             self.on_configure = Signal(name="app.on_configure")
-        self.on_after_configure = Signal(name="app.on_after_configure", providing_args=["source"])
-        self.on_after_finalize = Signal(name="app.on_after_finalize")
+        self.on_after_configure = StartupSignal(name="app.on_after_configure", providing_args=["source"])
+        self.on_after_finalize = StartupSignal(name="app.on_after_finalize")
         self.on_after_fork = Signal(name="app.on_after_fork")
         self.conf = Settings(
             {**(changes or {}), **settings, **given}, self._load_configuration, self._after_configure, self
@@ -513,7 +518,8 @@ class Celeriac(MissingAttributeHints):
         instance = task() if isinstance(task, type) else task
         check_task_options({"base": type(instance), **options})
         for option, value in options.items():
-            setattr(instance, option, value)
+            if not would_hide_method(type(instance), option, value):
+                setattr(instance, option, value)
         if "preload" in options:
             instance.has_preload_option = True
         if not getattr(instance, "name", None):
