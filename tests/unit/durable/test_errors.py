@@ -2,11 +2,12 @@
 
 import importlib
 import sys
+from contextlib import nullcontext, suppress
 
 import pytest
 
 from celeriac import durable
-from celeriac.exceptions import DecodeError
+from celeriac.exceptions import DecodeError, EncodeError
 from support.raised_errors import ERRORS, assert_same_error, new_s3_exceptions, no_such_key
 
 DECLINED = "class CardRefused(ValueError): pass\n"
@@ -176,3 +177,26 @@ def test_a_class_that_the_clause_makes_catches_its_error_or_the_task_fails(app, 
     else:
         assert (type(outcome), did) == (DecodeError, ["read"])
         assert f"botocore.errorfactory.NoSuchKey ({error})" in str(outcome)
+
+
+@pytest.mark.parametrize("is_caught", [True, False])
+def test_the_error_of_a_call_that_cannot_be_sent_is_recorded_like_any_other(app, sandbox, did, is_caught):
+    child = app.task(name="child")(lambda value: value)
+    arguments = [object()]
+
+    @app.task(durable=True)
+    def task():
+        with suppress(EncodeError) if is_caught else nullcontext():
+            did(durable.call("child", child.s(*arguments)))
+        durable.sleep("nap", 60)
+        return "done"
+
+    result = task.delay()
+    if not is_caught:
+        with pytest.raises(EncodeError, match="not JSON serializable"):
+            result.get()
+        arguments[0] = "repaired"
+        task.apply_async(task_id=result.id)
+        sandbox.advance(60)
+    assert app.AsyncResult(result.id).get() == "done"
+    assert did == ([] if is_caught else ["repaired", "repaired"])

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from celeriac.app.durable.branches import GRACE_S, Branch, Use, running_step
 from celeriac.app.durable.drivers import ON_LOOP, Driver, is_asyncio_cancellation
 from celeriac.app.durable.keys import ADVICE
-from celeriac.app.durable.options import StepRetries
+from celeriac.app.durable.options import StepRetries, retries_of
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension
 from celeriac.app.durable.writer import describe
 from celeriac.core import durable as rules
@@ -367,6 +367,14 @@ class DurableCall(ABC):
         else:  # replace the record of an abandoned call
             self._writer.record(self.key, step)
         await self._driver.do_io(self._writer.save)
+
+    async def _retry_or_record(self, error: BaseException) -> None:
+        """Retry the call if its options cover the error, and else record the error."""
+        retries = retries_of(self.run.task, self._options)
+        if retries.allows(error, self._progress().retries):
+            await self._retry(error, retries)
+        else:
+            await self._record_error(error)
 
     async def _retry(self, error: BaseException, retries: StepRetries, until_at: float | None = None) -> None:
         """Count a failed attempt, and suspend until the retry or `until_at`. An eager run retries at once."""

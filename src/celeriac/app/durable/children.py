@@ -135,12 +135,15 @@ class WorkflowCall(WaitCall):
     # Sending
 
     async def _send_all(self) -> None:
-        workflows.check_call(self._app, self._node)
         progress = self._progress()
         deadlines = [deadline for deadline in (progress.until_at, self._implicit_deadline()) if deadline is not None]
         sent_call = SentCall(new_id() + new_seed(), task_ids=((),) * len(self._members))
         progress = replace(progress, until_at=min(deadlines, default=None), sent=sent_call)
-        await self._send(range(len(self._members)), progress)
+        try:
+            workflows.check_call(self._app, self._node)
+            await self._send(range(len(self._members)), progress)
+        except Exception as error:  # noqa: BLE001 - the body may catch it, and a replay must then raise it too
+            await self._retry_or_record(error)
 
     def _implicit_deadline(self) -> float | None:
         """Return the time after which the earliest results of a group or chord may expire, or None."""

@@ -12,7 +12,7 @@ from typing import Any
 from celeriac.app.durable.branches import running_step
 from celeriac.app.durable.calls import DurableCall
 from celeriac.app.durable.drivers import END, ON_LOOP, Driver
-from celeriac.app.durable.options import retries_of, warn_of_unused_retries
+from celeriac.app.durable.options import warn_of_unused_retries
 from celeriac.app.durable.run import DurableRun, Suspension
 from celeriac.core import durable as rules
 from celeriac.core.durable import RecordedStep
@@ -93,14 +93,7 @@ class _Work(DurableCall):
             return
         finally:
             run.running_keys.discard(self.key)
-        await self._handle(failure)
-
-    async def _handle(self, error: BaseException) -> None:
-        retries = retries_of(self.run.task, self._options)
-        if retries.allows(error, self._progress().retries):
-            await self._retry(error, retries)
-        else:
-            await self._record_error(error)
+        await self._retry_or_record(failure)
 
     async def _perform(self, work: Callable[[], Any]) -> Any:
         """Run the user's code, within the step's time limit."""
