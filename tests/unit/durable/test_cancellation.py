@@ -350,3 +350,22 @@ def test_a_termination_stops_a_shielded_block(app, sandbox, did):
     result.revoke(terminate=True)
     sandbox.drain()
     assert (result.state, did) == ("REVOKED", ["charge"])
+
+
+@pytest.mark.parametrize("way", ["gather", "wait"])
+def test_a_cancellation_that_is_collected_as_a_value_is_raised_again(app, sandbox, did, way):
+    @app.task(durable=True)
+    async def task():
+        await durable.astep("a", asyncio.to_thread, result.revoke)
+        steps = [asyncio.create_task(durable.astep(name, did.later, name)) for name in "xy"]
+        try:
+            await (asyncio.gather(*steps, return_exceptions=True) if way == "gather" else asyncio.wait(steps))
+            await durable.astep("ship", did.later, "ship")
+        except durable.Cancelled:
+            await durable.asleep("for the bank", 60)
+            await _refund_by_gather(did)
+            raise
+
+    result = task.delay()
+    sandbox.advance(60)
+    assert (result.state, sorted(did)) == ("REVOKED", ["refund 1", "refund 2"])

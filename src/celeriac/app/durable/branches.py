@@ -18,6 +18,7 @@ from msgspec import Struct
 from celeriac.app.durable.drivers import Driver
 from celeriac.core.durable import Place, key_of
 from celeriac.model.context import TASK_SCOPED
+from celeriac.model.durable import Cancelled
 from celeriac.model.errors import WaitTimeout
 from celeriac.runtime.event_loop import running_loop
 from celeriac.wire.exceptions import members_of
@@ -37,6 +38,7 @@ class Branch(Struct, eq=False):
     """The moment of its first durable call."""
     end_moment: int | None = None
     """The moment at which its asyncio task was seen to be done."""
+    is_in_task_group: bool = False
 
     def descends_from(self, ancestor: Branch) -> bool:
         """Return whether `ancestor` has started this branch, directly or not."""
@@ -47,6 +49,23 @@ class Branch(Struct, eq=False):
         if isinstance(self.caller, threading.Thread):
             return self.caller not in threading.enumerate()
         return self.caller.done() if self.end_moment is None else self.end_moment < moment
+
+    def note_task_group(self) -> None:
+        """Note whether a task group will raise this branch's error. That shows only while the branch runs."""
+        callbacks = getattr(self.caller, "_callbacks", None) or ()  # asyncio has no public list of who waits
+        self.is_in_task_group = any("TaskGroup" in getattr(callback, "__qualname__", "") for callback, _ in callbacks)
+
+    def has_dropped_cancellation(self) -> bool:
+        """Return whether its asyncio task has ended with a `Cancelled` that nothing has raised again.
+
+        That is so after ``gather(return_exceptions=True)`` and ``asyncio.wait``. Raising it would extend its traceback.
+        """
+        task = self.caller
+        if task is None or isinstance(task, threading.Thread) or self.is_in_task_group:
+            return False
+        error = task.exception() if task.done() and not task.cancelled() else None
+        traceback = error.__traceback__ if isinstance(error, Cancelled) else None
+        return traceback is not None and traceback.tb_frame.f_code is getattr(task.get_coro(), "cr_code", None)
 
 
 class Use(Struct, eq=False):
@@ -230,6 +249,14 @@ def current_caller() -> Any:
     """Return the current asyncio task, or else the current thread."""
     task = None if running_loop() is None else sys.modules["asyncio"].current_task()
     return task or threading.current_thread()
+
+
+def is_under_asyncio_timeout() -> bool:
+    """Return whether the caller is in a timeout block of asyncio or AnyIO. Only asyncio's own loop shows its timers."""
+    caller = current_caller()
+    callbacks = (getattr(timer, "_callback", None) for timer in getattr(running_loop(), "_scheduled", ()))
+    scopes = (getattr(callback, "__self__", None) for callback in callbacks)
+    return any(getattr(scope, name, None) is caller for scope in scopes for name in ("_task", "_host_task"))
 
 
 class EndOrder:

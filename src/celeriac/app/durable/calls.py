@@ -131,7 +131,8 @@ class DurableCall(ABC):
             await run.stop(self._driver)
         if self.is_wait and (run.running_keys or branch is not run.branches.body):
             text = "only the body's own thread or asyncio task can wait, and only while no step is running"
-            raise RuntimeError(self.describe(text))
+            # A race with `asyncio.wait` would take an error that it can catch for the end of the wait.
+            self._writer.fail(RuntimeError, self.name, f"{text}; for a deadline, give the wait timeout=")
         if (transaction := transactions.opened_since() or run.sessions.around_caller(is_wait=self.is_wait)) is not None:
             text = (
                 f"it is called inside {transaction}, which a wait or a retry would roll back while the steps stay "
@@ -270,6 +271,7 @@ class DurableCall(ABC):
 
     def _error_of(self, step: RecordedStep) -> BaseException:
         if step.outcome == "cancelled":
+            self._use.branch.note_task_group()
             self.run.cancelled_calls.append(self._use)
             return Cancelled(self.describe("the task was revoked"))
         error: BaseException
@@ -323,7 +325,8 @@ class DurableCall(ABC):
             )
         if not journal.revocation or self._is_cleanup:
             return False
-        return not any(run.branches.surely_precedes(use, branch) for use in run.cancelled_calls)
+        noticed_calls = (use for use in run.cancelled_calls if not use.branch.has_dropped_cancellation())
+        return not any(run.branches.surely_precedes(use, branch) for use in noticed_calls)
 
     def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> RecordedStep:
         """Mark this call as the latest to end, and return its record."""

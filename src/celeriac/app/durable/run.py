@@ -6,7 +6,9 @@ A suspension is written after the body has unwound.
 from __future__ import annotations
 
 import math
+import sys
 import time
+import traceback
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
@@ -16,7 +18,7 @@ from typing import Any, NamedTuple, NoReturn, cast
 
 from msgspec import Struct
 
-from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use
+from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use, is_under_asyncio_timeout
 from celeriac.app.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
 from celeriac.app.durable.drivers import ON_LOOP, Driver
 from celeriac.app.durable.errors import RecordedErrors
@@ -179,6 +181,7 @@ class DurableRun:
         except self.run.propagates:
             raise
         except BaseException as error:  # noqa: BLE001 - raised again
+            _close_generators(error)
             ending = self._finish(None, error)
         else:
             is_awaited = self.task.runs_on_loop and running_loop() is not None
@@ -209,6 +212,10 @@ class DurableRun:
         self.writer.discount_loop_delay()
         try:
             return await body
+        except Suspended as error:
+            _close_generators(error)
+            await ON_LOOP.settle()  # asyncio closes each in a task of its own
+            raise
         finally:
             # `gather` leaves its other steps running when one fails. Wait for their records, or they would repeat.
             self._has_returned = True
@@ -242,7 +249,8 @@ class DurableRun:
         self.order.give_up()
         if self.run.ended_by is None:
             await self._wait_for_steps(driver)
-        raise Suspended
+        is_closing = isinstance(sys.exc_info()[1], GeneratorExit) and self.writer.ending is not None
+        raise GeneratorExit if is_closing else Suspended  # Python logs any other error of a generator that it closes
 
     async def suspend(self, driver: Driver, suspension: Suspension) -> NoReturn:
         """Suspend the run, unless it is already ending for another reason."""
@@ -250,6 +258,11 @@ class DurableRun:
             self._suspension = suspension
             reason = f"at {suspension.kind} {suspension.key!r}" if suspension.key else "to continue in another run"
             self.writer.ending = Suspended(reason)
+            if suspension.key and is_under_asyncio_timeout():
+                self.warn(
+                    f"is suspended {reason} inside an asyncio timeout, which does not count the time until it goes on; "
+                    "for a deadline, give the wait timeout="
+                )
         await self.stop(driver)
 
     @property
@@ -463,6 +476,12 @@ class DurableRun:
         writer.add(partial(rules.suspended, wait=wait))
         writer.save()
         return rules.delay_s(writer.journal, wait, self.now())
+
+
+def _close_generators(error: BaseException) -> None:
+    """Release the variables of a suspended body. Later, a generator's ``finally`` could make calls in another task's run."""
+    if isinstance(error, Suspended):
+        traceback.clear_frames(error.__traceback__)
 
 
 def _is_cancellation(error: BaseException) -> bool:
