@@ -42,6 +42,8 @@ class RedirectedStream(io.TextIOBase):
     errors = "backslashreplace"
     mode = "w"
     name = None
+    line_buffering = True
+    write_through = False
 
     def __init__(self, logger: logging.Logger, level: int, original: TextIO) -> None:
         super().__init__()
@@ -54,6 +56,10 @@ class RedirectedStream(io.TextIOBase):
     def buffer(self) -> Any:
         """The binary buffer of the original stream. Writes to it bypass the log."""
         return self.original.buffer
+
+    def reconfigure(self, **options: Any) -> None:
+        """Accept the options of `io.TextIOWrapper.reconfigure`. Lines are logged as text, so none of them applies."""
+        del options
 
     def writable(self) -> bool:
         """Return True."""

@@ -301,6 +301,13 @@ def test_closing_the_redirected_stream_does_nothing(redirected, caplog):
     assert caplog.messages == ["still here"]
 
 
+def test_a_library_can_reconfigure_the_redirected_stream(redirected, caplog):
+    stream, _ = redirected
+    stream.reconfigure(encoding="utf-8", line_buffering=stream.line_buffering, write_through=stream.write_through)
+    print("still here", file=stream)
+    assert caplog.messages == ["still here"]
+
+
 def test_a_print_inside_a_log_handler_goes_to_the_original_stream(redirected, caplog):
     stream, behind = redirected
 
