@@ -15,6 +15,7 @@ from celeriac.model.context import is_in_dry_run, peek_run
 from celeriac.model.durable import cancelled_id_error
 from celeriac.model.errors import BackendError, ImproperlyConfigured, JournalLost
 from celeriac.model.ticks import TICK_HEADER
+from celeriac.model.tolerance import warn_no_effect
 from celeriac.result import AsyncResult
 
 
@@ -51,6 +52,8 @@ def publish_call(
     else:
         if resolved.policy.is_durable and options.get("task_id"):
             _refuse_cancelled_id(app, resolved.policy.name, options)
+        if options and resolved.policy.compares_calls:
+            _warn_if_in_group(resolved.policy.name, options)
         encoded = make_call(app, resolved, args, kwargs, options, task)
         if task is None or resolved.policy.unique is None:
             app.producer.send(encoded.message, encoded.retries, encoded.on_published)
@@ -64,6 +67,12 @@ def publish_call(
     if is_in_task:
         record_child(result, resolved, options)
     return result
+
+
+def _warn_if_in_group(name: str, options: Mapping[str, Any]) -> None:
+    """Warn of a member of a group, which unlike other workflows is often just a way to send many calls."""
+    if options.get("group_index") is not None and not options.get("chord"):
+        warn_no_effect(f"{name}: unique_for and debounce have no effect in a group; send the calls in `app.batch()`")
 
 
 def _refuse_cancelled_id(app: AppLike, name: str, options: Mapping[str, Any]) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from celeriac import Celeriac, Task, chain, chord, group
 from celeriac.cli import main
-from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRevokedError
+from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, NoEffectWarning, TaskRevokedError
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
@@ -238,7 +238,8 @@ def test_calls_that_others_depend_on_are_not_debounced(app, sandbox, base):
     index, runs = define(app, sandbox, base=base)
     index.delay(9)
     chain(index.si(1), index.si(1)).delay()
-    group(index.si(1), index.si(1)).delay()
+    with pytest.warns(NoEffectWarning, match="no effect in a group"):
+        group(index.si(1), index.si(1)).delay()
     chord([index.si(1)], index.si(1)).delay()
     index.apply_async((1,), link=index.si(1))
     index.apply_async((1,), task_id="own")

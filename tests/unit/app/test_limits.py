@@ -20,7 +20,7 @@ from django.utils.datastructures import MultiValueDict
 
 from celeriac import Celeriac, group
 from celeriac.core.keys import digest_of
-from celeriac.exceptions import ImproperlyConfigured, OperationalError
+from celeriac.exceptions import ImproperlyConfigured, NoEffectWarning, OperationalError
 from celeriac.model.message import Ack, Settlement
 from celeriac.testing import Sandbox
 
@@ -221,7 +221,8 @@ def test_retries_and_the_tasks_of_a_workflow_are_always_sent(app):
 
     with Sandbox(app):
         assert flaky.delay(1).get() == 1
-        assert group(flaky.s(1), flaky.s(1))().get() == [1, 1]
+        with pytest.warns(NoEffectWarning, match="no effect in a group"):
+            assert group(flaky.s(1), flaky.s(1))().get() == [1, 1]
         assert (flaky.s(1) | flaky.s())().get() == 1
 
 
