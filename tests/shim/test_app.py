@@ -628,6 +628,23 @@ def test_an_eager_run_is_logged_unless_its_error_propagates(run):
     """)
 
 
+def test_a_decorator_may_supply_arguments(run):
+    run("""
+        import functools, pytest
+        from celery import Celery
+
+        app = Celery("shop", broker="memory://")
+        app.conf.task_always_eager = True
+
+        def report(session, tenant): return [session, tenant]
+
+        passing = app.task(name="a")(functools.wraps(report)(lambda *args: report("session", *args)))
+        listing = app.task(name="b")(functools.wraps(report)(lambda tenant: report("session", tenant)))
+        assert passing.delay(7).get() == listing.delay(7).get() == ["session", 7]
+        pytest.raises(TypeError, listing.delay, 7, 8)
+    """)
+
+
 def test_a_call_that_does_not_fit_its_task_fails_without_being_parked(run):
     run("""
         import pytest

@@ -34,6 +34,7 @@ from celeriac.client.options import (
     TaskOptions,
     check_task,
     error_classes,
+    explicit_option,
     make_task_policy,
     missing_attribute_message,
     resolve_options,
@@ -95,6 +96,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 C = TypeVar("C")
 T = TypeVar("T")
+
+_KEY_OPTIONS = ("unique_by", "debounce_by", "limit_by", "fair_by", "ordered_by")
 
 
 class TaskBase(TaskOptions, Generic[P, C, R]):
@@ -249,7 +252,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 # Not `self.apply_async`, because an override has already run.
                 return TaskBase.apply_async(self, args, kwargs, task_id, producer, link, link_error, shadow, **options)
         args, kwargs = _call_arguments(self.name, args, kwargs)
-        if self._checks_arguments and (kwargs or len(args) not in self._check_arguments.counts):
+        if not self._checks_arguments:
+            self._require_known_positions(args, kwargs)
+        elif kwargs or len(args) not in self._check_arguments.counts:
             self._check_arguments(args, kwargs)
         resolved = self.resolved()
         if resolved.names_shadow and not shadow:
@@ -272,6 +277,21 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT:
             return result
         return as_own_result(result, self.AsyncResult)
+
+    def _require_known_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if a supplied argument may shift those that are keys or models, so that others are taken."""
+        check = self._check_arguments
+        missing = check.missing(args, kwargs) if args and len(args) not in check.counts else None
+        if not missing or not self.may_change_arguments:
+            return
+        models = self.models()
+        has_keys = any(explicit_option(self, name) for name in _KEY_OPTIONS)
+        has_keys = has_keys or any(getattr(limit, "by", None) for limit in self.limits or ())
+        if has_keys or (models is not None and models.may_be_shifted(args, missing, self.resolved().serializer)):
+            raise TypeError(
+                f"{self.name}: the call leaves out {missing}, so it is unclear which parameters its positional arguments "
+                "are for; keys and models are found by name, so pass the arguments by keyword"
+            )
 
     def _apply_eagerly(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[R]:
         """Pass a call to `apply`, with the options that an override of it receives in Celery."""

@@ -31,7 +31,7 @@ from celeriac.model.call import Call, RequestFields
 from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context
 from celeriac.model.errors import CeleriacWarning
-from celeriac.model.introspection import signature_of
+from celeriac.model.introspection import passes_arguments_on, signature_of
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import Routing, strip_broker_headers
 from celeriac.model.run import Runnable
@@ -338,7 +338,6 @@ class ArgumentCheck:
         self._function = function
         self._name = name
         self._skip = int(skip_first)
-        self._signature: inspect.Signature | None = None
         code: CodeType | None = getattr(function, "__code__", None)
         is_plain = not hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
         self._is_plain = False
@@ -365,22 +364,30 @@ class ArgumentCheck:
             name in kwargs for name in self._names[given : self._required]
         )
 
+    @cached_property
+    def _signature(self) -> inspect.Signature:
+        try:
+            signature = signature_of(self._function)
+        except (TypeError, ValueError):  # built-in or compiled: there is nothing to check against
+            return signature_of(lambda *_args, **_kwargs: None)
+        return signature.replace(parameters=[*signature.parameters.values()][self._skip :])
+
     def _check_fully(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         signature = self._signature
-        if signature is None:
-            try:
-                signature = signature_of(self._function)
-            except (TypeError, ValueError):  # built-in or compiled: there is nothing to check against
-                return
-            if self._skip:
-                signature = signature.replace(parameters=list(signature.parameters.values())[1:])
-            self._signature = signature
         try:
             signature.bind(*args, **kwargs)
         except TypeError as exc:
             is_option = not CALL_OPTIONS.isdisjoint(kwargs.keys() - signature.parameters.keys())
-            hint = "; options of the call are for apply_async()" if is_option else ""
-            raise TypeError(f"{self._name}{signature}: {exc}{hint or self._bind_hint(args, kwargs)}") from None
+            hint = "; options of the call are for apply_async()" if is_option else self._bind_hint(args, kwargs)
+            if not hint and passes_arguments_on(self._function):
+                hint = "; if a decorator adds or removes arguments, give the task typing=False"
+            raise TypeError(f"{self._name}{signature}: {exc}{hint}") from None
+
+    def missing(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return the required parameters that could be passed by position, and that a call leaves out."""
+        later = [*self._signature.parameters.values()][len(args) :]
+        required = (one.name for one in later if one.kind is one.POSITIONAL_OR_KEYWORD and one.default is one.empty)
+        return [name for name in required if name not in kwargs]
 
     def _bind_hint(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return a hint if the call would fit with the opposite value of the option `bind`."""

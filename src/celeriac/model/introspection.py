@@ -17,7 +17,9 @@ if sys.version_info >= (3, 14):
 
     def signature_of(function: Callable[..., Any]) -> inspect.Signature:
         """Return the signature without evaluating annotations. Raises like `inspect.signature`."""
-        return inspect.signature(function, annotation_format=annotationlib.Format.STRING)
+        return inspect.signature(
+            function, follow_wrapped=passes_arguments_on(function), annotation_format=annotationlib.Format.STRING
+        )
 
     def _annotations(owner: Any) -> dict[str, Any]:
         try:
@@ -29,10 +31,17 @@ else:
 
     def signature_of(function: Callable[..., Any]) -> inspect.Signature:
         """Return the signature without evaluating annotations. Raises like `inspect.signature`."""
-        return inspect.signature(function)
+        return inspect.signature(function, follow_wrapped=passes_arguments_on(function))
 
     def _annotations(owner: Any) -> dict[str, Any]:
         return inspect.get_annotations(owner)
+
+
+def passes_arguments_on(function: Callable[..., Any]) -> bool:
+    """Return whether a function is a decorator's wrapper that does not list its own parameters."""
+    code = getattr(function, "__code__", None)
+    is_variadic = code is None or code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS)
+    return bool(is_variadic) and hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
 
 
 def resolved_hints(owner: Any) -> dict[str, Any]:

@@ -87,7 +87,8 @@ class TaskModels:
             else:
                 if one.kind is not one.KEYWORD_ONLY:
                     self._by_position.append((one.name, converter))
-                self._by_name[one.name] = converter
+                if one.kind is not one.POSITIONAL_ONLY:
+                    self._by_name[one.name] = converter
         self.has_parameters = bool(found)
 
     def plain(
@@ -131,6 +132,12 @@ class TaskModels:
 
         if not is_pickle(used):
             self._converted(args, kwargs, verify)
+
+    def may_be_shifted(self, args: Sequence[Any], missing: Sequence[str], serializer: Serializer) -> bool:
+        """Return whether a call leaves out a parameter for a model, or has a model in the position of another."""
+        is_left_out = any(self._by_name.get(name) for name in missing)
+        others = [value for value, (_, make) in zip(args, self._by_position, strict=False) if make is None]
+        return self.has_parameters and not is_pickle(serializer) and (is_left_out or holds_model(others))
 
     def check_result(self, value: Any, serializer: Serializer) -> None:
         """Raise EncodeError if the return annotation would turn a returned model into a different one."""

@@ -122,7 +122,9 @@ def _resolved_copy(cls: Any) -> type:
 
 
 def _build(wanted: Any, data: Any) -> Any:
-    """Build the dataclass behind a stand-in as msgspec does: set the fields, then call ``__post_init__``."""
+    """Build a field's pydantic model, or the dataclass behind a stand-in as msgspec does, without ``__init__``."""
+    if is_pydantic(wanted):
+        return pydantic_from_plain(wanted.__pydantic_validator__, data)
     if not isinstance(wanted, _StandIn) or isinstance(data, wanted):
         return data  # msgspec checks that it is an instance
     cls = wanted.original

@@ -2,10 +2,11 @@
 
 import subprocess
 import sys
+from functools import wraps
 
 import pytest
 
-from celeriac import Celeriac, uuid
+from celeriac import Celeriac, Limit, uuid
 from celeriac.client.unique import call_key
 from celeriac.core.keys import key_of
 from celeriac.core.lanes import lane_of
@@ -88,3 +89,16 @@ def test_a_call_that_is_not_sent_needs_no_store_for_the_secret(options, tmp_path
 
         assert export.apply(("acme",)).get() == "acme"
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("options", [*OPTIONS, {"limits": [Limit("exports", rate="1/s", by="tenant")]}])
+def test_a_key_is_not_taken_from_a_position_that_a_decorator_may_shift(options):
+    def report(session, tenant, text):
+        return session, tenant, text
+
+    with_session = wraps(report)(lambda *args, **kwargs: report("session", *args, **kwargs))
+    with Celeriac(uuid(), broker="memory://", set_as_current=False) as app:
+        task = app.task(name="report", typing=False, **options)(with_session)
+        with pytest.raises(TypeError, match="pass the arguments by keyword"):
+            task.delay("acme", "monthly")
+        assert task.delay(tenant="acme", text="monthly").id != task.delay(tenant="globex", text="monthly").id

@@ -7,6 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from decimal import Decimal
+from functools import wraps
 from typing import TYPE_CHECKING, Any, Generic, Optional, TypeVar, Union
 
 import msgspec
@@ -281,3 +282,39 @@ def test_the_option_pydantic_works_for_coroutines(app):
 
     task = app.task(name="later", pydantic=True)(home)
     assert task.apply((HOME,)).get() == {"city": "Wien", "zip_code": 1010}
+
+
+def test_a_dataclass_may_hold_a_pydantic_model(app):
+    @app.task
+    def ship(box: Box[Address]) -> bool:
+        return box == Box(HOME)
+
+    assert ship.apply([Box(HOME)]).get()
+    with pytest.raises(TypeError, match="argument box: zip: Field required"):
+        ship.delay({"inside": {"city": "Wien"}})
+
+
+def test_a_keyword_may_have_the_name_of_a_positional_only_parameter(app):
+    @app.task
+    def ship(home, /, **places: Address) -> bool:
+        return home == "Wien" and places == {"home": HOME}
+
+    assert ship.apply(["Wien"], {"home": HOME}).get()
+
+
+@pytest.mark.parametrize(("args", "kwargs"), [((ORDER, "fast"), {}), (({"id": 7},), {"note": "fast"})])
+def test_a_model_is_not_sent_in_a_position_that_a_decorator_shifts(app, args, kwargs):
+    def ship(session, order: Order, note):
+        return session, order, note
+
+    def bill(order: Order, session):
+        return session, order
+
+    first = app.task(typing=False)(wraps(ship)(lambda *args, **kwargs: ship("session", *args, **kwargs)))
+    last = app.task(typing=False)(wraps(bill)(lambda *args: bill(*args, "session")))
+    with pytest.raises(TypeError, match="pass the arguments by keyword"):
+        first.delay(*args, **kwargs)
+    first.delay(order=ORDER, note="fast")
+    first.serializer = "pickle"
+    first.delay(*args, **kwargs)
+    last.delay(ORDER)

@@ -102,8 +102,17 @@ def test_a_decorated_function_is_checked_by_what_it_wraps():
     @functools.wraps(plain)
     def wrapper(*args, **kwargs): ...
 
-    with pytest.raises(TypeError, match="missing a required argument: 'b'"):
+    with pytest.raises(TypeError, match=r"missing a required argument: 'b'; if a decorator .* typing=False"):
         ArgumentCheck(wrapper, "task")((1,), {})
+
+
+def test_a_wrapper_with_parameters_of_its_own_is_checked_by_those():
+    import functools
+
+    check = ArgumentCheck(functools.wraps(plain)(lambda b: plain("supplied", b)), "task")
+    check((1,), {})
+    with pytest.raises(TypeError, match="too many"):
+        check((1, 2), {})
 
 
 def test_built_in_functions_without_a_signature_are_not_checked():

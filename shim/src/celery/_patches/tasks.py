@@ -15,6 +15,7 @@ from celeriac.app.retry import raise_original
 from celeriac.client.options import FROM_SETTINGS
 from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context, queue_of_request
+from celeriac.model.introspection import passes_arguments_on
 from celeriac.model.message import strip_broker_headers
 from celery._attributes import derived, extends
 from celery._state import RequestStack
@@ -114,6 +115,8 @@ class _Task:
     def _read_options(self: Any) -> None:
         convert_task_options(self)
         _read_options(self)
+        if passes_arguments_on(self.run):  # Celery checks against the wrapper, which may supply arguments
+            self._checks_arguments = False
 
     def _from_settings(self: Any, name: str) -> Any:
         # As in Celery, a task with a name can be used without having been registered.
