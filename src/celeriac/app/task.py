@@ -34,7 +34,6 @@ from celeriac.client.options import (
     TaskOptions,
     check_task,
     error_classes,
-    explicit_option,
     make_task_policy,
     missing_attribute_message,
     resolve_options,
@@ -96,8 +95,6 @@ P = ParamSpec("P")
 R = TypeVar("R")
 C = TypeVar("C")
 T = TypeVar("T")
-
-_KEY_OPTIONS = ("unique_by", "debounce_by", "limit_by", "fair_by", "ordered_by")
 
 
 class TaskBase(TaskOptions, Generic[P, C, R]):
@@ -285,8 +282,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if not missing or not self.may_change_arguments:
             return
         models = self.models()
-        has_keys = any(explicit_option(self, name) for name in _KEY_OPTIONS)
-        has_keys = has_keys or any(getattr(limit, "by", None) for limit in self.limits or ())
+        policy = self.policy
+        rules = (policy.lane, policy.unique, policy.debounce)
+        has_keys = any(rule and rule.by for rule in rules) or (policy.limits and policy.limits.key_groups)
         if has_keys or (models is not None and models.may_be_shifted(args, missing, self.resolved().serializer)):
             raise TypeError(
                 f"{self.name}: the call leaves out {missing}, so it is unclear which parameters its positional arguments "

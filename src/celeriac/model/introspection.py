@@ -18,7 +18,7 @@ if sys.version_info >= (3, 14):
     def signature_of(function: Callable[..., Any]) -> inspect.Signature:
         """Return the signature without evaluating annotations. Raises like `inspect.signature`."""
         return inspect.signature(
-            function, follow_wrapped=passes_arguments_on(function), annotation_format=annotationlib.Format.STRING
+            function, follow_wrapped=_is_variadic(function), annotation_format=annotationlib.Format.STRING
         )
 
     def _annotations(owner: Any) -> dict[str, Any]:
@@ -31,7 +31,7 @@ else:
 
     def signature_of(function: Callable[..., Any]) -> inspect.Signature:
         """Return the signature without evaluating annotations. Raises like `inspect.signature`."""
-        return inspect.signature(function, follow_wrapped=passes_arguments_on(function))
+        return inspect.signature(function, follow_wrapped=_is_variadic(function))
 
     def _annotations(owner: Any) -> dict[str, Any]:
         return inspect.get_annotations(owner)
@@ -39,9 +39,12 @@ else:
 
 def passes_arguments_on(function: Callable[..., Any]) -> bool:
     """Return whether a function is a decorator's wrapper that does not list its own parameters."""
+    return _is_variadic(function) and hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
+
+
+def _is_variadic(function: Callable[..., Any]) -> bool:
     code = getattr(function, "__code__", None)
-    is_variadic = code is None or code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS)
-    return bool(is_variadic) and hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
+    return code is None or bool(code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS))
 
 
 def resolved_hints(owner: Any) -> dict[str, Any]:

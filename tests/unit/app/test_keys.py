@@ -91,7 +91,7 @@ def test_a_call_that_is_not_sent_needs_no_store_for_the_secret(options, tmp_path
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("options", [*OPTIONS, {"limits": [Limit("exports", rate="1/s", by="tenant")]}])
+@pytest.mark.parametrize("options", [*OPTIONS, {"limits": Limit("exports", rate="1/s", by="tenant")}])
 def test_a_key_is_not_taken_from_a_position_that_a_decorator_may_shift(options):
     def report(session, tenant, text):
         return session, tenant, text
