@@ -14,6 +14,7 @@ from celeriac.client.resolved import ResolvedOptions
 from celeriac.model.context import is_in_dry_run, peek_run
 from celeriac.model.durable import cancelled_id_error
 from celeriac.model.errors import BackendError, ImproperlyConfigured, JournalLost
+from celeriac.model.policy import TaskPolicy
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.result import AsyncResult
@@ -52,8 +53,8 @@ def publish_call(
     else:
         if resolved.policy.is_durable and options.get("task_id"):
             _refuse_cancelled_id(app, resolved.policy.name, options)
-        if options and resolved.policy.compares_calls:
-            _warn_if_in_group(resolved.policy.name, options)
+        if options:
+            _warn_if_in_group(resolved.policy, options)
         encoded = make_call(app, resolved, args, kwargs, options, task)
         if task is None or resolved.policy.unique is None:
             app.producer.send(encoded.message, encoded.retries, encoded.on_published)
@@ -69,10 +70,10 @@ def publish_call(
     return result
 
 
-def _warn_if_in_group(name: str, options: Mapping[str, Any]) -> None:
+def _warn_if_in_group(policy: TaskPolicy, options: Mapping[str, Any]) -> None:
     """Warn of a member of a group, which unlike other workflows is often just a way to send many calls."""
-    if options.get("group_index") is not None and not options.get("chord"):
-        warn_no_effect(f"{name}: unique_for and debounce have no effect in a group; send the calls in `app.batch()`")
+    if policy.compares_calls and options.get("group_index") is not None and not options.get("chord"):
+        warn_no_effect(f"{policy.name}: unique_for and debounce have no effect in a group; use `app.batch()` instead")
 
 
 def _refuse_cancelled_id(app: AppLike, name: str, options: Mapping[str, Any]) -> None:
