@@ -249,7 +249,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 # Not `self.apply_async`, because an override has already run.
                 return TaskBase.apply_async(self, args, kwargs, task_id, producer, link, link_error, shadow, **options)
         args, kwargs = _call_arguments(self.name, args, kwargs)
-        if self._checks_arguments and (kwargs or len(args) not in self._check_arguments.counts):
+        if not self._checks_arguments:
+            self._require_known_positions(args, kwargs)
+        elif kwargs or len(args) not in self._check_arguments.counts:
             self._check_arguments(args, kwargs)
         resolved = self.resolved()
         if resolved.names_shadow and not shadow:
@@ -272,6 +274,22 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT:
             return result
         return as_own_result(result, self.AsyncResult)
+
+    def _require_known_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if a supplied argument may shift those that are keys or models, so that others are taken."""
+        check = self._check_arguments
+        missing = check.missing(args, kwargs) if args and len(args) not in check.counts else None
+        if not missing or not self.may_change_arguments:
+            return
+        models = self.models()
+        policy = self.policy
+        rules = (policy.lane, policy.unique, policy.debounce)
+        has_keys = any(rule and rule.by for rule in rules) or (policy.limits and policy.limits.key_groups)
+        if has_keys or (models is not None and models.may_be_shifted(args, missing, self.resolved().serializer)):
+            raise TypeError(
+                f"{self.name}: the call leaves out {missing}, so it is unclear which parameters its positional arguments "
+                "are for; keys and models are found by name, so pass the arguments by keyword"
+            )
 
     def _apply_eagerly(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[R]:
         """Pass a call to `apply`, with the options that an override of it receives in Celery."""

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from celeriac.app.durable.branches import GRACE_S, Branch, Use, running_step
 from celeriac.app.durable.drivers import ON_LOOP, Driver, is_asyncio_cancellation
 from celeriac.app.durable.keys import ADVICE
-from celeriac.app.durable.options import StepRetries
+from celeriac.app.durable.options import StepRetries, retries_of
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension
 from celeriac.app.durable.writer import describe
 from celeriac.core import durable as rules
@@ -131,7 +131,8 @@ class DurableCall(ABC):
             await run.stop(self._driver)
         if self.is_wait and (run.running_keys or branch is not run.branches.body):
             text = "only the body's own thread or asyncio task can wait, and only while no step is running"
-            raise RuntimeError(self.describe(text))
+            # A race with `asyncio.wait` would take an error that it can catch for the end of the wait.
+            self._writer.fail(RuntimeError, self.name, f"{text}; for a deadline, give the wait timeout=")
         if (transaction := transactions.opened_since() or run.sessions.around_caller(is_wait=self.is_wait)) is not None:
             text = (
                 f"it is called inside {transaction}, which a wait or a retry would roll back while the steps stay "
@@ -270,6 +271,7 @@ class DurableCall(ABC):
 
     def _error_of(self, step: RecordedStep) -> BaseException:
         if step.outcome == "cancelled":
+            self._use.branch.note_task_group()
             self.run.cancelled_calls.append(self._use)
             return Cancelled(self.describe("the task was revoked"))
         error: BaseException
@@ -323,7 +325,8 @@ class DurableCall(ABC):
             )
         if not journal.revocation or self._is_cleanup:
             return False
-        return not any(run.branches.surely_precedes(use, branch) for use in run.cancelled_calls)
+        noticed_calls = (use for use in run.cancelled_calls if not use.branch.has_dropped_cancellation())
+        return not any(run.branches.surely_precedes(use, branch) for use in noticed_calls)
 
     def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> RecordedStep:
         """Mark this call as the latest to end, and return its record."""
@@ -367,6 +370,14 @@ class DurableCall(ABC):
         else:  # replace the record of an abandoned call
             self._writer.record(self.key, step)
         await self._driver.do_io(self._writer.save)
+
+    async def _retry_or_record(self, error: BaseException) -> None:
+        """Retry the call if its options cover the error, and else record the error."""
+        retries = retries_of(self.run.task, self._options)
+        if retries.allows(error, self._progress().retries):
+            await self._retry(error, retries)
+        else:
+            await self._record_error(error)
 
     async def _retry(self, error: BaseException, retries: StepRetries, until_at: float | None = None) -> None:
         """Count a failed attempt, and suspend until the retry or `until_at`. An eager run retries at once."""
