@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from copy import deepcopy
+from functools import partial
 from typing import Any
 
 from celeriac.client.calls import make_call, record_child, send_debounced, send_unique
@@ -18,6 +20,7 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.result import AsyncResult
+from celeriac.wire.serialization.models import holds_model
 
 
 def publish_call(
@@ -87,6 +90,21 @@ def _refuse_cancelled_id(app: AppLike, name: str, options: Mapping[str, Any]) ->
     with suppress(BackendError, ImproperlyConfigured, JournalLost):  # the worker checks it too
         if find_stored(app, task_id, name).journal.is_cancelled:
             raise cancelled_id_error(name, task_id)
+
+
+def call_with_copies(
+    send: Callable[..., object], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> Callable[[], object]:
+    """Return a call of `send` for later, with the values as they are now. The caller may go on to change a list."""
+    return partial(send, *map(_copied, args), **{name: _copied(value) for name, value in kwargs.items()})
+
+
+def _copied(value: object) -> object:
+    """Copy a container with its contents, or a model. Others, such as a connection, must keep their identity."""
+    if isinstance(value, (list, tuple, dict, set, bytearray)) or holds_model(value):
+        with suppress(Exception):  # copying runs the code of its classes; the serializer judges the original
+            return deepcopy(value)
+    return value
 
 
 def as_own_result(result: AsyncResult[Any], result_cls: Callable[[str], AsyncResult[Any]]) -> AsyncResult[Any]:

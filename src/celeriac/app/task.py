@@ -21,7 +21,7 @@ from celeriac.app.call_options import aapply_async_signature, apply_async_signat
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import collect_retry, raise_original, retry_in_batch, shown_arguments
-from celeriac.app.sending import as_own_result, publish_call
+from celeriac.app.sending import as_own_result, call_with_copies, publish_call
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs
@@ -344,7 +344,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
         """Call `delay` when the current transaction commits. See `apply_async_on_commit`."""
         self.check_call_arguments(args, kwargs)
-        self._on_commit(lambda: self.delay(*args, **kwargs))
+        self._on_commit(call_with_copies(self.delay, args, kwargs))
 
     @typed_as(on_commit_signature)
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
@@ -356,7 +356,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         by writing the task at once, as part of the transaction.
         """
         is_elsewhere = producer_for(self.app, options) is not self.app.producer
-        self._on_commit(lambda: self.apply_async(*args, **options), is_elsewhere=is_elsewhere)
+        self._on_commit(call_with_copies(self.apply_async, args, options), is_elsewhere=is_elsewhere)
 
     def _on_commit(self, send: Callable[[], object], *, is_elsewhere: bool = False) -> None:
         if self.app.integration is None:

@@ -176,6 +176,18 @@ class InSandbox:
             count_rows.delay_on_commit()
             assert len(sandbox.sent) == 2
 
+    def test_a_call_on_commit_has_the_arguments_from_the_time_of_the_call(self):
+        store = on_redis.task(lambda ids: None, name="store", shared=False)
+        ids = [1, 2]
+        with Sandbox(on_redis) as sandbox:
+            with transaction.atomic():
+                store.delay_on_commit(ids)
+                store.delay_on_commit(ids=ids)
+                store.apply_async_on_commit([ids])
+                store.apply_async_on_commit(kwargs={"ids": ids})
+                ids.clear()
+            sandbox.assert_sent(store, ([1, 2],), times=4)
+
     def test_delay_on_commit_in_a_coroutine_follows_the_transaction_of_its_caller(self):
         with Sandbox(on_redis) as sandbox:
             with rolled_back():
