@@ -80,9 +80,9 @@ def created_at(task_id: str) -> float | None:
     return at if abs(now - at) < _AGE_MAX_S else None
 
 
-def is_time_ordered(task_id: str) -> bool:
-    """Return whether an id has the form of `new_id`, unlike one that is derived for a workflow or chosen by a caller."""
-    return len(task_id) == 36 and task_id[13:15] == "-7"
+def is_derived(task_id: str) -> bool:
+    """Return whether an id has the form of those that are derived for the steps of a workflow: UUID version 8."""
+    return len(task_id) == 36 and task_id[13:15] == "-8"
 
 
 def is_cut_off(task_id: str) -> bool:

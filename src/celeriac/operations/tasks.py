@@ -27,7 +27,7 @@ from celeriac.history.runs import CAUSE_TEXTS
 from celeriac.model.attempts import attempt_of, cause_of
 from celeriac.model.errors import CeleriacError, DecodeError, InvalidArgument, NotFound, SecurityError, TaskRevokedError
 from celeriac.model.hidden import HiddenArguments
-from celeriac.model.ids import created_at, is_cut_off, is_time_ordered, one_or_many
+from celeriac.model.ids import created_at, is_cut_off, is_derived, one_or_many
 from celeriac.model.inspection import TaskStack
 from celeriac.model.message import Message, Record
 from celeriac.model.ports import Broker, BrokerAdmin
@@ -493,8 +493,8 @@ class TaskOperations:
 
 
 def _cancel(admin: BrokerAdmin, ids: Sequence[str]) -> None:
-    """Store cancellations. Those of ordinary calls, whose messages exist, are the most, and need not be kept long."""
-    if ordinary := [task_id for task_id in ids if is_time_ordered(task_id)]:
-        admin.cancel(ordinary)
-    if others := [task_id for task_id in ids if not is_time_ordered(task_id)]:
-        admin.cancel(others, _UNSENT_KEEP_S)
+    """Store cancellations. Only those of steps are kept long: a caller may use an id of its own again."""
+    if calls := [task_id for task_id in ids if not is_derived(task_id)]:
+        admin.cancel(calls)
+    if steps := [task_id for task_id in ids if is_derived(task_id)]:
+        admin.cancel(steps, _UNSENT_KEEP_S)

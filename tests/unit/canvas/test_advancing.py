@@ -411,15 +411,24 @@ def test_a_task_whose_callback_is_of_no_known_type_is_not_run(tasks, perform_mes
     assert tasks.seen == []
 
 
-@pytest.mark.parametrize("task_id", [None, "order-7"])
 @pytest.mark.parametrize("is_chord", [False, True])
-def test_a_revoked_step_does_not_run_when_it_is_sent_weeks_later(app, tasks, is_chord, task_id):
+def test_a_revoked_step_does_not_run_when_it_is_sent_weeks_later(app, tasks, is_chord):
     first = tasks.add.s(1, 1).set(countdown=21 * 86400)
     with Sandbox(app) as sandbox:
-        result = ((group(first, first) if is_chord else first) | tasks.keep.s()).apply_async(task_id=task_id)
+        result = ((group(first, first) if is_chord else first) | tasks.keep.s()).apply_async()
         result.revoke()
         sandbox.advance("22 days")
     assert {name for name, *_ in tasks.seen} == {"add"}
+
+
+def test_an_id_of_the_caller_can_be_used_again_two_days_after_its_revocation(app, tasks):
+    with Sandbox(app) as sandbox:
+        tasks.add.apply_async((1, 1), task_id="reminder-7", countdown=60).revoke()
+        sandbox.advance("1 hour")
+        sandbox.advance("2 days")
+        tasks.keep.apply_async((1,), task_id="reminder-7")
+        sandbox.advance("1 hour")
+    assert [name for name, *_ in tasks.seen] == ["keep"]
 
 
 def test_a_task_that_was_cancelled_or_expired_revokes_what_follows(app, tasks, peek, perform_message):

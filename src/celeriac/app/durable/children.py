@@ -142,8 +142,10 @@ class WorkflowCall(WaitCall):
         try:
             workflows.check_call(self._app, self._node)
             await self._send(range(len(self._members)), progress)
-        except Exception as error:  # noqa: BLE001 - the body may catch it, and a replay must then raise it too
-            await self._retry_or_record(error)
+        except Exception as error:
+            if self.run.run.ended_by is not None:  # a time limit or a termination, which a replay would not meet
+                raise
+            await self._retry_or_record(error)  # the body may catch it, and a replay must then raise it too
 
     def _implicit_deadline(self) -> float | None:
         """Return the time after which the earliest results of a group or chord may expire, or None."""
