@@ -14,6 +14,7 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import merge_options, nearest
 from celeriac.core.schedule.ticks import Missed
 from celeriac.model.errors import CeleriacError
+from celeriac.model.tolerance import warn_no_effect
 from celeriac.schedules import BaseSchedule, clocked, crontab, maybe_schedule, schedule
 from celeriac.schedules.zones import get_zone
 
@@ -110,7 +111,7 @@ def _convert(name: Any, fields: Any, app: AppLike) -> PeriodicEntry:
         raise TypeError(f"args={args!r} is not a list or tuple")
     options = _mapping(fields, "options")
     if options:
-        _prefixed("options", merge_options, _EMPTY, options)
+        _check_options(name, options)
     policies = _EMPTY if POLICY_FIELDS.isdisjoint(fields) else _policies(fields)
     when = _schedule(fields, policies.get("timezone"), app)
     entry = PeriodicEntry(
@@ -122,6 +123,12 @@ def _convert(name: Any, fields: Any, app: AppLike) -> PeriodicEntry:
     elif isinstance(entry.schedule, schedule) and not (entry.schedule.run_every or timedelta()) > timedelta():
         raise ValueError(f"schedule={fields['schedule']!r} is not a positive interval")
     return entry
+
+
+def _check_options(name: str, options: Mapping[str, Any]) -> None:
+    _prefixed("options", merge_options, _EMPTY, options)
+    for key in sorted(POLICY_FIELDS.intersection(options)):  # not refused, because Celery runs such an entry
+        warn_no_effect(f"periodic task {name!r}: {key} has no effect in options; make it a field of the entry")
 
 
 def _policies(fields: Mapping[str, Any]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from celeriac.beat import EntryNotFound, InvalidEntry
-from celeriac.exceptions import CeleriacWarning
+from celeriac.exceptions import CeleriacWarning, NoEffectWarning
 from celeriac.schedules import crontab, schedule, solar
 
 
@@ -108,6 +108,12 @@ def test_an_invalid_field_is_refused_by_name_and_changes_nothing(world, fields, 
     with pytest.raises(InvalidEntry, match=f"'good': .*{text}"):
         schedules.edit("good", **fields)
     assert schedules.list() == before
+
+
+@pytest.mark.parametrize(("field", "value"), [("timezone", "Asia/Tokyo"), ("enabled", False), ("overlap", "skip")])
+def test_a_field_among_the_options_causes_a_warning(world, field, value):
+    with pytest.warns(NoEffectWarning, match=f"'misplaced': {field} has no effect in options"):
+        world.app.schedules.add("misplaced", "note", 5, options={field: value})
 
 
 def test_unknown_names_and_invalid_entries_in_the_code_are_reported(world):
