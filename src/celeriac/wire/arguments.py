@@ -20,7 +20,7 @@ from celeriac.model.hidden import HiddenArguments
 from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.model.ports import Serializer
 from celeriac.wire.converters import Converter, import_pydantic, make_converter, models_in
-from celeriac.wire.serialization.models import difference, holds_model, plain_value, without_input
+from celeriac.wire.serialization.models import by_name_option, difference, holds_model, plain_value, without_input
 from celeriac.wire.serialization.serializers import JSON, PickleSerializer, is_built_in, is_pickle, serializer_named
 
 _PLAIN = frozenset(
@@ -286,10 +286,11 @@ def pydantic_validators(
     validators: dict[str, Converter] = {}
     for name, annotation in hints.items():
         if (cls := _only_model(annotation, pydantic.BaseModel)) is not None:
-            make = partial(cls.model_validate, strict=is_strict, context=context)
+            make = partial(cls.model_validate, strict=is_strict, context=context, **by_name_option(cls))
             validators[name] = make if annotation is cls else _or_none(make)
         elif any(issubclass(model, pydantic.BaseModel) for model in models_in(annotation)):
-            validators[name] = partial(_type_adapter(annotation).validate_python, strict=is_strict, context=context)
+            validate = _type_adapter(annotation).validate_python
+            validators[name] = partial(validate, strict=is_strict, context=context, **by_name_option())
         elif (convert := make_converter(annotation)) is not None:
             validators[name] = convert
     return validators

@@ -81,6 +81,10 @@ class AliasedDataclass:
     count: int = Field(0, alias="n")
 
 
+class Pathed(BaseModel):
+    first: int = Field(0, validation_alias=pydantic.AliasPath("numbers", 0))
+
+
 class Holder(BaseModel):
     items: dict[str, list[Aliased]]
 
@@ -131,6 +135,7 @@ REPEATED_HOUR = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Vi
 EQUAL = {
     "secret with a serializer": (OpenLogin, OpenLogin(token="sesame")),
     "aliases": (Aliased, ALIASED),
+    "alias with a path": (Pathed, Pathed(numbers=[5])),
     "nested aliases": (Holder, Holder(items={"x": [ALIASED]})),
     "aliases of a pydantic dataclass": (AliasedDataclass, AliasedDataclass(n=4)),
     "computed field": (Computed, Computed(side=3)),
@@ -192,6 +197,38 @@ def test_a_model_arrives_equal_however_it_is_sent(app, drain, annotation, value)
         send()
     drain(app)
     assert received == [value] * len(ways)
+
+
+@pytest.mark.parametrize("option", [False, True])
+@pytest.mark.parametrize("annotation", [Aliased, Aliased | None, Aliased | int])
+def test_aliased_fields_survive_a_dump_by_name(app, drain, annotation, option):
+    def make():
+        return ALIASED
+
+    def receive(thing):
+        received.append(thing)
+
+    received = []
+    make.__annotations__ = {"return": Aliased}
+    receive.__annotations__ = {"thing": annotation}
+    task = app.task(name="receive", pydantic=option)(receive)
+    (app.task(name="make", pydantic=True)(make).s() | task.s()).delay()
+    task.delay(ALIASED.model_dump())
+    drain(app)
+    assert received == [ALIASED, ALIASED]
+
+
+def test_the_option_pydantic_calls_a_model_validate_that_has_fewer_options(app):
+    class Own(BaseModel):
+        number: int
+
+        @classmethod
+        def model_validate(cls, obj, *, strict=None, context=None):
+            return super().model_validate({"number": obj["number"] + 1}, strict=strict, context=context)
+
+    task, received = receiver(app, Own, pydantic=True)
+    task.apply((None, {"number": 1}), throw=True)
+    assert received == [Own(number=2)]
 
 
 @each_changed

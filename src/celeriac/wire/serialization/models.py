@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
+import inspect
 from collections.abc import Iterable, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from functools import cache
 from typing import Any
 from uuid import UUID
 
@@ -80,14 +82,27 @@ def plain_value(value: Any) -> Any:
     return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=plain_model)
 
 
+@cache
+def by_name_option(model: Any = None) -> Mapping[str, bool]:
+    """Return the option with which validation also reads an aliased field by its name, as ``model_dump()`` writes it.
+
+    It is empty before pydantic 2.11, and for a `model` that overrides ``model_validate`` without it, as SQLModel does.
+    """
+    if model is None:
+        is_known = "validate_by_name" in importlib.import_module("pydantic_core").CoreConfig.__annotations__
+    else:
+        is_known = "by_name" in inspect.signature(model.model_validate).parameters
+    return {"by_name": True} if is_known else {}
+
+
 def pydantic_from_plain(validator: Any, data: Any) -> Any:
     """Validate `data` with a pydantic validator or type adapter. Raises ValueError that names fields, never values."""
     core = importlib.import_module("pydantic_core")
     try:
         if holds_model(data):  # the serializer has kept the instances
-            return validator.validate_python(data)
+            return validator.validate_python(data, **by_name_option())
         # Strict models accept a string for a date only from JSON.
-        return validator.validate_json(core.to_json(data))
+        return validator.validate_json(core.to_json(data), **by_name_option())
     except core.ValidationError as exc:
         wrong = [f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in exc.errors()[:_ERRORS_SHOWN]]
         raise ValueError("; ".join(wrong)) from None
