@@ -516,14 +516,17 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     def forget(self) -> None:
         """Delete the stored results of this task and its parents. Their state becomes PENDING again."""
-        lineage, before = self._lineage()
+        lineage: list[AsyncResult[Any]] = [self]
+        for parent in self.parents():
+            if isinstance(parent, AsyncResult):
+                lineage.append(parent)
+            else:
+                parent.forget()
         for result in lineage:
             result._final = None  # noqa: SLF001 - same class
         ids = [result.id for result in lineage]
         self.app.result_consumer.backend().forget(ids)
         forget_calls(self.app, ids)
-        if before is not None:
-            before.forget()
 
     def revoke(
         self,

@@ -221,3 +221,13 @@ def test_a_header_task_is_released_without_records_while_the_chord_store_is_unav
     assert (ended.records, ended.follow_ups) == ((), ())
     assert isinstance(ended.verdict, Release)
     assert result.state == "PENDING"
+
+
+def test_forget_reaches_the_steps_before_a_group(app, tasks, drain):
+    add = tasks.add
+    result = (add.s(1, 1) | group(add.s(1), add.s(2)) | add.si(1, 2) | group(add.s(3), add.s(4)) | add.si(3, 4)).delay()
+    drain(app)
+    ids = [leaf.id for leaf in (result, *result.leaves_before())]
+    assert [app.AsyncResult(each).state for each in ids] == ["SUCCESS"] * 7
+    result.forget()
+    assert [app.AsyncResult(each).state for each in ids] == ["PENDING"] * 7
