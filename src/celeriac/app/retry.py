@@ -182,7 +182,9 @@ def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException |
 def raise_original(exc: BaseException | None, current: BaseException | None) -> NoReturn:
     """Raise `exc`, else the exception being handled, else Retry. Used when a directly called task cannot be retried."""
     if exc is None and current is None:
-        raise Retry("Task can be retried", None)
+        again = Retry("Task can be retried", None)
+        again._has_no_run = True  # noqa: SLF001 - not part of the public exception
+        raise again
     if exc is None or exc is current:
         assert current is not None
         raise current

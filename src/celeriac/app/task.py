@@ -581,7 +581,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         request = self.request
         target = task_id or request.id
         if target is None:
-            raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run")
+            raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run and on other threads")
         if is_in_dry_run():
             return
         own = request if target == request.id else None

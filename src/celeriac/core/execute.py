@@ -34,6 +34,11 @@ _PACKAGE = __name__.partition(".")[0]
 _LINKS_MAX = 100
 """The maximum number of chained exceptions to release. Chains are rarely longer than ten."""
 
+_E_RETRY_WITHOUT_RUN = (
+    "retry() has sent nothing, because it was called on another thread or in a task that was called as a function; "
+    "call it on the running task, in that task's own thread"
+)
+
 _INTERRUPTIONS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
 
 _GROUPS: tuple[type[BaseException], ...] = tuple(
@@ -165,6 +170,10 @@ def run_body(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
     """Return the outcome of a body that raised `error`."""
+    if isinstance(error, Retry) and error._has_no_run:  # noqa: SLF001 - not part of the public exception
+        failure = RuntimeError(_E_RETRY_WITHOUT_RUN)  # nothing was sent, so the state RETRY would never end
+        failure.__cause__ = error
+        error = failure
     cause: BaseException = error
     if isinstance(error, Suspended) and error.messages:
         return Outcome(states.SUSPENDED, raised=error, runtime_s=runtime_s)

@@ -231,6 +231,9 @@ class Retry(TaskPredicate):
         when: The delay in seconds, or the time of the retry.
     """
 
+    _has_no_run = False
+    """Whether `Task.retry` has raised it without a run to repeat."""
+
     def __init__(
         self,
         message: str | None = None,

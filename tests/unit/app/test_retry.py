@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timezone
 
 import pytest
@@ -306,3 +307,23 @@ def test_a_retry_with_a_wrong_option_is_a_failure_that_names_it(app, drain):
     drain(app)
     assert result.state == "FAILURE"
     assert "priority=99" in str(result.get(timeout=1, propagate=False))
+
+
+@pytest.mark.parametrize("place", ["thread", "direct call"])
+def test_a_retry_that_has_no_run_to_repeat_fails_the_task_that_it_ends(app, drain, place):
+    @app.task(bind=True)
+    def inner(self):
+        raise self.retry(countdown=0)
+
+    @app.task(bind=True)
+    def outer(self):
+        if place == "direct call":
+            inner()
+        with ThreadPoolExecutor(1) as threads:
+            threads.submit(self.retry, countdown=0).result()
+
+    sent = outer.delay()
+    assert [ended.state for ended in drain(app)] == ["FAILURE"]
+    for result in (sent, outer.apply()):
+        with pytest.raises(RuntimeError, match="has sent nothing"):
+            result.get(timeout=1)
