@@ -604,10 +604,13 @@ class Celeriac(MissingAttributeHints):
             setup_django()
             len(self.conf)  # reads the configuration
             import_modules.send_or_raise(self)
-        for module in (*self.conf["imports"], *self.conf["include"]):
-            importlib.import_module(module)
-        for discovery in self._discoveries:
-            discovery.load()
+        try:
+            for module in (*self.conf["imports"], *self.conf["include"]):
+                importlib.import_module(module)
+            for discovery in self._discoveries:
+                discovery.load()
+        except SystemExit as exc:  # it would end a worker without a word, perhaps with status 0
+            raise ImportError(f"a task module called exit({exc.code!r}) while it was imported") from exc
         return self.tasks
 
     @property

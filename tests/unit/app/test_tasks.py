@@ -534,3 +534,15 @@ def test_an_assigned_base_class_applies_to_earlier_and_later_tasks_without_their
     assert awaited.apply().get() == "value"
     with pytest.raises(TypeError, match=r"app\.Task must be a subclass of celeriac\.Task"):
         app.Task = object
+
+
+@pytest.mark.parametrize("is_discovered", [False, True])
+def test_a_task_module_that_exits_is_an_import_error(app, tmp_path, monkeypatch, is_discovered):
+    (tmp_path / "script_that_exits.py").write_text("import sys\nsys.exit(0)\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    if is_discovered:
+        app.autodiscover_tasks(["script_that_exits"])
+    else:
+        app.conf.include = ["script_that_exits"]
+    with pytest.raises(ImportError, match=r"called exit\(0\)"):
+        app.load_tasks()
