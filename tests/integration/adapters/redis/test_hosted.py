@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from celeriac import Celeriac
+from celeriac import Celeriac, chord
 from celeriac.adapters.redis import wakeups
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
@@ -134,6 +134,16 @@ def test_a_consumer_without_channels_polls_and_subscribes_once(make_redis, open_
         assert received(taker, ["q"], polls=True) == [name]
         taker.wakeups.listen(())
     assert caplog.text.count("cannot subscribe to wakeups") == 1
+
+
+def test_a_worker_without_channels_stores_results_and_continues_workflows(make_redis, start):
+    url = make_redis(users={"app": "on >secret ~* resetchannels +@all"}).url()
+    start(url, backend=url)
+    with Celeriac("client", broker=url, backend=url, set_as_current=False) as app:
+        echo = app.signature("jobs.echo")
+        result = chord([echo.clone((1,)), echo.clone((2,))], echo).delay()
+        eventually(result.ready)
+        assert result.result == [1, 2]
 
 
 def test_an_idle_consumer_keeps_its_lists_registered_for_wakeups(open_broker, outside, monkeypatch):

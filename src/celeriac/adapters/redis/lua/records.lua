@@ -46,7 +46,7 @@ local function publish_record(key, value)
       end
     end
   end
-  redis.call('PUBLISH', key, value)
+  redis.pcall('PUBLISH', key, value) -- ACL rules may forbid the channel, and an error would leave a commit half done
 end
 
 -- Store a record unconditionally for `ms` milliseconds ('0' for no expiry) and publish it.
