@@ -111,7 +111,7 @@ class RedisExchanges(Topology):
         self._declared: set[str] = set()
         self._generation = -1
         self._own: dict[str, Queue] = {}
-        """The broadcast queues of this process."""
+        """The broadcast queues of this process, and the named queues on fanout exchanges that it consumes."""
         self._transient: set[str] = set()
         self._renew_at = 0.0
 
@@ -237,6 +237,11 @@ class RedisExchanges(Topology):
             self._renew(queue)
         else:
             self._write(c for exchange, key, _ in queue.all_bindings for c in self._bind(exchange, key, queue.name))
+            if any(exchange.type == _FANOUT for exchange, _, _ in queue.all_bindings):
+                # Only a worker asks for copies. Celery's workers read the channel, and would never empty the list.
+                self._write(command[1:] for command in self._keys.declaration(queue.name))
+                self._own[queue.name] = queue
+                self._renew(queue)
 
     def queue_declaration(self, queue: str) -> Queue:
         """Return the configured declaration of a queue, or the default one if the settings do not name it."""
@@ -263,6 +268,8 @@ class RedisExchanges(Topology):
         keys = self._keys
         life_s = queue.expires or _FOR_EVER_S
         for exchange, _, _ in queue.all_bindings:
+            if not queue.is_broadcast and exchange.type != _FANOUT:
+                continue
             script_keys = (keys.binding(exchange.name), keys.replies, keys.binding_deadlines)
             for key in ("", self._entities().default_routing_key):
                 member = encode_binding(key, queue.name, keys.sep)

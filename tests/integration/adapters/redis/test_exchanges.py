@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from celeriac import Broadcast, Celeriac, Exchange, Queue
+from celeriac import Binding, Broadcast, Celeriac, Exchange, Queue
 from celeriac.adapters.redis import diagnostics, exchanges
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.exceptions import BrokerRejected
@@ -92,6 +92,21 @@ def test_a_task_reaches_every_queue_that_its_key_matches(app, serve):
     assert taken(broker, "orders") == ["one", "three"]
     assert taken(broker, "audit") == ["one", "two", "three"]
     assert taken(broker, "plain") == ["four"]
+
+
+def test_a_fanout_exchange_reaches_its_named_queues(make_app, serve, outside):
+    events = Exchange("events", "fanout")
+    both = Queue("index", [Binding(events), Binding(TASKS, "index.#")])
+    settings = {"task_queues": [*queues(), Queue("mail", events), both]}
+    broker, _ = serve(**settings)
+    app = make_app(**settings)
+    app.send_task("one", exchange="events")
+    app.send_task("two", queue="mail")
+    make_app(task_queues=None).send_task("three", exchange="events", routing_key="any")
+    app.send_task("four", exchange="tasks", routing_key="orders.eu")
+    assert [taken(broker, name) for name in ("mail", "index")] == [["one", "two", "three"]] * 2
+    assert taken(broker, "orders") == ["four"]
+    assert {b"mail", b"index"} <= outside.smembers("celeriac:1:queues")
 
 
 def test_a_client_without_these_settings_finds_what_workers_have_bound(make_app, serve):
