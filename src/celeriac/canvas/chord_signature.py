@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 from msgspec.structs import replace
 
 from celeriac.canvas.mapping import as_node, signature_if_task
-from celeriac.canvas.primitives import collect_parts, find_app, group
-from celeriac.canvas.signature import Signature
+from celeriac.canvas.primitives import collect_parts, group
+from celeriac.canvas.signature import Signature, find_app
 from celeriac.canvas.streaming import HeaderSource, stream_chord
 from celeriac.client.other_brokers import broker_choice
 from celeriac.client.producer import current_batch

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
 from celeriac.canvas.mapping import as_node
-from celeriac.canvas.primitives import find_app, group
-from celeriac.canvas.signature import Signature, TypedTask
+from celeriac.canvas.primitives import group
+from celeriac.canvas.signature import Signature, TypedTask, find_app
 from celeriac.client.protocols import AppLike
 from celeriac.model.canvas import Node
 from celeriac.result import GroupResult

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
-from celeriac.canvas.signature import Signature
+from celeriac.canvas.signature import Signature, find_app
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.core.workflow.build import new_chain
@@ -235,12 +235,3 @@ def collect_parts(tasks: tuple[Any, ...]) -> tuple[Any, ...]:
             raise TypeError(f"{parts[0]!r} is not a signature or a list of signatures; create one with task.s()")
         return tuple(map(signature_if_task, parts[0]))
     return parts
-
-
-def find_app(parts: Iterable[Any]) -> AppLike | None:
-    """Return the app of the first part that is bound to one, or None."""
-    for part in parts:
-        app: AppLike | None = getattr(part, "_app", None)
-        if app is not None:
-            return app
-    return None

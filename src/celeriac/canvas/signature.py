@@ -6,7 +6,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar, cast, overload
@@ -17,6 +18,7 @@ from celeriac._state import get_current_app
 from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
 from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
+from celeriac.client.blocking import count_internal_frames
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.core.workflow.build import concatenate
@@ -33,8 +35,10 @@ from celeriac.model.canvas import (
     parts_of,
     set_immutable,
 )
+from celeriac.model.errors import NoEffectWarning
 from celeriac.model.ids import new_id
 from celeriac.result import AsyncResult
+from celeriac.settings.adapters import broker_url
 from celeriac.wire.signatures import KEYS
 
 if TYPE_CHECKING:
@@ -319,8 +323,7 @@ class Signature(NodeMapping, Generic[R_co]):
         other = signature_if_task(other)
         if not isinstance(other, Mapping):
             return NotImplemented
-        app = self._app if self._app is not None else getattr(other, "_app", None)
-        return Signature.of(concatenate(self.node, as_node(other)), app)
+        return Signature.of(concatenate(self.node, as_node(other)), find_app((self, other)))
 
     def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
         """Treat ``a |= b`` as ``a = a | b``, leaving the original signature unchanged."""
@@ -507,3 +510,26 @@ def _with_options(node: Node, options: Mapping[str, Any], *, replace_links: bool
 
 def _unpickled(mapping: Mapping[str, Any]) -> Signature[Any]:
     return Signature.from_dict(mapping)
+
+
+def find_app(parts: Iterable[Any]) -> AppLike | None:
+    """Return the app of the first part that is bound to one, or None. Warn of parts that lose their own app's routing."""
+    found: AppLike | None = None
+    for part in parts:
+        app: AppLike | None = getattr(part, "_app", None)
+        if found is None:
+            found = app
+        if app is None or app == found:  # either may be a proxy
+            continue
+        if not _names_queues(part.node) or broker_url(app.conf) != broker_url(found.conf):
+            warnings.warn(
+                f"{part.task} belongs to another app than the first task of its workflow, so its own app's broker and "
+                "routes have no effect; use one broker, and name the queue with .set(queue=...)",
+                NoEffectWarning,
+                stacklevel=count_internal_frames() + 1,
+            )
+    return found
+
+
+def _names_queues(node: Node) -> bool:
+    return "queue" in node.options or (not isinstance(node, Leaf) and all(map(_names_queues, parts_of(node))))

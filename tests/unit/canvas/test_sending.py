@@ -6,6 +6,7 @@ import asyncio
 import json
 import pickle
 import threading
+from operator import or_
 
 import pytest
 
@@ -418,3 +419,17 @@ def test_a_map_warns_of_an_option_that_does_not_hold_for_its_items(app, make, op
     with pytest.warns(NoEffectWarning, match=f"render: .* without its {next(iter(option))}") as caught:
         make(render).delay()
     assert caught[0].filename == __file__
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("combine", [group, chain, or_, lambda first, second: chord([first], second)])
+def test_a_part_that_loses_the_routing_of_its_own_app_is_warned_of(app, tasks, combine):
+    with (
+        Celeriac("near", broker=app.conf.broker_url, task_default_queue="near", set_as_current=False) as near,
+        Celeriac("far", broker="memory://far", set_as_current=False) as far,
+    ):
+        for part in (near.signature("their.task"), far.signature("their.task", queue="far")):
+            with pytest.warns(NoEffectWarning, match=r"their\.task belongs to another app"):
+                combine(tasks.add.s(1, 1), part)
+        routed = near.signature("their.task", queue="near")
+        assert combine(tasks.add.s(1, 1), routed | routed).app is app
