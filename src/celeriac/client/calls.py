@@ -80,7 +80,7 @@ def make_call(
         shield.mine.enter()
     try:
         if defaults.task in MAP_TASKS:
-            options = map_options(app, kwargs, options)
+            options = map_options(app, defaults.task, kwargs, options)
         elif options and options.get("route_name"):
             options = routed_as(app, options["route_name"], args, kwargs, override_route(defaults.own, options))
         chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)

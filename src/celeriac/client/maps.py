@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 from celeriac.client.options import explicit_option, resolve_options_by_name
@@ -17,17 +16,30 @@ _OF_MESSAGES = (*_LIMITS, "autoretry_for", "unique_for", "debounce")
 """The task options that apply only to a call with a message of its own."""
 
 
-def map_options(app: AppLike, kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the options that send a map to the queue of its task, and warn of what does not hold for the items."""
+def map_options(
+    app: AppLike, map_name: str, kwargs: Mapping[str, Any], options: Mapping[str, Any]
+) -> Mapping[str, Any]:
+    """Return the options that send a map to the queue of its task, and warn of what does not hold for the items.
+
+    A route that names the map itself, such as ``celery.starmap``, comes first, as it does for Celery's chunks.
+    """
     signature = kwargs.get("task")
     name = signature.get("task") if isinstance(signature, Mapping) else None
     if not isinstance(name, str):
         return options
     if (task := app.tasks.get(name)) is not None:
         _warn_of_unused_options(task)
-    with suppress(Exception):  # a router function may need the arguments of a single call
+    if map_name in resolve_options_by_name(app, map_name).send.router.exact_names():
+        return options
+    try:
         return routed_as(app, name, (), {}, options)
-    return options
+    except Exception as error:  # noqa: BLE001 - a router function may need the arguments of a single call
+        if not _ADDRESS.intersection(options):
+            warn_no_effect(
+                f"{name}: map, starmap and chunks ask task_routes without arguments, which raised {error!r}, so the "
+                "task's route has no effect; name the queue with .set(queue=...)"
+            )
+        return options
 
 
 def routed_as(
@@ -46,5 +58,5 @@ def _warn_of_unused_options(task: TaskLike) -> None:
     if unused:
         warn_no_effect(
             f"{task.name}: map, starmap and chunks call the task as a function, without its {', '.join(unused)}; "
-            "send a group instead"
+            "if the items need that, send a group"
         )

@@ -366,7 +366,12 @@ def test_celery_differs_only_as_listed(theirs: EndingSite, cell: Cell) -> None:
     # Its main process calls the hooks of a task that it stops while the child is still unwinding.
     is_ordered = cell.pool != "prefork" or cell.ending not in (HARD, COLD, COLD_EARLY)
     with theirs.isolating_failure():
-        Call(theirs, cell).check(cell.expected(DEVIATIONS + CELERY), is_ordered=is_ordered)
+        call = Call(theirs, cell)
+        if cell.ending in (COLD, COLD_EARLY):
+            # Its signal handler runs in whatever code is running, and takes another course during the receipt of a
+            # message. Nothing shows when the worker has become idle.
+            time.sleep(LIMIT_S)
+        call.check(cell.expected(DEVIATIONS + CELERY), is_ordered=is_ordered)
 
 
 def test_the_sample_has_every_pool_and_every_ending() -> None:

@@ -376,6 +376,10 @@ def test_chord_registration_does_not_block_the_event_loop(app, tasks, drain, mon
     assert threading.get_ident() not in threads
 
 
+def route_by_argument(name, args, *_, **__):
+    return f"gpu{args[0]}" if name == "render" else None
+
+
 MAPS = {
     "map": lambda task: task.map([1]),
     "starmap": lambda task: task.starmap([(1,)]),
@@ -393,7 +397,8 @@ MAPS = {
         ({"render": "other"}, "gpu", None, "gpu"),
         ({"render": "gpu"}, "gpu", "given", "given"),
         ({"celery.*map": "maps"}, None, None, "maps"),
-        (lambda name, args, *_, **__: f"gpu{args[0]}" if name == "render" else None, None, None, "celery"),
+        ({"celery.map": "maps", "celery.starmap": "maps", "render": "gpu"}, "mail", None, "maps"),
+        (route_by_argument, None, "given", "given"),
     ],
 )
 def test_a_map_goes_to_the_queue_of_its_task(app, peek, make, routes, own, given, queue):
@@ -401,6 +406,14 @@ def test_a_map_goes_to_the_queue_of_its_task(app, peek, make, routes, own, given
     render = app.task(lambda _: None, name="render", queue=own)
     make(render).apply_async(queue=given)
     assert len(peek(app, queue)) == 1
+
+
+@pytest.mark.parametrize("make", MAPS.values(), ids=MAPS)
+def test_a_map_warns_of_a_router_that_needs_arguments(app, peek, make):
+    app.conf.task_routes = route_by_argument
+    with pytest.warns(NoEffectWarning, match="without arguments, which raised IndexError"):
+        make(app.task(lambda _: None, name="render")).delay()
+    assert len(peek(app, "celery")) == 1
 
 
 def test_route_name_selects_the_route_of_another_task(app, peek):

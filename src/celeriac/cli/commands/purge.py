@@ -24,6 +24,10 @@ from celeriac.operations.clearing import StoreClearing
 from celeriac.operations.durable_messages import may_have_waiting_tasks
 
 _LISTED_MAX = 20
+_NO_CLEAN_UP = (
+    "A durable task that waits in these queues does not clean up, even if it has been revoked. "
+    "To let it, revoke it and wait until a worker has ended it."
+)
 _EPILOG = """
 \b
 Examples:
@@ -62,8 +66,8 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
     names = app.worker_config(**chosen).queues  # those that a worker with these options would consume from
     queues = open_operations(app).queues
     waiting = {depth.queue: depth.waiting for depth in queues.list()}
-    if queues.can_search() and may_have_waiting_tasks(app):
-        click.echo("A durable task that waits in these queues does not clean up. To let it, revoke it first.", err=True)
+    if may_have_waiting_tasks(app):
+        click.echo(_NO_CLEAN_UP, err=True)
     if not params["force"]:
         total = sum(waiting.get(name, 0) for name in names)
         confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")

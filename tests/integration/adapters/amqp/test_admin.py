@@ -17,6 +17,7 @@ from celeriac.adapters.amqp.consumer.dispatch import DELIVERY_COUNT_LIMIT
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.filesystem.backend import FileBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.cli import main
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
 from support.servers.rabbit import Vhost
@@ -344,6 +345,13 @@ def test_a_purge_deletes_the_tasks_that_a_worker_skips_for_its_full_pool(rabbit_
         app.send_task("process_jobs.raises", ("later", "ValueError"))
         eventually(lambda: lines(tmp_path / "later"))
         assert len(lines(tmp_path / "runs")) == 21 - sum(counts)
+
+
+def test_the_command_purge_warns_of_durable_tasks(rabbit_vhost: Vhost, capsys: pytest.CaptureFixture[str]):
+    with Celeriac(broker=rabbit_vhost.url(), set_as_current=False) as app:
+        app.task(lambda: None, name="order", durable=True, shared=False)
+        assert main(["purge"], app=app) != 0
+    assert "does not clean up, even if it has been revoked" in capsys.readouterr().err
 
 
 def test_classic_delay_queues_get_a_notice():
