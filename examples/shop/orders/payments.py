@@ -8,6 +8,9 @@ from django.conf import settings
 
 TIMEOUT_S = 20
 
+# `httpx.post` would load the certificates for each request, and keep them in memory until a garbage collection.
+_client = httpx.Client(timeout=TIMEOUT_S)
+
 
 class ProviderUnavailable(Exception):
     """Try again with the same key. The request may have been carried out."""
@@ -29,9 +32,7 @@ def refund(reference: str, key: str) -> None:
 
 def _post(path: str, body: dict[str, str], key: str) -> None:
     try:
-        response = httpx.post(
-            settings.PAYMENT_URL + path, json=body, headers={"Idempotency-Key": key}, timeout=TIMEOUT_S
-        )
+        response = _client.post(settings.PAYMENT_URL + path, json=body, headers={"Idempotency-Key": key})
     except httpx.TransportError as error:
         raise ProviderUnavailable(repr(error)) from error
     if response.status_code == HTTPStatus.TOO_MANY_REQUESTS or response.is_server_error:

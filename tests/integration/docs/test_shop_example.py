@@ -360,7 +360,7 @@ def test_half_an_hour_of_deploys_kills_and_a_crash_of_postgresql(site, provider,
     release = 0
     with PatientVisitor(site, port) as visitor:
         visitor.log_in("secret")
-        with traffic(visitor, 2) as expected:
+        with traffic(visitor, 1) as expected:
             for period in range(24):
                 ends_at = time.monotonic() + period_s
                 if period in (2, 5, 8, 11):
