@@ -109,6 +109,8 @@ def _parse(data: bytes) -> Any:
             value = json.loads(text)
         if "\\ud" in text or "\\uD" in text:
             encode(value)  # refuses a lone surrogate
+    except json.JSONDecodeError as exc:  # its text can be invalid on PyPy 7.3.19, and then cannot be formatted
+        raise DecodeError(f"JSON is malformed: invalid character (byte {exc.pos})") from None
     except ValueError as exc:
         raise DecodeError(f"JSON is malformed: {exc}") from None
     return value

@@ -10,6 +10,7 @@ import pytest
 
 from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.shield import Guard, InterruptPhase, shield
+from celeriac.system.interpreter import IS_PYPY
 
 
 class BrokenIn(Exception):
@@ -21,6 +22,8 @@ def nothing_pending() -> Iterator[None]:
     """An exception that was sent to a thread which ended first leaves CPython 3.11 looking for it for ever, and a
     profiler that is set later in this process never gets past its first call. One that arrives ends that."""
     yield
+    if IS_PYPY:
+        return
     with pytest.raises(BrokenIn):
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(threading.get_ident()), ctypes.py_object(BrokenIn))
         for _ in range(1000):

@@ -11,6 +11,7 @@ import sys
 import threading
 from concurrent.futures import Future
 from contextvars import ContextVar, Token
+from traceback import walk_tb
 from typing import Any
 
 from msgspec import Struct
@@ -64,8 +65,12 @@ class Branch(Struct, eq=False):
         if task is None or isinstance(task, threading.Thread) or self.is_in_task_group:
             return False
         error = task.exception() if task.done() and not task.cancelled() else None
-        traceback = error.__traceback__ if isinstance(error, Cancelled) else None
-        return traceback is not None and traceback.tb_frame.f_code is getattr(task.get_coro(), "cr_code", None)
+        if not isinstance(error, Cancelled):
+            return False
+        # Where asyncio's Task is not compiled, as on PyPy, its own frames are in the traceback too.
+        frames = (frame for frame, _ in walk_tb(error.__traceback__))
+        first_code = next((each.f_code for each in frames if each.f_globals.get("__name__") != "asyncio.tasks"), None)
+        return first_code is getattr(task.get_coro(), "cr_code", None)
 
 
 class Use(Struct, eq=False):
