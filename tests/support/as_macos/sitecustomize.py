@@ -3,6 +3,7 @@
 The kernel and the libraries stay those of Linux. `sys.platform` is kept, so that psutil works, as it does on a Mac.
 """
 
+import ctypes
 import fcntl
 import os
 import select
@@ -21,3 +22,14 @@ for _module, _prefixes in _LINUX_ONLY:
 
 _system = os.uname()
 os.uname = lambda: os.uname_result(("Darwin", *_system[1:]))
+
+
+def _sysctlbyname(name, text, *_):
+    if name != b"kern.bootsessionuuid":
+        return -1
+    with open("/proc/sys/kernel/random/boot_id", "rb") as file:  # noqa: PTH123 - pathlib is slow to import
+        text.value = file.read().strip()
+    return 0
+
+
+ctypes.CDLL.sysctlbyname = staticmethod(_sysctlbyname)

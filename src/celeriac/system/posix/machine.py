@@ -3,15 +3,36 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from functools import partial
 
-from celeriac.system.posix.proc import read_proc
+from celeriac.system.posix.proc import IS_MACOS, read_proc
 from celeriac.system.readings import Mount, mounts
 
+_CLOCK_UPTIME_RAW = 8
+"""The clock of macOS that stops while the machine sleeps, as Linux's monotonic clock does."""
+_UPTIME_CLOCK = _CLOCK_UPTIME_RAW if sys.platform == "darwin" else time.CLOCK_MONOTONIC
+_SYSCTL_BYTES_MAX = 128
+
+
+def _read_sysctl(name: bytes) -> str | None:
+    """Return a text variable of the kernel of macOS, or None."""
+    if not IS_MACOS:
+        return None
+    import ctypes
+
+    text = ctypes.create_string_buffer(_SYSCTL_BYTES_MAX)
+    size = ctypes.c_size_t(_SYSCTL_BYTES_MAX)
+    read = getattr(ctypes.CDLL(None), "sysctlbyname", None)
+    if read is None or read(name, text, ctypes.byref(size), None, ctypes.c_size_t(0)) != 0:
+        return None
+    return text.value.decode()
+
+
 SYSTEM_NAME = os.uname().sysname
-BOOT_ID = (read_proc("sys/kernel/random/boot_id") or "unknown").strip()
-now = partial(time.clock_gettime, time.CLOCK_REALTIME if BOOT_ID == "unknown" else time.CLOCK_MONOTONIC)
+BOOT_ID = (read_proc("sys/kernel/random/boot_id") or _read_sysctl(b"kern.bootsessionuuid") or "unknown").strip()
+now = partial(time.clock_gettime, time.CLOCK_REALTIME if BOOT_ID == "unknown" else _UPTIME_CLOCK)
 
 # On these file systems, locks and shared memory are not coherent between machines. SQLite's WAL needs both.
 _NETWORK = frozenset(
