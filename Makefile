@@ -201,7 +201,7 @@ test-pypy: $(STAMP) servers ## the unit and portable tests and real workers on P
 	$(PYTEST) --timeout $(PYPY_TEST_LIMIT_S) tests/pypy
 	$(PYPY_TEST) tests/portable
 	$(PYPY_TEST) tests/golden tests/unit --ignore tests/unit/pools
-	$(PYPY_TEST) tests/unit/pools # alone, because each child that starts walks the heap of the test process
+	$(PYPY_TEST) tests/unit/pools # alone, because it forks the test process hundreds of times
 
 .PHONY: adapter-venvs
 adapter-venvs: $(STAMP)

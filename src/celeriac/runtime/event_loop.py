@@ -70,12 +70,18 @@ class ProcessLoop:
         return is_own and (self._loop is None or not self._loop.is_running())
 
     @contextmanager
-    def starting(self) -> Iterator[None]:
-        """Make the loop asyncio's current one. If the block sets another, that becomes the loop of the process."""
+    def starting(self, *, is_empty: bool) -> Iterator[None]:
+        """Make the loop asyncio's current one. If the block sets another, that becomes the loop of the process.
+
+        If the block `is_empty`, the references to the loop are not counted, which takes seconds on PyPy.
+        """
         self._owner = threading.get_ident()
         if "asyncio" in sys.modules:
             self._adopt_current()
             sys.modules["asyncio"].set_event_loop(self.get())
+        if is_empty:
+            yield
+            return
         loop = self._loop
         references = reference_count(loop)
         yield

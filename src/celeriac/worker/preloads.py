@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -26,6 +27,11 @@ def with_preloads(config: WorkerConfig, tasks: Mapping[str, Runnable]) -> Worker
             chosen.setdefault(pool_name, []).append(name)
     pools = tuple(replace(pool, on_demand=False) if pool.name in chosen else pool for pool in config.policy.pools)
     return replace(config, preloads=chosen, policy=replace(config.policy, pools=pools))
+
+
+def preload_of(config: WorkerConfig, tasks: Mapping[str, Runnable], pool: str) -> Callable[[], None] | None:
+    """Return `load_preloads` for a pool, or None if the pool has none."""
+    return partial(load_preloads, config, tasks, pool) if config.preloads.get(pool) else None
 
 
 def load_preloads(config: WorkerConfig, tasks: Mapping[str, Runnable], pool: str) -> None:

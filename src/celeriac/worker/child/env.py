@@ -64,8 +64,8 @@ class ProcessEnv:
         self.propagates: tuple[type[BaseException], ...] = ()
         """`Run.propagates` of every run."""
         self.on_record: OnRecord | None = None
-        self.preload: Callable[[], None] = lambda: None
-        """Calls the preloads of the process's pool."""
+        self.preload: Callable[[], None] | None = None
+        """Calls the preloads of the process's pool, if it has any."""
         self.has_blocked_thread = False
         """Whether an interrupted task has left a blocked thread, so that the process must be replaced."""
         self.slots: list[ExecutionSlot] = []

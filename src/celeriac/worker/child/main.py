@@ -45,7 +45,7 @@ from celeriac.worker.child.inspection import start_inspector
 from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.log import name_in_log
-from celeriac.worker.preloads import load_preloads
+from celeriac.worker.preloads import preload_of
 from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, end_helper_processes, reset_signals_in_forks
 from celeriac.worker.shared_signals import restored_on_reset
 from celeriac.worker.stacks import CHILD_STACKS_SIGNAL, log_stacks
@@ -122,7 +122,7 @@ def run_child(
     slot_ref = SlotRef(slot_table, position.record)
     start_inspector(env, sockets, slot_ref, position.node_pid)
     policy = next(pool for pool in config.policy.pools if pool.name == position.pool)
-    env.preload = partial(load_preloads, config, tasks, policy.name)
+    env.preload = preload_of(config, tasks, policy.name)
     if facts_of(policy).by_signal:
         with _custom_pool(policy, tasks) as custom:
             _serve_prefork(sockets, slot_ref, tasks, env, limits=limits, custom=custom)
@@ -153,7 +153,7 @@ def serve_in_main(
     """
     env = make_env(config, tasks, slot_ref.slot_table.is_stopping)
     policy = config.policy.pools[0]
-    env.preload = partial(load_preloads, config, tasks, policy.name)
+    env.preload = preload_of(config, tasks, policy.name)
     start_inspector(env, sockets, slot_ref)
     if not config.is_solo:
         _serve_slots(sockets, slot_ref, tasks, env, limits=ChildLimits(), policy=policy, on_start=on_start)

@@ -15,7 +15,7 @@ from celeriac.worker.agents import flush_agents
 
 
 @contextmanager
-def process_signals(hostname: str, preload: Callable[[], None]) -> Iterator[None]:
+def process_signals(hostname: str, preload: Callable[[], None] | None) -> Iterator[None]:
     """Enclose the block in which a child serves jobs.
 
     Before it come `worker_process_init` and `preload`. After it, the preloads are unloaded and `worker_process_shutdown`
@@ -23,9 +23,10 @@ def process_signals(hostname: str, preload: Callable[[], None]) -> Iterator[None
     """
     exitcode = 1
     try:
-        with process_loop.starting():
+        with process_loop.starting(is_empty=preload is None and not worker_process_init.has_listeners(hostname)):
             worker_process_init.send(hostname)
-            preload()
+            if preload is not None:
+                preload()
         if "asyncio" in sys.modules and not has_green_threads():
             from celeriac.execution.thread_calls import track_thread_calls_of_all_loops  # lazily: it loads asyncio
 
