@@ -137,4 +137,7 @@ class StoreTestBase:
 
 def held_resources() -> tuple[int, int]:
     """Return the number of open file descriptors and the number of running threads."""
-    return descriptor_count(), threading.active_count()
+    try:
+        return descriptor_count(), threading.active_count()
+    except FileNotFoundError as error:
+        pytest.skip(f"descriptors cannot be counted without {error.filename}")

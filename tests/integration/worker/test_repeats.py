@@ -165,9 +165,10 @@ def test_an_at_most_once_task_fails_when_its_child_is_killed(site: RepeatSite):
 
 def test_a_killed_worker_is_logged_and_its_at_most_once_task_is_not_repeated(site: RepeatSite):
     victim = site.live_worker()
+    node = victim.node  # without /proc this skips, which must not leave the worker busy
     once, result = site.send_held("hold_once"), site.send_held()
     # The node first: it must not see its children die.
-    os.kill(victim.node, signal.SIGSTOP)
+    os.kill(node, signal.SIGSTOP)
     victim.kill_all()
     if site.kind == "redis":
         site.end_leases()
@@ -180,8 +181,8 @@ def test_a_killed_worker_is_logged_and_its_at_most_once_task_is_not_repeated(sit
 
 def test_a_lost_lease_is_logged_by_both_workers(site: RepeatSite):
     victim = site.live_worker()
-    result = site.send_held()
     node = victim.node
+    result = site.send_held()
     stop_between_writes(node, site.folder)
     if site.proxy is None:  # on RabbitMQ it might commit before it notices the loss, so there the task keeps running
         (site.folder / f"{result.id}.end").touch()

@@ -48,7 +48,7 @@ def test_on_windows_a_unc_path_is_on_a_share(path: str, is_share: bool) -> None:
 
 
 @pytest.mark.posix("reads a table of mounts")
-@pytest.mark.cpython("the mounts come from psutil")
+@pytest.mark.skipif(not mounts(), reason="psutil is missing, or finds no mounts")
 def test_a_network_file_system_is_refused_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     from celeriac.system.posix import machine
 
@@ -64,7 +64,7 @@ def test_the_mounts_include_file_systems_without_a_device_as_network_ones_are() 
 
 
 @pytest.mark.posix("reads a table of mounts")
-@pytest.mark.cpython("the mounts come from psutil")
+@pytest.mark.skipif(not mounts(), reason="psutil is missing, or finds no mounts")
 def test_a_local_file_system_is_accepted(tmp_path: Path) -> None:
     from celeriac.system.posix.machine import file_system_of
 

@@ -7,6 +7,7 @@ import json
 import logging
 import re
 import select
+import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import closing
@@ -26,7 +27,7 @@ from celeriac.worker.control.responder import ControlRequest, ControlResponder
 from celeriac.worker.control.revoked import SetQueues, StampsRevoked
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.threads import ControlListener, EventQueue, cancelled_by
-from support.paths import VECTORS
+from support.paths import HAS_PROC, VECTORS
 from support.waiting import eventually
 
 _numbers = itertools.count()
@@ -302,6 +303,7 @@ def test_a_request_with_an_unusable_pattern_gets_an_error_and_is_not_executed(co
     assert not control_node.ended
 
 
+@pytest.mark.skipif(sys.platform == "linux" and not HAS_PROC, reason="Linux reports memory only in /proc")
 def test_memsample_and_memdump_give_readable_sizes(control_node: ControlNode):
     assert re.fullmatch(r"[0-9.]+[kMG]B", control_node.ask("memsample"))
     assert control_node.ask("memdump", samples=1).count("- rss (sample): ") == 1
