@@ -6,7 +6,6 @@ The board is memory that test and child share: what a body has reached is seen w
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import faulthandler
 import mmap
 import os
@@ -238,7 +237,7 @@ ENDS: dict[str, Callable[[], Any]] = {
     "exit": lambda: (_ for _ in ()).throw(SystemExit(3)),
     "memory": lambda: (_ for _ in ()).throw(MemoryError()),
     "interrupt": lambda: (_ for _ in ()).throw(KeyboardInterrupt()),
-    "segfault": lambda: (faulthandler.disable(), ctypes.string_at(0)),
+    "segfault": lambda: (faulthandler.disable(), signal.raise_signal(signal.SIGSEGV)),
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
     "close": lambda: os.closerange(3, 200),
 }
