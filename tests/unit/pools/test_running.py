@@ -289,6 +289,7 @@ def test_the_slot_table_of_a_killed_child_lists_exactly_its_running_jobs(host, m
     assert set(gone.running) - set(hosting.done()) == set(seqs[: mode.slots])
 
 
+@pytest.mark.skipif(not hasattr(os, "waitid"), reason="needs os.waitid, to wait for the child without reaping it")
 def test_unread_outcomes_are_collected_after_the_child_dies(host, mode):
     hosting = host(mode)
     hosting.ended(hosting.job("note"))
