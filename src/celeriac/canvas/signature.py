@@ -519,6 +519,7 @@ def find_app(parts: Iterable[Any]) -> AppLike | None:
         app: AppLike | None = getattr(part, "_app", None)
         if found is None:
             found = app
+            continue
         if app is None or app == found:  # either may be a proxy
             continue
         if not _names_queues(part.node) or broker_url(app.conf) != broker_url(found.conf):
