@@ -13,6 +13,7 @@ import pytest
 
 from celeriac import chord
 from celeriac.exceptions import EncodeError
+from celeriac.wire.serialization.models import by_name_option
 from celeriac.wire.serialization.serializers import JSON
 
 if TYPE_CHECKING:
@@ -135,7 +136,6 @@ REPEATED_HOUR = datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Vi
 EQUAL = {
     "secret with a serializer": (OpenLogin, OpenLogin(token="sesame")),
     "aliases": (Aliased, ALIASED),
-    "alias with a path": (Pathed, Pathed(numbers=[5])),
     "nested aliases": (Holder, Holder(items={"x": [ALIASED]})),
     "aliases of a pydantic dataclass": (AliasedDataclass, AliasedDataclass(n=4)),
     "computed field": (Computed, Computed(side=3)),
@@ -199,6 +199,18 @@ def test_a_model_arrives_equal_however_it_is_sent(app, drain, annotation, value)
     assert received == [value] * len(ways)
 
 
+reads_by_name = pytest.mark.skipif(not by_name_option(), reason="needs pydantic 2.11")
+
+
+@reads_by_name
+def test_a_field_whose_alias_is_a_path_arrives(app, drain):
+    task, received = receiver(app, Pathed)
+    task.delay(None, Pathed(numbers=[5]))
+    drain(app)
+    assert received == [Pathed(numbers=[5])]
+
+
+@reads_by_name
 @pytest.mark.parametrize("option", [False, True])
 @pytest.mark.parametrize("annotation", [Aliased, Aliased | None, Aliased | int])
 def test_aliased_fields_survive_a_dump_by_name(app, drain, annotation, option):

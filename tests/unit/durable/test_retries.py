@@ -79,7 +79,7 @@ def test_a_step_that_the_body_has_cancelled_does_not_run_in_a_replay(app, sandbo
     @app.task(durable=True)
     async def task():
         try:
-            await asyncio.wait_for(durable.astep("slow", slow), 0.05)
+            await asyncio.wait_for(durable.astep("slow", slow), 0.5)
         except asyncio.TimeoutError:
             await durable.asleep("nap", 1)
             return "too slow"

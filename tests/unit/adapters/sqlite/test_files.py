@@ -57,6 +57,7 @@ def test_a_network_file_system_is_refused_by_name(tmp_path: Path, monkeypatch: p
         check_location(str(tmp_path / "x.db"))
 
 
+@pytest.mark.posix("reads a table of mounts")
 @pytest.mark.skipif(not Path("/proc/self").exists(), reason="needs /proc")
 @pytest.mark.cpython("the mounts come from psutil")
 def test_the_mounts_include_file_systems_without_a_device_as_network_ones_are() -> None:
