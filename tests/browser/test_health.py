@@ -59,7 +59,7 @@ def test_the_warnings_lead_to_their_remedies(page, shop, width):
         ["no worker consumes", "batch@gone (last seen 10m", "No scheduler", "overdue", "rising"]
     )
     picture(page, "overview")
-    warnings.nth(1).get_by_role("link").click()
+    warnings.filter(has_text="batch@gone").get_by_role("link").click()
     expect(page.locator(".card", has_text="batch@gone")).to_contain_text("Lost")
     picture(page, "workers")
     press(page, "Dismiss")
