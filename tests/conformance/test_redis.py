@@ -26,6 +26,8 @@ class TestRedisBroker(BrokerSuite):
         return f"{self.server.url()}?global_keyprefix={uuid.uuid4().hex}:"
 
     def restricted_broker(self):
+        if KVROCKS:
+            pytest.skip("Kvrocks has no ACL")
         prefix = self.url.rpartition("=")[2]
         user = prefix.rstrip(":")
         with self.server.client() as client:
