@@ -59,8 +59,8 @@ class Connections:
         with closing(SYSTEM.adapter(SYSTEM.fresh(tmp_path))) as store:
             store.open()
             store.kv.set("a", b"1", None)
-            assert in_child(lambda: (store.kv.get("a"), store.close())) == "(b'1', None)"
-            assert store.kv.get("a") == b"1"
+            assert in_child(lambda: (*store.kv.get_many(["a"]), store.close())) == "(b'1', None)"
+            assert [*store.kv.get_many(["a"])] == [b"1"]
 
 
 SUITES = {**harness.tests_of(SYSTEM), "TestConnections": type("TestConnections", (Connections,), {})}

@@ -88,8 +88,7 @@ def test_no_task_is_lost_to_rebalances_killed_workers_or_killed_leaders(tmp_path
 
                 others = [stage.begin() for _ in range(3)]
                 eventually(lambda: has_members(4), WAIT_S)
-                others[0].terminate()
-                others[0].wait(WAIT_S)
+                others[0].stop(within_s=WAIT_S)
                 assert recover("three workers joined and one stopped") == 0
 
                 for worker in others[1:]:

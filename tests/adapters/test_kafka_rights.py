@@ -255,7 +255,7 @@ def test_a_missing_right_is_named_and_no_task_is_lost(tenant, name, right):
     is_writable = (name, right) != ("q", "Write")
     worker = site.begin()
     doctor = site.cli("doctor")
-    assert doctor.returncode == (0 if is_readable and is_writable else 1)
+    assert doctor.returncode == (0 if is_readable and is_writable else 1), doctor.stdout
     assert tenant.denial(name, right) in " ".join(doctor.stdout.split())
     eventually(lambda: tenant.denial(name, right) in site.logs(), WAIT_S)
     if is_readable:
