@@ -255,7 +255,8 @@ def test_a_missing_right_is_named_and_no_task_is_lost(tenant, name, right):
     is_writable = (name, right) != ("q", "Write")
     worker = site.begin()
     doctor = site.cli("doctor")
-    assert doctor.returncode == (0 if is_readable and is_writable else 1), doctor.stdout
+    errors = re.findall(r"(?m)^(?!release:)\S+: error:.*", doctor.stdout)  # the unknown task may be one too
+    assert bool(errors) == (not is_readable or not is_writable), doctor.stdout
     assert tenant.denial(name, right) in " ".join(doctor.stdout.split())
     eventually(lambda: tenant.denial(name, right) in site.logs(), WAIT_S)
     if is_readable:
@@ -265,14 +266,14 @@ def test_a_missing_right_is_named_and_no_task_is_lost(tenant, name, right):
         assert worker.process.wait(WAIT_S) == EXIT_CONFIG
         assert not re.search(r"\bready\b", worker.output())
     if not is_writable:
-        failure = eventually(lambda: site.app.operations.failures.find(workflow.parent.id), WAIT_S)
+        failure = eventually(lambda: site.app.operations.failures.find(workflow.id), WAIT_S)
         assert tenant.denial(name, right) in str(failure)
 
     tenant.owner.grant(tenant.acl(name, right))
     if not is_readable:
         site.begin("celeriac", "-c", "2", "-Q", "denied,q")  # one readable queue is enough
     if not is_writable:
-        output_of(site, "retry", workflow.parent.id)
+        output_of(site, "retry", workflow.id)
     eventually(lambda: workflow.result == 7, WAIT_S)
     eventually(lambda: counts(observer) == {"delayed": 1, "dead": 1, "parked": 1}, WAIT_S)
     assert sorted(site.steps()) == ["+last", "+rejected", "-last"]
