@@ -113,7 +113,8 @@ def on_postgres(_folder: Path) -> Iterator[CountedStore]:
         models = "SELECT * FROM celeriac_message ORDER BY id DESC LIMIT 2"
         rows = f"SELECT gen_random_uuid(), {columns} FROM ({models}) AS models, generate_series(1, {count})"
         sql(server.root, f"INSERT INTO celeriac_message (task_id, {columns}) {rows}")
-        sql(server.root, "VACUUM ANALYZE celeriac.celeriac_message")
+        # All tables: without statistics, the plan of a prepared read of keys changes after its fifth use on a connection.
+        sql(server.root, "VACUUM ANALYZE")
 
     def pages() -> int:
         query = "SELECT sum(shared_blks_hit + shared_blks_read) FROM pg_stat_statements WHERE query ~ 'celer(iac|y)_'"
