@@ -150,4 +150,5 @@ def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may
 def test_chaos_loses_nothing():
     SYSTEM.require()
     url = url_of(catalog.port_of(SYSTEM.server))
-    harness.run_chaos(url, "--tasks", "1000", "--kill-each", "5s", "--recovery-max", "60s")
+    # With short tasks, the workers mostly wait for the emulator, and a kill interrupts nothing.
+    harness.run_chaos(url, "--tasks", "600", "--task-time", "500ms", "--kill-each", "5s", "--recovery-max", "60s")

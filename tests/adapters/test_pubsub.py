@@ -197,5 +197,6 @@ def test_a_process_that_has_sent_can_fork_and_both_send(tmp_path):
 @pytest.mark.proof
 def test_chaos_loses_nothing(tmp_path):
     given = SYSTEM.fresh(tmp_path)
-    options = ["--tasks", "2000", "--kill-each", "3s", "--recovery-max", "60s"]
+    # With short tasks, the workers mostly wait for the emulator, and a kill interrupts nothing.
+    options = ["--tasks", "1000", "--task-time", "200ms", "--kill-each", "3s", "--recovery-max", "60s"]
     harness.run_chaos(given["broker_url"], *options, **SYSTEM.celery_environment(given))
