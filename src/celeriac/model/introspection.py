@@ -6,7 +6,7 @@ import inspect
 import sys
 import typing
 from collections.abc import Callable
-from types import SimpleNamespace
+from types import GenericAlias, SimpleNamespace, UnionType
 from typing import Any
 
 CONVERT_HINTS = "_celeriac_convert_hints"
@@ -62,10 +62,31 @@ def resolved_hints(owner: Any) -> dict[str, Any]:
         type_params = {param.__name__: param for param in getattr(one, "__type_params__", ())}
         # Decorators copy annotations, and may change them.
         for name, annotation in _annotations(one if isinstance(one, type) else owner).items():
-            holder = SimpleNamespace(__annotations__={name: annotation})
             try:
-                hints |= typing.get_type_hints(holder, scope, type_params, include_extras=True)
+                hints[name] = _resolved(annotation, scope, type_params)
             except Exception:  # noqa: BLE001 - annotations are user code
                 hints.pop(name, None)
     convert = getattr(owner, "__dict__", {}).get(CONVERT_HINTS)
     return hints if convert is None else convert(hints)
+
+
+def _resolved(annotation: Any, scope: dict[str, Any], type_params: dict[str, Any]) -> Any:
+    holder = SimpleNamespace(__annotations__={"hint": annotation})
+    hint = typing.get_type_hints(holder, scope, type_params, include_extras=True)["hint"]
+    if sys.version_info < (3, 11):  # it leaves the string in list["Order"] as it is
+        holder.__annotations__["hint"] = _with_forward_refs(hint)
+        hint = typing.get_type_hints(holder, scope, type_params, include_extras=True)["hint"]
+    return hint
+
+
+def _with_forward_refs(hint: Any) -> Any:
+    """Return the type with a `ForwardRef` for each string in its built-in generics."""
+    if isinstance(hint, str):
+        return typing.ForwardRef(hint)
+    origin: Any = typing.get_origin(hint)
+    if origin in (typing.Union, UnionType):
+        origin = typing.Union
+    elif type(hint) is not GenericAlias:
+        return hint
+    arguments = tuple(map(_with_forward_refs, typing.get_args(hint)))
+    return hint if arguments == typing.get_args(hint) else origin[arguments]
