@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from celeriac.client.maps import calls_of_map
 from celeriac.client.options import MAP_TASKS, resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.client.resolved import ResolvedOptions
@@ -18,7 +19,6 @@ from celeriac.model.errors import EncodeError
 from celeriac.wire.arguments import TaskModels
 from celeriac.wire.serialization.models import holds_model
 from celeriac.wire.serialization.serializers import is_pickle, serializer_named
-from celeriac.wire.signatures import node_of
 
 
 def check_workflow(app: AppLike, workflow: Node) -> None:
@@ -49,11 +49,9 @@ def _check_embedded(app: AppLike, call: Call) -> None:
     for step, step_models in _steps_with_models(app, [link for link in links if isinstance(link, NODES)], True):
         _check_leaf(app, step, step_models, call.serializer)
     if call.task in MAP_TASKS and holds_model(call.kwargs.get("it")):
-        leaf = node_of(call.kwargs.get("task"))
-        if isinstance(leaf, Leaf) and (models := resolve_options_by_name(app, leaf.task).models) is not None:
-            for item in call.kwargs["it"]:
-                args = (item,) if call.task == "celery.map" else item
-                models.check((*args, *leaf.args), leaf.kwargs, call.serializer)
+        for item in calls_of_map(call.task, call.kwargs):
+            if (models := resolve_options_by_name(app, item.task).models) is not None:
+                models.check(item.args, item.kwargs, call.serializer)
 
 
 def _steps_with_models(app: AppLike, nodes: Sequence[Node], follows: bool) -> list[tuple[Leaf, TaskModels]]:

@@ -8,9 +8,12 @@ from typing import Any
 from celeriac.client.options import explicit_option, resolve_options_by_name
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import ADDRESS, override_route
+from celeriac.model.canvas import Leaf, apply_partial
 from celeriac.model.tolerance import warn_no_effect
+from celeriac.wire.signatures import node_of
 
 _ADDRESS = ADDRESS | {"exchange_type"}
+_ARRAYS = (list, tuple)
 _LIMITS = ("rate_limit", "max_concurrency", "limits", "ordered_by", "time_limit", "soft_time_limit")
 _OF_MESSAGES = (*_LIMITS, "autoretry_for", "unique_for", "debounce")
 """The task options that apply only to a call with a message of its own."""
@@ -21,7 +24,7 @@ def map_options(
 ) -> Mapping[str, Any]:
     """Return the options that send a map to the queue of its task, and warn of what does not hold for the items.
 
-    A route that names the map itself, such as ``celery.starmap``, comes first, as it does for Celery's chunks.
+    A route for the map itself, such as ``celery.starmap`` or ``celery.*``, comes first, as it does for Celery's chunks.
     """
     signature = kwargs.get("task")
     name = signature.get("task") if isinstance(signature, Mapping) else None
@@ -29,17 +32,37 @@ def map_options(
         return options
     if (task := app.tasks.get(name)) is not None:
         _warn_of_unused_options(task)
-    if map_name in resolve_options_by_name(app, map_name).send.router.exact_names():
+    router = resolve_options_by_name(app, map_name).send.router
+    if router.singles_out(map_name, name):
         return options
     try:
-        return routed_as(app, name, (), {}, options)
-    except Exception as error:  # noqa: BLE001 - a router function may need the arguments of a single call
+        calls = [] if router.is_static else calls_of_map(map_name, kwargs)
+        routes = [routed_as(app, name, call.args, call.kwargs, options) for call in calls]
+        first = routes[0] if routes else routed_as(app, name, (), {}, options)
+    except Exception as error:  # noqa: BLE001 - Celery never shows the items to a router function
         if not _ADDRESS.intersection(options):
             warn_no_effect(
-                f"{name}: map, starmap and chunks ask task_routes without arguments, which raised {error!r}, so the "
-                "task's route has no effect; name the queue with .set(queue=...)"
+                f"{name}: task_routes raised {error!r} for an item of a map, starmap or chunk, so the task's route has "
+                "no effect; name the queue with .set(queue=...)"
             )
         return options
+    if any(route != first for route in routes):
+        warn_no_effect(
+            f"{name}: task_routes has different routes for the items of a map, starmap or chunk, but they are one "
+            "message, which takes the route of the first; send a group"
+        )
+    return first
+
+
+def calls_of_map(map_name: str, kwargs: Mapping[str, Any]) -> list[Leaf]:
+    """Return the call for each item in the message of a map. Raises DecodeError if its task is not a signature."""
+    task = node_of(kwargs.get("task"))
+    items = kwargs.get("it")
+    if not isinstance(items, _ARRAYS):
+        return []
+    arguments = [(item,) for item in items] if map_name == "celery.map" else items
+    calls = (apply_partial(task, each) for each in arguments if isinstance(each, _ARRAYS))
+    return [call for call in calls if isinstance(call, Leaf)]
 
 
 def routed_as(

@@ -93,6 +93,10 @@ class Router:
         """Return the task names that the routing tables give in full, and not as patterns."""
         return [name for router in self._routers if isinstance(router, _Table) for name in router.exact]
 
+    def singles_out(self, name: str, other: str) -> bool:
+        """Return whether a routing table has a name or a pattern that matches the task `name`, and not `other`."""
+        return any(router.singles_out(name, other) for router in self._routers if isinstance(router, _Table))
+
     def routed_queues(self) -> set[str]:
         """Return the queues that the routing tables name. A route that cannot be used is left out."""
         return {address.queue for address in self.routed_addresses() if not address.exchange}
@@ -259,6 +263,10 @@ class _Table:
     def answers(self) -> list[Any]:
         """Return all routes."""
         return [*self.exact.values(), *(answer for _, answer in self._patterns)]
+
+    def singles_out(self, name: str, other: str) -> bool:
+        """Return whether a route matches `name` and not `other`."""
+        return name in self.exact or any(each.match(name) and not each.match(other) for each, _ in self._patterns)
 
     def look_up(self, name: str) -> Any:
         """Return the route for this task name, or None."""

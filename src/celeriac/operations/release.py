@@ -14,6 +14,8 @@ from celeriac.beat.store import BeatApp
 from celeriac.client.blobs import make_blobs
 from celeriac.client.journals.index import scan_index, unfinished_journals
 from celeriac.client.journals.store import StoredJournal
+from celeriac.client.maps import calls_of_map
+from celeriac.client.options import MAP_TASKS
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.model.blobs import BLOB
@@ -35,7 +37,6 @@ CallState = Literal["waiting", "delayed", "parked", "scheduled", "in workflows"]
 
 _UNKNOWN = "no task has this name"
 _BUILT_IN = ("celery.", "celeriac.")
-_MAPS = frozenset({"celery.map", "celery.starmap"})
 _RESULT = object()
 """Stands for the result of an earlier step."""
 
@@ -227,9 +228,10 @@ def _later_calls(request: RequestFields) -> Iterator[tuple[Leaf, bool]]:
     """Yield the calls that a request leads to, and whether their arguments are known. Raises DecodeError."""
     for signature in filter(None, (*(request.callbacks or ()), *(request.chain or ()), request.chord)):
         yield from _calls_in(_after_result(node_of(signature)), has_arguments=True)
-    mapped = [request.kwargs.get("task")] if request.task in _MAPS else []
-    for other in (*(request.errbacks or ()), *filter(None, mapped)):
-        yield from _calls_in(node_of(other), has_arguments=False)
+    for errback in request.errbacks or ():
+        yield from _calls_in(node_of(errback), has_arguments=False)
+    if request.task in MAP_TASKS:
+        yield from ((call, True) for call in calls_of_map(request.task, request.kwargs))
 
 
 def _calls_in(node: Node, *, has_arguments: bool) -> Iterator[tuple[Leaf, bool]]:

@@ -98,6 +98,11 @@ def test_doctor_names_the_stored_calls_that_the_code_cannot_run(site):
         assert text in error
 
 
+def test_doctor_checks_the_items_of_a_map(site):
+    site.app.send_task("celery.starmap", kwargs={"task": {"task": "jobs.remind"}, "it": [("ann", "fr"), ("bob",)]})
+    assert "cannot run 1 call of jobs.remind (1 in workflows" in report(site)
+
+
 def test_doctor_reads_only_a_sample(site):
     for _ in range(50):
         site.send("removed")

@@ -398,6 +398,9 @@ MAPS = {
         ({"render": "gpu"}, "gpu", "given", "given"),
         ({"celery.*map": "maps"}, None, None, "maps"),
         ({"celery.map": "maps", "celery.starmap": "maps", "render": "gpu"}, "mail", None, "maps"),
+        ({"celery.*": "maps", "render": "gpu"}, None, None, "maps"),
+        ({"render": "gpu", "*": "rest"}, None, None, "gpu"),
+        (route_by_argument, None, None, "gpu1"),
         (route_by_argument, None, "given", "given"),
     ],
 )
@@ -409,11 +412,18 @@ def test_a_map_goes_to_the_queue_of_its_task(app, peek, make, routes, own, given
 
 
 @pytest.mark.parametrize("make", MAPS.values(), ids=MAPS)
-def test_a_map_warns_of_a_router_that_needs_arguments(app, peek, make):
-    app.conf.task_routes = route_by_argument
-    with pytest.warns(NoEffectWarning, match="without arguments, which raised IndexError"):
+def test_a_map_warns_of_a_router_that_fails_for_an_item(app, peek, make):
+    app.conf.task_routes = lambda name, args, kwargs, *_, **__: kwargs["card"] if name == "render" else None
+    with pytest.warns(NoEffectWarning, match="raised KeyError"):
         make(app.task(lambda _: None, name="render")).delay()
     assert len(peek(app, "celery")) == 1
+
+
+def test_a_map_warns_of_items_with_different_routes(app, peek):
+    app.conf.task_routes = route_by_argument
+    with pytest.warns(NoEffectWarning, match="different routes"):
+        app.task(lambda _: None, name="render").map([2, 3]).delay()
+    assert len(peek(app, "gpu2")) == 1
 
 
 def test_route_name_selects_the_route_of_another_task(app, peek):
