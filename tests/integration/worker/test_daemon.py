@@ -95,6 +95,21 @@ def test_the_settings_choose_the_user_whose_groups_replace_those_of_root(folder:
     assert (folder / "w.pid").stat().st_uid == uid
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change its user")
+@pytest.mark.parametrize(
+    ("user", "is_private", "expected"),
+    [("daemon", True, pwd.getpwnam("daemon").pw_dir), ("4321", True, "/"), ("daemon", False, "/tmp")],
+)
+def test_a_home_that_the_new_user_cannot_enter_is_replaced(
+    folder: Path, user: str, is_private: bool, expected: str
+) -> None:
+    folder.chmod(0o700)
+    code = f"import os, celeriac.cli.daemon as d; d.change_user({user!r}, 4321); print(os.environ['HOME'])"
+    environment = {**os.environ, "HOME": str(folder) if is_private else "/tmp"}
+    shown = subprocess.check_output([sys.executable, "-c", code], env=environment, text=True, timeout=WAIT_S)
+    assert shown.strip() == expected
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root is refused")
 def test_root_may_not_accept_pickle(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("C_FORCE_ROOT")

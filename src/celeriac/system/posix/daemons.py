@@ -68,7 +68,7 @@ def change_ids(uid: int, gid: int) -> None:
             os.setgroups([gid])
     os.setgid(gid)
     if uid >= 0:
-        os.setuid(uid)
+        _become(uid)
 
 
 def take_ids(uid: int, gid: int, groups: Sequence[int]) -> None:
@@ -77,7 +77,20 @@ def take_ids(uid: int, gid: int, groups: Sequence[int]) -> None:
         if os.geteuid() == 0:
             os.setgroups(groups)
         os.setgid(gid)
-        os.setuid(uid)
+        _become(uid)
+
+
+def _become(uid: int) -> None:
+    """Change the user, and replace a ``HOME`` that this user may not enter.
+
+    Libraries look there for optional files. PostgreSQL's client refuses TLS if that is denied.
+    """
+    os.setuid(uid)
+    if not os.access(os.environ.get("HOME", "/"), os.X_OK):
+        try:
+            os.environ["HOME"] = pwd.getpwuid(uid).pw_dir
+        except KeyError:
+            os.environ["HOME"] = "/"
 
 
 def reap_exited() -> Iterator[tuple[int, int]]:
