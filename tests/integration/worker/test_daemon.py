@@ -188,6 +188,14 @@ def test_multi_starts_restarts_and_stops_workers(folder: Path, client: Celeriac)
     assert not any(map(is_alive, after))
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory away")
+def test_multi_gives_the_user_every_directory_that_it_creates(folder: Path) -> None:
+    files = ("--pidfile=run/shop/%n.pid", "--logfile=run/log/%n.log")
+    celeriac(folder, "multi", "start", "a", "--uid=4321", "--gid=4321", "-I", "no_such_module", *files)
+    owners = [(folder / name).stat().st_uid for name in (".", "run", "run/shop", "run/log")]
+    assert owners == [0, 4321, 4321, 4321]
+
+
 def test_the_state_file_keeps_a_revocation_when_the_worker_is_killed(folder: Path, rabbit_url: str) -> None:
     options = ("-c", "1", "-n", "w1@%h", "--statedb=%n.state")
     with running(folder, *options, url=rabbit_url) as (app, _):

@@ -194,8 +194,10 @@ def _make_directories(node: MultiNode) -> None:
         if not folder.is_dir():
             owner = user_and_group(node.user, node.group)
             try:
+                missing = [path for path in (folder, *folder.parents) if not path.exists()]
                 folder.mkdir(parents=True)
-                change_owner(folder, *owner)
+                for path in missing:  # innermost first: the owner of a parent could swap its entry for a link
+                    change_owner(path, *owner)
             except OSError as exc:
                 hint = "Create it, or choose other paths with --pidfile and --logfile."
                 raise CommandError(f"Cannot create {folder}: {exc.strerror}.", hint, EXIT_CANNOT_CREATE) from exc
