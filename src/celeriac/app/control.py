@@ -450,7 +450,10 @@ class Inspect:
         return self._ask("reserved", safe=safe)
 
     def scheduled(self, safe: bool | None = None) -> Any:
-        """Return the tasks in the node's queues that wait for their ETA. All consumers of a queue list the same ones."""
+        """Return the tasks in the node's queues that wait for their ETA. All consumers of a queue list the same ones.
+
+        A Celeriac node returns none on a broker that cannot list them, such as RabbitMQ or SQS.
+        """
         return self._ask("scheduled", safe=safe)
 
     def revoked(self) -> Any:

@@ -196,6 +196,12 @@ def test_multi_gives_the_user_every_directory_that_it_creates(folder: Path) -> N
     assert owners == [0, 4321, 4321, 4321]
 
 
+def test_inspect_says_that_rabbitmq_cannot_list_delayed_tasks(folder: Path, rabbit_url: str) -> None:
+    with running(folder, "-c", "1", "-n", "w1@h", url=rabbit_url):
+        done = celeriac(folder, "-b", rabbit_url, "inspect", "scheduled", "-d", "w1@h", "-t", str(WAIT_S / 2))
+    assert (done.returncode, "cannot list the delayed tasks" in done.stderr) == (0, True), done.stderr
+
+
 def test_the_state_file_keeps_a_revocation_when_the_worker_is_killed(folder: Path, rabbit_url: str) -> None:
     options = ("-c", "1", "-n", "w1@%h", "--statedb=%n.state")
     with running(folder, *options, url=rabbit_url) as (app, _):
