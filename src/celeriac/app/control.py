@@ -272,7 +272,7 @@ class Control:
         destination: str | Sequence[str] | None = None,
         **others: Any,
     ) -> list[dict[str, Any]] | None:
-        """Make nodes consume from another queue. Celeriac workers refuse an exchange named differently from the queue."""
+        """Make nodes consume from another queue. They refuse an exchange if the broker has no exchanges."""
         given = {"queue": queue, "exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
         return self.broadcast("add_consumer", {**given, **(options or {})}, destination, **others)
 
@@ -295,15 +295,15 @@ class Control:
         return self.broadcast("heartbeat", {}, destination, **options)
 
     def pool_grow(self, n: int = 1, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """Add `n` pool processes. Celeriac workers reply that they do not support this."""
+        """Add `n` pool processes. A worker with autoscaling or a pool of fixed size replies with an error."""
         return self.broadcast("pool_grow", {"n": n}, destination, **options)
 
     def pool_shrink(self, n: int = 1, destination: str | Sequence[str] | None = None, **options: Any) -> Any:
-        """Remove `n` pool processes. Celeriac workers reply that they do not support this."""
+        """Remove `n` pool processes. A worker with autoscaling or a pool of fixed size replies with an error."""
         return self.broadcast("pool_shrink", {"n": n}, destination, **options)
 
     def autoscale(self, max: int, min: int, destination: str | Sequence[str] | None = None, **options: Any) -> Any:  # noqa: A002 - Celery's names
-        """Change the bounds of the pool size. Celeriac workers reply that they do not support this."""
+        """Change the bounds of the pool size of workers that were started with ``--autoscale``."""
         return self.broadcast("autoscale", {"max": max, "min": min}, destination, **options)
 
     def pool_restart(
@@ -314,7 +314,7 @@ class Control:
         destination: str | Sequence[str] | None = None,
         **options: Any,
     ) -> Any:
-        """Restart the pool processes. Celeriac workers reply that they do not support this."""
+        """Restart workers as ``SIGHUP`` does. They need the setting `worker_pool_restarts`."""
         given = {"modules": modules, "reload": reload, "reloader": reloader}
         return self.broadcast("pool_restart", given, destination, **options)
 
