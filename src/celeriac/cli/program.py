@@ -195,7 +195,7 @@ def program(ctx: click.Context, /, **params: Any) -> None:
         quiet=params["quiet"],
         color=color,
         app=handed_in,
-        workdir=str(Path.cwd()) if handed_in is None else "",
+        workdir=_current_directory() if handed_in is None else "",
     )
     if ctx.invoked_subcommand not in _WARN_NO_EFFECT:
         # Reset when `_notices` exits.
@@ -209,6 +209,14 @@ def program(ctx: click.Context, /, **params: Any) -> None:
 def _expects_loaded_app(name: str) -> bool:
     """Return whether a command reads the app from ``ctx.obj``, instead of loading it."""
     return not _commands.is_built_in(name) and not isinstance(_commands[name], StandaloneCommand)
+
+
+def _current_directory() -> str:
+    try:
+        return str(Path.cwd())
+    except FileNotFoundError:
+        advice = "Change to the project's directory, or pass it with --workdir."
+        raise CommandError("The working directory has been deleted.", advice, EXIT_USAGE) from None
 
 
 def _change_to(folder: str) -> None:

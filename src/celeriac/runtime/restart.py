@@ -40,7 +40,16 @@ def remember_launch(directory: str = "") -> None:
         _Launch.was_restarted = bool(os.environ.pop(_RESTARTED, ""))
         _Launch.environment = dict(os.environ)
         with suppress(FileNotFoundError):  # the directory was deleted
-            _Launch.directory = directory or str(Path.cwd())
+            _Launch.directory = _as_entered(directory or str(Path.cwd()))
+
+
+def _as_entered(directory: str) -> str:
+    """Return the shell's path to the directory. It keeps symbolic links, which a deploy may point to a new release."""
+    entered = Path(os.environ.get("PWD", ""))
+    with suppress(OSError):
+        if entered.is_absolute() and entered.samefile(directory):
+            return str(entered)
+    return directory
 
 
 def export_to_restart(name: str, value: str, descriptors: Sequence[int] = ()) -> None:

@@ -89,6 +89,33 @@ def test_a_solo_worker_restarts_in_the_directory_it_was_started_in(client, scrat
     assert client.send_task("size", ["abc"]).get(timeout=WAIT_S) == 3
 
 
+def test_a_restart_follows_the_link_through_which_the_worker_was_started(tmp_path):
+    for release in ("old", "new"):
+        (tmp_path / release).mkdir()
+        (tmp_path / release / "moving.py").write_text(f"{PROGRAM}\nprint('release {release}', flush=True)")
+    current = tmp_path / "current"
+    current.symlink_to("old")
+    worker = Worker(current, "-c", "1", environment={"PWD": str(current)}, app="moving")
+    try:
+        worker.log = worker.log.resolve()
+        worker.ready()
+        current.unlink()
+        current.symlink_to("new")
+        worker.process.send_signal(signal.SIGHUP)
+        eventually(lambda: worker.output().count("ready for tasks") == 2, WAIT_S)
+        assert "release new" in worker.output()
+    finally:
+        worker.kill_all()
+
+
+def test_a_command_in_a_deleted_directory_says_so(tmp_path, monkeypatch, capsys):
+    (tmp_path / "old").mkdir()
+    monkeypatch.chdir(tmp_path / "old")
+    (tmp_path / "old").rmdir()
+    assert main(["status"]) != 0
+    assert "working directory has been deleted" in capsys.readouterr().err
+
+
 def test_the_result_and_state_stores_and_a_socket_are_relative_to_where_the_app_was_created(scratch):
     results = Celeriac(broker="redis+socket://redis.sock", backend="sqlite:///results.db", set_as_current=False)
     state = Celeriac(broker="amqp://", state_backend="sqlite:///state.db", set_as_current=False)
