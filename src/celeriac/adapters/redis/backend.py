@@ -24,7 +24,7 @@ from celeriac.model.message import Record
 from celeriac.model.ports import ResultWaits, ResultWatch, StateBackend
 from celeriac.model.ports.adapter import Shortage
 from celeriac.model.ports.transfer import BackendTransfer
-from celeriac.model.states import READY_STATES
+from celeriac.model.states import READY_STATES, REVOKED
 from celeriac.runtime.batches import batched
 
 
@@ -97,6 +97,8 @@ class RedisBackend(StateBackend):
                 key, value, expires_ms = self._layout.args(record)
                 keys.append(key)
                 args += (value, expires_ms)
+            if all(record.state == REVOKED for record in some):  # deleting tasks must work on a full server
+                args.append(keys[0] + b"\0")
             unsure = shared.eval(self._layout.script("write_records"), keys, args)
             if unsure:
                 self._layout.store_over_compressed(shared, [some[index] for index in unsure])

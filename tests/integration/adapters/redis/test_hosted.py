@@ -11,7 +11,7 @@ import pytest
 
 from celeriac import Celeriac, chord
 from celeriac.adapters.redis import wakeups
-from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.model.message import Ack, Message, Settlement
 from support.servers.ports import free_port
 from support.waiting import WAIT_S, eventually
@@ -189,6 +189,18 @@ def test_a_worker_starts_on_a_full_server_and_drains_it(make_redis, start, tmp_p
         client.config_set("maxmemory", "0")
         assert app.send_task("jobs.echo", [1]).get(timeout=WAIT_S) == 1
         assert "reached maxmemory" not in worker.output()
+
+
+def test_tasks_are_deleted_and_revoked_on_a_full_server(make_redis):
+    server = make_redis({"maxmemory-policy": "noeviction"})
+    with server.client() as client, Celeriac("client", broker=server.url(), set_as_current=False) as app:
+        deleted, revoked = (app.send_task("jobs.echo", [1], countdown=600) for _ in range(2))
+        client.config_set("maxmemory", "1")
+        assert app.operations.queues.deleting("celery", [deleted.id]).run().count == 1
+        revoked.revoke()
+        assert deleted.state == revoked.state == "REVOKED"
+        with pytest.raises(BackendUnavailable, match="maxmemory"):
+            app.backend.mark_as_done("other", 1)
 
 
 def test_a_worker_and_a_client_follow_a_failover_list(make_redis, start):
