@@ -62,7 +62,7 @@ def test_a_hard_limit_kills_the_programs_of_the_task(prefork: Running) -> None:
     eventually(lambda: not is_alive(program))
 
 
-@pytest.mark.parametrize("task", ["run_program", "run_program_async"])
+@pytest.mark.parametrize("task", ["run_program", "run_program_async", "run_program_with_failing_cleanup"])
 def test_terminate_unwinds_the_task_and_kills_its_programs(prefork: Running, task: str) -> None:
     (app, worker), name = prefork, uuid.uuid4().hex
     result = app.send_task(f"process_jobs.{task}", (name,))

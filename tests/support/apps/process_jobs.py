@@ -206,6 +206,14 @@ def run_program(name):
 
 
 @app.task
+def run_program_with_failing_cleanup(name):
+    try:
+        run_program(name)
+    finally:
+        raise OSError("the cleanup has failed")
+
+
+@app.task
 async def run_program_async(name):
     try:
         _start_program(name)

@@ -155,6 +155,8 @@ class OutcomeBuilder(Struct, eq=False):
             run.ended_by = None if isinstance(outcome.raised, SoftTimeLimitExceeded) else outcome.raised
         if run.ended_by is None:
             return outcome
+        if isinstance(run.ended_by, run.propagates):  # another error has replaced it, but the process must still end
+            raise run.ended_by
         run.retry_calls.clear()  # discard any retry that the body has requested while unwinding
         return interrupted_outcome(outcome, run.ended_by)
 
