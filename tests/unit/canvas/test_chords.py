@@ -111,6 +111,25 @@ def test_options_of_a_chord_are_for_its_header_and_its_body_but_its_delay_for_th
     assert "countdown" not in first.chord["options"]
 
 
+@pytest.mark.parametrize(
+    ("send", "delay_s"),
+    [
+        (lambda body: chord([], body).apply_async(countdown=60), 60),
+        (lambda body: chord([], body).set(countdown=60).delay(), 60),
+        (lambda body: chord(iter([]), body).apply_async(countdown=60), 60),
+        (lambda body: chord(iter([]), body).set(countdown=60).delay(), 60),
+        (lambda body: (group([]) | body).apply_async(countdown=60), 60),
+        (lambda body: chord([], body.set(countdown=600)).apply_async(countdown=60), 600),
+    ],
+)
+def test_the_delay_of_a_chord_without_members_is_for_a_body_that_has_none(app, t, send, delay_s):
+    with Sandbox(app) as sandbox:
+        result = send(t.total.s())
+        assert not sandbox.advance(delay_s - 1)
+        sandbox.advance(2)
+        assert result.result == 0
+
+
 def test_a_failed_header_task_fails_the_body_once_and_names_the_task_that_has_failed(app, t, drain):
     body = t.total.s().on_error(t.on_error3.s()) | t.add.s(1)
     result = chord([t.add.s(1, 1), t.add.s(1, 1) | t.fail.s() | t.add.s(1), t.fail.s()], body).delay()

@@ -176,6 +176,11 @@ def split_chord(chord: Chord) -> tuple[Group, Node]:
     return header, apply_partial(body, options=options)
 
 
+def delay_of(node: Node) -> dict[str, Any]:
+    """Return the node's own options that delay its start."""
+    return {name: value for name, value in _only(node.options, _OF_THE_START).items() if value is not None}
+
+
 def _but(options: Mapping[str, Any], names: frozenset[str]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if name not in names}
 

@@ -9,7 +9,7 @@ from typing import Any, Union
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.core.workflow.build import chain_of, flat_members, flatten, split_chord, strip_empty_group
+from celeriac.core.workflow.build import chain_of, delay_of, flat_members, flatten, split_chord, strip_empty_group
 from celeriac.model.canvas import Chain, Chord, FollowingSteps, Group, Leaf, Node, apply_partial, is_empty
 from celeriac.model.chords import SIZE_UNKNOWN
 
@@ -73,8 +73,9 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
         assert isinstance(frozen, Group)
         return Chord(frozen, freeze(body, new_id, chosen, reply_to), immutable=node.immutable)
     members = tuple(freeze_members(flat_members(node), new_id, reply_to))
-    # The group's options have already been applied to its members.
-    return Group(members, {"task_id": chosen or new_id(), "root_id": None, "parent_id": None})
+    # The group's options have already been applied to its members. Without any, its delay is left for a chord's body.
+    delay = {} if members else delay_of(node)
+    return Group(members, {"task_id": chosen or new_id(), "root_id": None, "parent_id": None, **delay})
 
 
 def freeze_members(members: Iterable[Node], new_id: NewId, reply_to: str) -> Iterator[Node]:
@@ -203,13 +204,22 @@ def _begin_chord(chord: Chord, rest: FollowingSteps | None) -> Iterator[StartAct
     header, body = split_chord(chord)
     members = flat_members(header)
     if not members:
-        yield from starts(body, ([],), rest=rest)
+        yield from _begin_body(header, body, rest)
         return
     join = _join_of(header.options["task_id"], members)
     place = _header_place(join.group_id, body, rest)
     yield join
     for member in members:
         yield from starts(as_part(member, place))
+
+
+def _begin_body(header: Group, body: Node, rest: FollowingSteps | None) -> Iterator[StartAction]:
+    """Start the body of a chord without members. Its first calls take the header's delay, unless they have their own."""
+    for action in starts(body, ([],), rest=rest):
+        if isinstance(action, SendCall) and not delay_of(action.leaf):
+            yield replace(action, leaf=apply_partial(action.leaf, options=delay_of(header)))
+        else:
+            yield action
 
 
 def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[StartAction]]:
@@ -223,7 +233,7 @@ def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[
     flat = flatten(members, header.options)
     seen = list(islice(flat, 1))
     if not seen:
-        yield tuple(starts(body, ([],)))
+        yield tuple(_begin_body(header, body, rest=None))
         return
     place = _header_place(group_id, body, rest=None)
     yield (BeginChord(group_id, SIZE_UNKNOWN),)
