@@ -490,7 +490,7 @@ class Celeriac(MissingAttributeHints):
     ) -> BaseTask[Any, Any]:
         name = name or self.gen_task_name(getattr(function, "__name__", "task"), function.__module__)
         if name in self._tasks:
-            warn_if_duplicate(self._tasks[name], function)
+            warn_if_duplicate(self._tasks[name], function, options)
             return self._tasks[name]
         warn_of_task_options(name, base or self.Task, function, options)
         if options.get("pydantic"):

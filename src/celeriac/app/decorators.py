@@ -110,19 +110,24 @@ def batch_task_factory(options: Callable[Options, None]) -> Callable[[Callable[.
     return lambda function: function
 
 
-def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any]) -> None:
-    """Warn that `function` is ignored because a different function is registered under the same task name.
+def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any], options: Mapping[str, Any]) -> None:
+    """Warn that `function` or its `options` are ignored, because `task` is registered under the same name.
 
-    Importing a module twice causes no warning.
+    Importing a module twice causes no warning, although the values of its options may then be other objects.
     """
     own = getattr(task, "__wrapped__", task.run)
+    declared = getattr(task, "__task_options__", options)
     is_same = getattr(own, "__func__", own) is function  # a shared task gets here on every use
     if not is_same and _source_location(own) != _source_location(function):
-        message = (
-            f"a task named {task.name} is already registered, so the function at {_source_location(function)} is "
-            "ignored; give one of them a different name="
-        )
-        warnings.warn(message, DuplicateTaskNameWarning, stacklevel=4)
+        ignored = f"the function at {_source_location(function)}"
+    elif not (options.items() <= declared.items() if is_same else options.keys() <= declared.keys()):
+        ignored = f"its second declaration, with {', '.join(options)},"
+    else:
+        return
+    message = (
+        f"a task named {task.name} is already registered, so {ignored} is ignored; give one of them a different name="
+    )
+    warnings.warn(message, DuplicateTaskNameWarning, stacklevel=4)
 
 
 def _source_location(function: Callable[..., Any]) -> str:

@@ -93,6 +93,16 @@ def test_the_first_of_two_tasks_of_one_name_stays(app):
         def again(): ...
 
 
+@pytest.mark.parametrize("options", [{"time_limit": 9}, {"schedule": 60}])
+def test_other_options_for_a_function_that_is_already_a_task_are_reported(app, options):
+    def sync(): ...
+
+    first = app.task(time_limit=3)(sync)
+    assert app.task(time_limit=3)(sync) is app.task(sync) is first
+    with pytest.warns(DuplicateTaskNameWarning, match=f"second declaration, with {next(iter(options))}, is ignored"):
+        assert app.task(**options)(sync) is first
+
+
 def test_decorator_options_win_over_the_base_class_and_that_over_settings(app):
     class Base(Task):
         ignore_result = True
