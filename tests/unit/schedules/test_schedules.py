@@ -11,6 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from celeriac import Celeriac
+from celeriac.exceptions import NoEffectWarning
 from celeriac.schedules import ParseException, clocked, crontab, crontab_parser, maybe_schedule, schedule, solar
 
 UTC = timezone.utc
@@ -33,7 +34,7 @@ def shown(of, start: datetime, hours: float, form: str = "%H:%M%z") -> str:
     ("field", "spec", "values"),
     [
         ("minute", "*/15", {0, 15, 30, 45}),
-        ("minute", "*/90", {0}),
+        ("minute", "*/60", {0}),
         ("minute", "1, 2", {1, 2}),
         ("minute", range(3), {0, 1, 2}),
         ("hour", "8-17/4,23", {8, 12, 16, 23}),
@@ -236,3 +237,9 @@ print(celeriac._state.has_current_app(), [name for name in set(sys.modules) - be
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout == "False []\n"
+
+
+@pytest.mark.parametrize(("field", "text"), [("minute", "*/90"), ("hour", "*/48")])
+def test_a_step_that_is_longer_than_its_field_is_reported(field, text):
+    with pytest.warns(NoEffectWarning, match=f"{field}=.* use an interval"):
+        assert getattr(crontab(**{field: text}), field) == {0}

@@ -14,6 +14,8 @@ from functools import lru_cache
 
 from msgspec import Struct
 
+from celeriac.model.tolerance import warn_no_effect
+
 _WEEKDAYS = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _DAYS_IN_MONTH_MAX = (31, 29, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31)
@@ -89,7 +91,10 @@ def expand_text(field: CronField, spec: str | int) -> frozenset[int]:
             last = field.highest
         wrapped = [*range(first, field.highest + 1), *range(field.lowest, last + 1)]
         selected = list(range(first, last + 1)) if first <= last else wrapped
-        values.update(selected[:: int(found["step"] or 1)])
+        step = int(found["step"] or 1)
+        if step > field.highest - field.lowest + 1:
+            warn_no_effect(f"{field.name}={text!r}: a step of {step} is longer than the field; use an interval instead")
+        values.update(selected[::step])
     return frozenset(value % 7 for value in values) if field is DAY_OF_WEEK else frozenset(values)
 
 
