@@ -11,7 +11,6 @@ from typing import Annotated, Any, Union, get_args, get_origin
 
 from celeriac.core.durations import seconds_of
 from celeriac.model.context import get_current_run, is_batch_item
-from celeriac.model.errors import Retry
 from celeriac.model.introspection import CONVERT_HINTS, signature_of
 from celeriac.model.policy import Batching
 
@@ -57,8 +56,8 @@ def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[.
             return proceed()
         try:
             returned = proceed()
-        except Retry as again:
-            returned = [again]
+        except Exception as error:  # noqa: BLE001 - raised again, unless it asks for a retry
+            returned = [error]
         return calls.only_value(returned)
 
     async def call_later(*args: Any, **kwargs: Any) -> Any:
@@ -67,8 +66,8 @@ def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[.
             return await proceed()
         try:
             returned = await proceed()
-        except Retry as again:
-            returned = [again]
+        except Exception as error:  # noqa: BLE001 - raised again, unless it asks for a retry
+            returned = [error]
         return calls.only_value(returned)
 
     run = wraps(function)(call_later if inspect.iscoroutinefunction(function) else call)

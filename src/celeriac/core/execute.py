@@ -10,7 +10,6 @@ because of how it ended. Only the classes in `Run.propagates` leave `execute`.
 
 from __future__ import annotations
 
-import builtins
 import inspect
 import traceback
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -22,6 +21,7 @@ from celeriac.model import states
 from celeriac.model.context import Run, await_body, leave_run, peek_run, set_current_run
 from celeriac.model.durable import Revoked, Suspended
 from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
+from celeriac.model.exception_groups import members_of, ungrouped
 from celeriac.model.handling import call_while_handling
 from celeriac.model.ports import Clock
 from celeriac.model.run import ExceptionInfo, Outcome
@@ -40,11 +40,6 @@ _E_RETRY_WITHOUT_RUN = (
 )
 
 _INTERRUPTIONS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
-
-_GROUPS: tuple[type[BaseException], ...] = tuple(
-    value for name, value in vars(builtins).items() if name == "BaseExceptionGroup"
-)
-"""Exception groups, where the interpreter has them (3.11 and newer)."""
 
 HookFailed = Callable[[str, BaseException], None]
 """A callback that receives a failed hook's name and exception. The task's outcome does not change."""
@@ -170,6 +165,7 @@ def run_body(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
     """Return the outcome of a body that raised `error`."""
+    error = ungrouped(error)
     if isinstance(error, Retry) and error._has_no_run:  # noqa: SLF001 - not part of the public exception
         failure = RuntimeError(_E_RETRY_WITHOUT_RUN)  # nothing was sent, so the state RETRY would never end
         failure.__cause__ = error
@@ -319,6 +315,6 @@ def release(error: BaseException | None) -> None:
         # A class may forbid assignment to __traceback__, as a frozen dataclass does.
         BaseException.with_traceback(link, None)
         waiting += (link.__cause__, link.__context__)
-        waiting += getattr(link, "exceptions", ()) if isinstance(link, _GROUPS) else ()
+        waiting += members_of(link)
         if isinstance(link, Retry) and isinstance(link.exc, BaseException):
             waiting.append(link.exc)

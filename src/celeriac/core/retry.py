@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from celeriac.model.durable import Suspended
 from celeriac.model.errors import CeleriacError, Ignore, MaxRetriesExceededError, Retry
+from celeriac.model.exception_groups import ungrouped
 
 _DOUBLINGS_MAX = 64
 """More doublings would exceed any sensible delay and create huge integers."""
@@ -86,7 +87,7 @@ def retries_automatically(
 
     `Retry` and `Ignore` never trigger one, but `Reject` can.
     """
-    if isinstance(error, (Ignore, Retry, Suspended, *never_on)):
+    if isinstance(ungrouped(error), (Ignore, Retry, Suspended, *never_on)):
         return False
     return isinstance(error, on)
 

@@ -20,6 +20,7 @@ from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS, Interrupti
 from celeriac.execution.thread_calls import ThreadCall
 from celeriac.model.context import Context, Run, awaited_in, time_limits_of
 from celeriac.model.errors import Retry, SoftTimeLimitExceeded
+from celeriac.model.exception_groups import ungrouped
 from celeriac.model.task_exit import TimeLimitExit, reported_error
 
 _POLL_S = 0.2
@@ -71,8 +72,8 @@ def outcomes_of(name: str, count: int, returned: object) -> Sequence[Any]:
 def value_of(outcome: Any) -> Any:
     """Return the value of an item, or raise its exception."""
     if type(outcome) is Raised:
-        if isinstance(outcome.error, RetryOfItems):
-            outcome.error.retry_item()
+        if isinstance(again := ungrouped(outcome.error), RetryOfItems):
+            again.retry_item()
         raise BaseException.with_traceback(outcome.error, outcome.trace)
     return outcome
 

@@ -16,7 +16,6 @@ them. The writer tries that first, and where it would give another error, adds k
 
 from __future__ import annotations
 
-import builtins
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
@@ -25,6 +24,7 @@ from typing import Any, cast
 
 from celeriac.model import errors
 from celeriac.model.errors import DecodeError, SecurityError, UnpickleableExceptionWrapper
+from celeriac.model.exception_groups import members_of
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.wire.converters import make_strict_converter
 from celeriac.wire.exception_classes import (
@@ -166,7 +166,6 @@ _BASES_MAX = 32
 _NAMESAKES_MAX = 128
 """Of more classes with one name, so many of the oldest and of the newest are used. The others mostly await collection."""
 _CONTAINERS: Mapping[str, type] = {cls.__name__: cls for cls in (list, tuple, set, frozenset, dict)}
-_GROUP: Any = getattr(builtins, "BaseExceptionGroup", ())
 
 
 def exception_record(
@@ -191,11 +190,6 @@ def exception_record(
         with suppress(RecursionError):  # the arguments still describe the members
             record["exc_group"] = [title, [exception_record(member, encodable) for member in members]]
     return record
-
-
-def members_of(error: BaseException) -> Sequence[BaseException]:
-    """Return the members of an exception group, which Python has from 3.11 on."""
-    return getattr(error, "exceptions", ()) if isinstance(error, _GROUP) else ()
 
 
 def identity_of(cls: ErrorClass) -> dict[str, Any]:

@@ -21,8 +21,8 @@ from celeriac.core.durable import Place, key_of
 from celeriac.model.context import TASK_SCOPED
 from celeriac.model.durable import Cancelled
 from celeriac.model.errors import WaitTimeout
+from celeriac.model.exception_groups import members_of
 from celeriac.runtime.event_loop import running_loop
-from celeriac.wire.exceptions import members_of
 
 GRACE_S = 2.0
 """How long a replay waits for a recorded call or cancellation, which may never happen if the code has changed."""

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 
 from celeriac.app.durable.writer import JournalWriter
 from celeriac.model.errors import DecodeError, SecurityError
+from celeriac.model.exception_groups import members_of
 from celeriac.wire.exception_classes import loaded_classes, origin_of
-from celeriac.wire.exceptions import caught_error_from, classes_of, identity_of, members_of, name_of
+from celeriac.wire.exceptions import caught_error_from, classes_of, identity_of, name_of
 
 _REPLAYS_MAX_IF_UNLOADED = 50
 """Each process has to load the class once."""

@@ -44,11 +44,11 @@ from celeriac.model.call import Call, RequestFields
 from celeriac.model.context import Run, amend_fields, await_body, environment_of
 from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoint, Replacing, Revoked, Suspended
 from celeriac.model.errors import CeleriacError, EncodeError, JournalMismatch, Reject, Replaced, Retry
+from celeriac.model.exception_groups import members_of, ungrouped
 from celeriac.model.ids import new_id
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.unfit import UNFIT_PROPERTY
 from celeriac.runtime.event_loop import running_loop
-from celeriac.wire.exceptions import members_of
 
 _FRESH_S = 0.05
 """A call that begins this soon after the last write does not read the journal for a revocation."""
@@ -366,6 +366,7 @@ class DurableRun:
         return ending
 
     def _ending_of_body(self, error: BaseException | None) -> BaseException | None:
+        error = None if error is None else ungrouped(error)
         if isinstance(error, Replacing):
             # A replacement would be cancelled too, and would clean up and replace itself again.
             error = Cancelled() if self.cancelled_calls else error.__cause__

@@ -19,6 +19,7 @@ from celeriac.core.durable import RecordedStep
 from celeriac.execution.coroutine_interrupts import unwrap_interrupt
 from celeriac.execution.step_limits import limit_step
 from celeriac.model.errors import TaskPredicate
+from celeriac.model.exception_groups import ungrouped
 from celeriac.wire.step_values import converters_of
 
 _CURSOR_EACH_S = 1.0
@@ -82,9 +83,9 @@ class _Work(DurableCall):
         except run.run.propagates as error:
             self._writer.abort(error)
             raise
-        except TaskPredicate:
-            raise
         except Exception as error:
+            if isinstance(ungrouped(error), TaskPredicate):
+                raise
             if run.run.ended_by is not None or self._outcome() is not None:  # the step itself did not fail
                 raise
             failure = unwrap_interrupt(error)

@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.model.errors import UnpickleableExceptionWrapper
+from celeriac.model.exception_groups import members_of
 from celeriac.wire.exception_classes import SCALARS, attributes_of, origin_of, placeholder_class
 from celeriac.wire.exceptions import (
     CARRIED_RECORD,
@@ -24,7 +25,6 @@ from celeriac.wire.exceptions import (
     WRITTEN_AS,
     exception_record,
     format_exception,
-    members_of,
     name_to_import,
     text_of,
     wrong_attributes,
