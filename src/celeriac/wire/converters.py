@@ -33,6 +33,8 @@ _NESTED_MAX = 10
 
 def models_in(annotation: Any, depth: int = 0) -> list[type]:
     """Return the model classes that an annotation names."""
+    with suppress(Exception):  # an alias is evaluated here, and may name what only type checkers import
+        annotation = _unwrapped(annotation)
     for cls in (typing.get_origin(annotation), annotation):
         if is_model(cls):
             return [cls]
@@ -97,7 +99,10 @@ def _stand_in(cls: type) -> type:
 
 def _with_stand_ins(annotation: Any) -> Any:
     """Return the annotation with a `_StandIn` for each dataclass that needs one."""
-    if not models_in(annotation) or isinstance(_type_error(annotation), (TypeError, type(None))):
+    if not models_in(annotation):
+        return annotation
+    annotation = _unwrapped(annotation)
+    if isinstance(_type_error(annotation), (TypeError, RecursionError, type(None))):  # no stand-in would help
         return annotation
     origin: Any = typing.get_origin(annotation)
     if is_model(origin or annotation):

@@ -4,11 +4,12 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from decimal import Decimal
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Generic, Optional, TypeVar, Union
+from typing import TYPE_CHECKING, Any, Generic, NewType, Optional, TypeVar, Union
 
 import msgspec
 import pytest
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
     from collections import OrderedDict as OnlyForCheckers
 
 pydantic = pytest.importorskip("pydantic")
+extensions = pytest.importorskip("typing_extensions")
 
 T = TypeVar("T")
 
@@ -92,6 +94,10 @@ def sent(app):
         (Box[int], Box(3)),
         (Union[int, Address], HOME),
         (Union[int, Address], 3),
+        (NewType("Paid", Order), ORDER),
+        (list[NewType("Verified", Address)], [HOME]),
+        (extensions.TypeAliasType("Orders", list[Order]), [ORDER]),
+        (extensions.TypeAliasType("Many", list[T], type_params=(T,))[Address], [HOME]),
     ],
     ids=str,
 )
@@ -318,3 +324,16 @@ def test_a_model_is_not_sent_in_a_position_that_a_decorator_shifts(app, args, kw
     first.serializer = "pickle"
     first.delay(*args, **kwargs)
     last.delay(ORDER)
+
+
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="Python has no type statement")
+@pytest.mark.parametrize("aliased", ["list[OnlyForCheckers]", "int | Line | list[Lazy]"])
+def test_an_alias_that_is_unresolved_or_recursive_accepts_plain_data(app, aliased):
+    scope = {"Line": Line}
+    exec(f"type Lazy = {aliased}", scope)
+
+    def echo(thing):
+        return thing
+
+    echo.__annotations__ = {"thing": scope["Lazy"]}
+    assert app.task(echo).apply(([1],)).get() == [1]
