@@ -108,6 +108,7 @@ def test_a_type_registered_without_a_marker_arrives_as_its_encoded_value():
     [
         ([1, {"x": {1, 2}}], r'\[1\]\["x"\]: object of type set is not JSON serializable; pass plain data or choose'),
         ({"a": {(1, 2): 3}}, r'\["a"\]: the key \(1, 2\)'),
+        ({(1, 2): 3}, r"^the key \(1, 2\)"),
         (object(), "object of type object is not JSON serializable"),
         ([0, 10**5000], r"\[1\]: object of type int is not JSON serializable \(ValueError"),
     ],

@@ -72,7 +72,7 @@ def _find(value: Any, try_encode: Callable[[Any], object], root: str, depth_max:
     if isinstance(value, dict):
         for key in value:
             if not _accepts(try_encode, {key: None}):
-                return f"{path}: the key {_shown(key)}", key
+                return f"{path}: the key {_shown(key)}".removeprefix(": "), key
     return path, value
 
 
