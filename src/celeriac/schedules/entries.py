@@ -129,6 +129,11 @@ def _check_options(name: str, options: Mapping[str, Any]) -> None:
     _prefixed("options", merge_options, _EMPTY, options)
     for key in sorted(POLICY_FIELDS.intersection(options)):  # not refused, because Celery runs such an entry
         warn_no_effect(f"periodic task {name!r}: {key} has no effect in options; make it a field of the entry")
+    if options.get("task_id"):
+        warn_no_effect(
+            f"periodic task {name!r}: task_id has no effect in options, because each run has its own id; "
+            "remove it, and read last_task_id from app.schedules.get()"
+        )
 
 
 def _policies(fields: Mapping[str, Any]) -> dict[str, Any]:
