@@ -166,7 +166,7 @@ def parse_datetime(text: str) -> datetime | None:
     plain = f"{text[:-1]}+00:00" if text[-1:] in {"Z", "z"} else text
     try:
         return datetime.fromisoformat(plain).astimezone()
-    except ValueError:
+    except (ValueError, OverflowError):
         return None
 
 

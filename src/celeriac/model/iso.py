@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import datetime, timezone
+from datetime import datetime, timedelta, timezone, tzinfo
 
 from msgspec import to_builtins
 
@@ -14,6 +14,21 @@ _ISO = re.compile(
 _is_pythons = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(?:\.\d{6})?(?:[+-]\d\d:\d\d)?", re.ASCII).fullmatch
 """Matches the output of `datetime.isoformat`, which needs no rewriting."""
 _MICROSECOND_DIGITS = 6
+_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
+_FIRST_AT = datetime(1, 1, 1, tzinfo=timezone.utc).timestamp()
+_LAST_AT = datetime(9999, 12, 31, 23, 59, 59, tzinfo=timezone.utc).timestamp()
+
+
+def moment_at(at: float, zone: tzinfo | None = timezone.utc) -> datetime:
+    """Return a POSIX time in `zone`, or in local time for None. What that cannot show gives the nearest time in UTC.
+
+    Programs write `datetime.max` for "never". As a float, or east of Greenwich, that is in the year 10000.
+    """
+    moment = _EPOCH + timedelta(seconds=min(max(at, _FIRST_AT), _LAST_AT))
+    try:
+        return moment.astimezone(zone)
+    except (OverflowError, OSError, ValueError):
+        return moment
 
 
 def utc_iso(at: float) -> str:

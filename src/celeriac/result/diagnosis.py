@@ -10,7 +10,6 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
-from datetime import datetime, timezone
 from functools import partial
 from typing import TYPE_CHECKING, Any, Literal
 from weakref import WeakKeyDictionary
@@ -23,6 +22,7 @@ from celeriac.client.hidden import hide_in_answer
 from celeriac.client.protocols import AppLike
 from celeriac.model.durable import COPY_BYTES
 from celeriac.model.errors import CeleriacError
+from celeriac.model.iso import moment_at
 from celeriac.model.message import CountLimits, DeadLetter, Depth, Message, MessageState, PeekedMessage, WaitingState
 from celeriac.model.ports import Backlog, Broker
 from celeriac.model.ports.lanes import Lane
@@ -623,4 +623,4 @@ def _retry_note(message: Message) -> str:
 
 
 def _format_timestamp(at: float) -> str:
-    return datetime.fromtimestamp(at, timezone.utc).isoformat(timespec="seconds")
+    return moment_at(at).isoformat(timespec="seconds")

@@ -14,6 +14,7 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import merge_options, nearest
 from celeriac.core.schedule.ticks import Missed
 from celeriac.model.errors import CeleriacError
+from celeriac.model.iso import moment_at
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.schedules import BaseSchedule, clocked, crontab, maybe_schedule, schedule
 from celeriac.schedules.zones import get_zone
@@ -227,6 +228,6 @@ def coming_runs(entry: PeriodicEntry, cursor: float, now: float, count: int) -> 
         at = entry.schedule.next_run_at(cursor, at, zone)
         if at is None:
             break
-        runs.append(datetime.fromtimestamp(at, zone))
+        runs.append(moment_at(at, zone))
         cursor = at
     return runs

@@ -411,3 +411,20 @@ def test_settings_after_the_double_dash_reach_the_worker(celeriac: Program):
     kind = celeriac("-A", "proj", "worker", "--", "worker.prefetch_multiplier=(str)many")
     assert kind.returncode == 78
     assert "worker_prefetch_multiplier" in kind.stderr
+
+
+def test_a_due_time_at_the_end_of_the_year_9999_is_shown(celeriac: Program, worker):
+    def run(*words: str, zone: str = "JST-9") -> subprocess.CompletedProcess[str]:  # there it is in the year 10000
+        return celeriac("-A", "proj", *words, TZ=zone)
+
+    never = "9999-12-31T23:59:59.999999+00:00"
+    shown = "9999-12-31T23:59:59+00:00"
+    worker("-c", "1", "-n", "w@h")
+    assert run("call", "proj.add", "-a", "[1, 2]", "--eta", never).returncode == 2
+    task_id = run("call", "proj.add", "-a", "[1, 2]", "--eta", never, zone="UTC").stdout.strip()
+    assert [one["due"] for one in data(run("queues", "peek", "celery", "--json"))] == [shown]
+    assert shown in run("why", task_id).stdout
+    assert run("schedule", "add", "never", "proj.add", "-a", "[1, 2]", "--at", never, zone="UTC").returncode == 0
+    assert "9999-12-31 23:59:59 UTC" in run("schedule", "next").stdout
+    assert run("call", "proj.add", "-a", "[1, 2]", "--wait", "60").returncode == 0  # the worker is ready
+    assert [one["eta"] for one in data(run("inspect", "scheduled", "--json"))["w@h"]] == [shown]

@@ -18,7 +18,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.core.options import with_reprs
-from celeriac.model.iso import parse_iso
+from celeriac.model.iso import moment_at, parse_iso
 from celeriac.schedules import solar
 from celeriac.schedules.text import describe_schedule
 from celeriac.wire.saferepr import saferepr
@@ -236,14 +236,14 @@ def next_runs(invocation: Invocation, /, name: str | None, count: int) -> None:
                 click.echo(f"{name} is paused. If it were resumed now, it would run at these times:")
         runs = [(at.timestamp(), each, at) for each in names for at in schedules.next(each, count)]
     for _, each, at in sorted(runs)[:count]:
-        own = "" if at.utcoffset() == at.astimezone().utcoffset() else f"  ({at:{_TIME_FORMAT}})"
+        own = "" if at.utcoffset() == moment_at(at.timestamp(), None).utcoffset() else f"  ({at:{_TIME_FORMAT}})"
         click.echo(f"{_local(at)}  {each}{own}")
     if not runs:
         click.echo("There are no coming runs.")
 
 
 def _local(moment: datetime | None) -> str:
-    return "-" if moment is None else f"{moment.astimezone():{_TIME_FORMAT}}"
+    return "-" if moment is None else f"{moment_at(moment.timestamp(), None):{_TIME_FORMAT}}"
 
 
 def _confirm(action: str, info: EntryInfo) -> None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import asdict
+
+from celeriac.model.iso import moment_at
 
 if TYPE_CHECKING:
     from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueLane, QueueStats, WaitingTask
@@ -94,4 +95,4 @@ def dead_letter_to_dict(dead_letter: DeadTask) -> dict[str, Any]:
 
 
 def _format_time(at: float | None) -> str | None:
-    return None if at is None else datetime.fromtimestamp(at).astimezone().isoformat(timespec="seconds")
+    return None if at is None else moment_at(at, None).isoformat(timespec="seconds")

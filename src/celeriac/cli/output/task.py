@@ -14,6 +14,7 @@ from celeriac.cli.invocation import suggest_command
 from celeriac.cli.output.tables import format_duration
 from celeriac.cli.output.text import counted
 from celeriac.logs.format import on_one_line
+from celeriac.model.iso import moment_at
 from celeriac.model.shell import quote
 
 if TYPE_CHECKING:
@@ -189,4 +190,4 @@ def _process(worker: str, pid: int | None) -> str:
 
 
 def _date_time(at: float | None) -> str | None:
-    return None if at is None else datetime.fromtimestamp(at).astimezone().isoformat(timespec="seconds")
+    return None if at is None else moment_at(at, None).isoformat(timespec="seconds")

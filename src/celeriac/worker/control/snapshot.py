@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from datetime import datetime, timezone
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -17,6 +16,7 @@ from celeriac.control.queue_age import ready_at
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.entities import Exchange, Queue
+from celeriac.model.iso import moment_at
 from celeriac.model.message import Delivery, Head, Message, PeekedMessage, history_of, routing_of
 from celeriac.model.policy import EnginePolicy
 from celeriac.model.urls import parse_url
@@ -163,7 +163,7 @@ def scheduled_info(waiting: PeekedMessage, head: Head, node: str) -> dict[str, A
     """Format a delayed message for `scheduled`."""
     due_at = waiting.due_at or 0.0
     return {
-        "eta": datetime.fromtimestamp(due_at, timezone.utc).isoformat(),
+        "eta": moment_at(due_at).isoformat(),
         "priority": _SCHEDULED_PRIORITY,
         "request": {
             **_described(head, waiting.message, node),
