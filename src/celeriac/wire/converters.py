@@ -29,18 +29,22 @@ Converter = Callable[[Any], Any]
 
 _NESTED_MAX = 10
 """The maximum nesting depth at which models are found in an annotation."""
+_FIELD_ATTRIBUTES = ("__required_keys__", "_field_defaults")
+"""What marks a TypedDict, and what a named tuple."""
 
 
-def models_in(annotation: Any, depth: int = 0) -> list[type]:
-    """Return the model classes that an annotation names."""
+def models_in(annotation: Any, outer: tuple[Any, ...] = ()) -> list[type]:
+    """Return the model classes that an annotation names, also in the fields of a TypedDict or a named tuple."""
     with suppress(Exception):  # an alias is evaluated here, and may name what only type checkers import
         annotation = _unwrapped(annotation)
     for cls in (typing.get_origin(annotation), annotation):
         if is_model(cls):
             return [cls]
-    if depth == _NESTED_MAX:
+    if len(outer) == _NESTED_MAX or annotation in outer:
         return []
-    return [cls for inner in typing.get_args(annotation) for cls in models_in(inner, depth + 1)]
+    has_fields = isinstance(annotation, type) and any(hasattr(annotation, name) for name in _FIELD_ATTRIBUTES)
+    parts = _class_hints(annotation).values() if has_fields else typing.get_args(annotation)
+    return [cls for inner in parts for cls in models_in(inner, (*outer, annotation))]
 
 
 def make_converter(annotation: Any) -> Converter | None:
@@ -108,7 +112,7 @@ def _with_stand_ins(annotation: Any) -> Any:
     if is_model(origin or annotation):
         return _stand_in(origin or annotation) if dataclasses.is_dataclass(origin or annotation) else annotation
     generic: Any = typing.Union if origin is types.UnionType else origin
-    return generic[tuple(map(_with_stand_ins, typing.get_args(annotation)))]
+    return annotation if generic is None else generic[tuple(map(_with_stand_ins, typing.get_args(annotation)))]
 
 
 @cache

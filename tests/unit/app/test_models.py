@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from decimal import Decimal
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Generic, NewType, Optional, TypeVar, Union
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, NewType, Optional, TypedDict, TypeVar, Union
 
 import msgspec
 import pytest
@@ -61,6 +61,16 @@ class Box(Generic[T]):
     inside: T
 
 
+class Shipment(TypedDict):
+    order: Order
+    parts: list[Shipment]
+
+
+class Numbered(NamedTuple):
+    number: int
+    order: Order
+
+
 AT = datetime(2030, 1, 2, 3, 4, tzinfo=timezone.utc)
 ORDER = Order(7, AT, [Line("pen", 2)])
 PARCEL = Parcel("x1", ORDER)
@@ -95,6 +105,8 @@ def sent(app):
         (Union[int, Address], HOME),
         (Union[int, Address], 3),
         (NewType("Paid", Order), ORDER),
+        (Shipment, {"order": ORDER, "parts": [{"order": ORDER, "parts": []}]}),
+        (Numbered, Numbered(1, ORDER)),
         (list[NewType("Verified", Address)], [HOME]),
         (extensions.TypeAliasType("Orders", list[Order]), [ORDER]),
         (extensions.TypeAliasType("Many", list[T], type_params=(T,))[Address], [HOME]),
