@@ -123,9 +123,12 @@ def find_ineffective_task_options(
     code = getattr(inspect.unwrap(body), "__code__", None)
     read = getattr(code, "co_names", ())
 
+    for name, advice in _WITHOUT_EFFECT.items():
+        declared = [vars(cls)[name] for cls in base.__mro__ if name in vars(cls)]
+        is_overridden = len(declared) > 1 and declared[0] is not None
+        if options.get(name) or is_overridden:
+            yield name, advice
     for name, value in options.items():
-        if name in _WITHOUT_EFFECT and value:
-            yield name, _WITHOUT_EFFECT[name]
         advice = advice_on_name(name, TASK_OPTIONS)
         has_meant_option = any(meant != name and meant in options for meant in meanings_of(name))
         is_own = name in read or hasattr(base, name) or has_meant_option

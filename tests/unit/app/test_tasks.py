@@ -81,6 +81,15 @@ def test_a_task_option_without_effect_warns(app):
     assert task.backend is app.backend
 
 
+@pytest.mark.parametrize("backend", [object(), property(lambda _: 1 / 0)])
+def test_a_backend_that_the_class_of_a_task_declares_warns(app, backend):
+    base = type("Base", (Task,), {"backend": backend})
+    with pytest.warns(CeleriacWarning, match="task derived: option 'backend' has no effect"):
+        app.task(name="derived", base=base)(lambda: None)
+    with pytest.warns(CeleriacWarning, match="task registered: option 'backend' has no effect"):
+        app.register_task(type("Registered", (base,), {"name": "registered", "run": lambda _: None}))
+
+
 def test_the_first_of_two_tasks_of_one_name_stays(app):
     first = app.task(name="twice")(lambda: 1)
     with pytest.warns(DuplicateTaskNameWarning, match="task named twice is already registered"):
