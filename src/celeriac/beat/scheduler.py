@@ -6,6 +6,7 @@ import heapq
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from functools import cached_property, partial
 from pathlib import Path
@@ -476,20 +477,24 @@ class PersistentScheduler(Scheduler):
     def setup_schedule(self) -> None:
         """Open the file and merge `beat_schedule` into it. A file that is corrupt or of another time zone is reset."""
         try:
-            self._store = self._open_schedule()
-            self._store.setdefault("entries", {})
+            self._load_file()
         except Exception as exc:  # noqa: BLE001 - dbm and pickle raise many kinds
             logger.error("Replacing the unreadable schedule file %s: %r", self.schedule_filename, exc)  # noqa: TRY400
             self._remove_db()
-            self._store = self._open_schedule()
+            self._load_file()
+        super().setup_schedule()
+        self.sync()
+
+    def _load_file(self) -> None:
+        """Open the file, and read and write each record, since damage may show only then."""
+        self._store = self._open_schedule()
         clock = {"tz": self.app.conf["timezone"], "utc_enabled": self.app.conf["enable_utc"]}
         if any(self._store.get(key, value) != value for key, value in clock.items()):
             logger.warning("The time zone has changed; resetting the schedule file %s", self.schedule_filename)
             self._store.clear()
         self._store.setdefault("entries", {})
         self._store.update(clock)
-        super().setup_schedule()
-        self.sync()
+        self._store.sync()
 
     def _open_schedule(self) -> Shelf[Any]:
         import shelve  # imported lazily: the default scheduler does not need it
@@ -498,7 +503,8 @@ class PersistentScheduler(Scheduler):
 
     def _remove_db(self) -> None:
         if self._store is not None:
-            self._store.close()
+            with suppress(Exception):  # closing writes, which a damaged file may refuse
+                self._store.close()
         for suffix in self.known_suffixes:
             Path(f"{self.schedule_filename}{suffix}").unlink(missing_ok=True)
 

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import dbm
+import pickle
+import shelve
+from contextlib import closing
 from datetime import timedelta
+from types import MappingProxyType
 
 import pytest
 
@@ -47,6 +52,28 @@ def test_the_file_keeps_runs_until_the_entry_is_removed_the_zone_changes_or_it_i
     for file in tmp_path.iterdir():
         file.write_text("not a database")
     assert runs("a") == {"a": 1}
+
+
+@pytest.mark.parametrize("key", [b"entries", b"tz", b"utc_enabled"])
+def test_a_file_with_any_damaged_record_is_replaced(world, tmp_path, key):
+    path = str(tmp_path / "schedule")
+    world.app.conf.beat_schedule = {"a": {"task": "note", "schedule": 1}}
+    PersistentScheduler(world.app, schedule_filename=path).close()
+    with dbm.open(path, "w") as file:
+        file[key] = bytes(8)
+    with closing(PersistentScheduler(world.app, schedule_filename=path)) as scheduler:
+        assert list(scheduler.schedule) == ["a"]
+
+
+def test_a_file_that_opens_but_refuses_every_write_is_replaced(world, tmp_path, monkeypatch):
+    path = str(tmp_path / "schedule")
+    # A read-only mapping stands for a damaged gdbm file, since Python may be built without gdbm.
+    damaged = shelve.Shelf(MappingProxyType({b"entries": pickle.dumps({})}), writeback=True)
+    files = iter([damaged, shelve.Shelf({}, writeback=True)])
+    monkeypatch.setattr(shelve, "open", lambda *_, **__: next(files))
+    world.app.conf.beat_schedule = {"a": {"task": "note", "schedule": 1}}
+    with closing(PersistentScheduler(world.app, schedule_filename=path)) as scheduler:
+        assert list(scheduler.schedule) == ["a"]
 
 
 def test_a_last_run_in_the_future_is_reported_and_holds_up_only_an_entry_that_never_ran(world, tmp_path, caplog):
