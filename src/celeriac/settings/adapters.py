@@ -288,6 +288,8 @@ def _ineffective_for_broker(conf: Settings) -> Iterator[tuple[str, str]]:
     for setting in ("state_backend", "task_blob_store"):
         if conf[setting] not in (broker_url(conf), backend_url(conf)):
             yield from find_for_store(setting, conf[setting])
+    if conf["task_inherit_parent_priority"] and conf["task_default_priority"] is not None:
+        yield "task_inherit_parent_priority", "task_default_priority takes precedence; remove one of them"
     yield from find_in_environment(os.environ, conf.without_defaults())
 
 

@@ -126,6 +126,12 @@ def test_a_setting_outside_the_namespace_is_reported():
     assert said.endswith("here: CELERYBEAT_SCHEDULE: outside the namespace; write CELERY_BEAT_SCHEDULE")
 
 
+@pytest.mark.parametrize(("default", "is_reported"), [(None, False), (0, True), (4, True)])
+def test_inheriting_priorities_is_reported_if_a_default_priority_prevents_it(default, is_reported):
+    warnings = said_by(lambda: make(task_inherit_parent_priority=True, task_default_priority=default))
+    assert ["task_default_priority takes precedence" in said for said in warnings] == ([True] if is_reported else [])
+
+
 @pytest.mark.parametrize(
     ("variable", "advice"),
     [
