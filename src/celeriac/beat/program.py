@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from celeriac.beat.scheduler import logger
 from celeriac.beat.service import Service, scheduler_class
-from celeriac.logs.setup import LogOptions, file_pattern_in, setup_logs
+from celeriac.logs.setup import LogOptions, file_pattern_in, report_fatal_error, setup_logs
 from celeriac.model.urls import mask_url
 from celeriac.runtime.backoff import Backoff
 from celeriac.runtime.restart import restart_process
@@ -65,6 +65,7 @@ class Beat:
         cls = get("scheduler_cls") or get("scheduler")
         self.service = Service(app, get("max_interval"), filename, cls)
 
+    @report_fatal_error()
     def run(self) -> None:
         """Set up logging and run the scheduler until SIGTERM or SIGINT. Call it on the main thread.
 

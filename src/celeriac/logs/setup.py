@@ -11,7 +11,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from logging.handlers import WatchedFileHandler
 from operator import is_
 from types import FunctionType
@@ -22,10 +22,11 @@ from msgspec.structs import replace
 
 from celeriac.logs.format import FORMAT, TASK_FORMAT, ColorFormatter, JsonFormatter, TaskFormatter
 from celeriac.logs.redirect import RedirectedStream, original_stream
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.runtime import logger_names
 from celeriac.runtime.signals import after_setup_logger, after_setup_task_logger, setup_logging
 from celeriac.system.files import open_for_appending
+from celeriac.system.processes import log_fatal_error
 
 PACKAGE_LOGGER = "celeriac"
 LEVELS: Mapping[str, int] = {
@@ -342,6 +343,26 @@ def setup_logs(options: LogOptions) -> Callable[[], None]:
         _installed.undo()
         raise
     return _installed.undo
+
+
+@contextmanager
+def report_fatal_error() -> Iterator[None]:
+    """Log an error that ends the program, and let it propagate with standard error no longer redirected.
+
+    Through the redirection, its text would be split into warnings, which a higher log level drops.
+    """
+    try:
+        yield
+    except (Exception, SystemExit) as error:
+        is_plain_exit = isinstance(error, SystemExit) and isinstance(error.code, int | None)
+        if is_set_up() and not is_plain_exit:
+            sys.stderr = original_stream(sys.stderr)
+            logs_to_stderr = all(isinstance(handler, _Terminal) for handler in logging.getLogger().handlers)
+            if not isinstance(error, CeleriacError | SystemExit):
+                log_fatal_error(error)
+            elif not logs_to_stderr:  # otherwise the message would be there twice
+                log_fatal_error(error, with_traceback=False)
+        raise
 
 
 def _name_process_in_records() -> None:

@@ -70,10 +70,12 @@ def run_and_exit(body: Callable[[], int], *, is_spawned: bool = False) -> NoRetu
         exit_now(code, is_spawned=is_spawned)
 
 
-def log_fatal_error(error: BaseException) -> None:
+def log_fatal_error(error: BaseException, *, with_traceback: bool = True) -> None:
     """Log that this process ends because of `error`."""
     text = "the process is exiting because of an error: %s"
-    log.critical(text, describe_error(error), exc_info=error, extra={"action": "process_failed"})
+    log.critical(
+        text, describe_error(error), exc_info=error if with_traceback else None, extra={"action": "process_failed"}
+    )
 
 
 def exit_code_of(request: SystemExit) -> int:

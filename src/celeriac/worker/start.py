@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
-from celeriac.logs.setup import setup_logs
+from celeriac.logs.setup import report_fatal_error, setup_logs
 from celeriac.model.errors import MissingDependency
 from celeriac.model.extras import pip_command
 from celeriac.model.run import Runnable
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from celeriac.worker.spawning import ProcessStarter
 
 
+@report_fatal_error()
 def run_worker(
     worker: WorkController,
     after_logging: Callable[[], WorkerConfig] | None = None,

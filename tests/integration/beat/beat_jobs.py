@@ -9,7 +9,8 @@ import time
 from pathlib import Path
 
 from celeriac import Celeriac
-from celeriac.signals import after_task_publish, beat_embedded_init, beat_init
+from celeriac.beat import Scheduler
+from celeriac.signals import after_task_publish, beat_embedded_init, beat_init, celeryd_after_setup
 
 app = Celeriac("beat_jobs", beat_lease_s=float(os.environ.get("LEASE_S", "60")))
 
@@ -58,3 +59,14 @@ def published(headers, **_):
     if "DIES_AFTER_SENDING" in os.environ:
         note("sent", headers["id"])
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+class Failing(Scheduler):
+    def tick(self):
+        raise RuntimeError("no such table")
+
+
+@celeryd_after_setup.connect
+def refuse_to_start(**_):
+    if "EXITS_WITH" in os.environ:
+        raise SystemExit(os.environ["EXITS_WITH"])

@@ -81,6 +81,23 @@ def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, b
     assert not (here.folder / "beat.pid").exists()
 
 
+@pytest.mark.parametrize(
+    ("command", "environment", "reason"),
+    [
+        (["beat", "-S", "beat_jobs:Failing"], {}, "no such table"),
+        (["beat"], {"CELERY_BROKER_URL": "redis://127.0.0.1/x"}, "is not a database number"),
+        (["worker"], {"EXITS_WITH": "the licence has expired"}, "the licence has expired"),
+    ],
+)
+def test_the_error_that_ends_a_program_is_logged_once_and_printed_at_any_level(site, command, environment, reason):
+    here = site()
+    program = here.start_command(*command, "-l", "error", "-f", "program.log", **environment)
+    assert program.wait(30 * SCALE) != 0
+    (record,) = (line for line in here.lines("program.log") if "CRITICAL" in line)
+    assert reason in record
+    assert reason in "\n".join(here.lines(f"{command[0]}.log"))
+
+
 @pytest.mark.filterwarnings("ignore:.*not registered")
 def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
     here = site()

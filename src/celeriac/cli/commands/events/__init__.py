@@ -16,7 +16,7 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.params import LEVEL
 from celeriac.events.messages import Event
-from celeriac.logs.setup import LogOptions, setup_logs
+from celeriac.logs.setup import LogOptions, report_fatal_error, setup_logs
 from celeriac.system.signals import Signals, set_handler
 from celeriac.wire.serialization.serializers import JSON
 
@@ -68,6 +68,7 @@ def events(invocation: Invocation, /, **params: Any) -> DeferredRun:
     return DeferredRun(lambda: _watch(invocation, app, params))
 
 
+@report_fatal_error()
 def _watch(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
     app.events.bus()  # report a misconfigured broker now instead of retrying
     if params["pidfile"] or params["detach"]:
