@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
@@ -82,7 +83,17 @@ def collect_retry(
     if is_elsewhere:
         _send_elsewhere(task, call, fields, options)
     else:
-        run.retry_calls.append(call)
+        _add_retry(run.retry_calls, call)
+
+
+def _add_retry(calls: list[Call], call: Call) -> None:
+    """Add a retry, or replace the one with the same arguments. Each branch of a task group may ask for it."""
+    for index, earlier in enumerate(calls):
+        with suppress(Exception):  # comparing arguments is user code
+            if tuple(earlier.args) == tuple(call.args) and earlier.kwargs == call.kwargs:
+                calls[index] = call
+                return
+    calls.append(call)
 
 
 def _send_without_message(

@@ -503,7 +503,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """Run this task again later with the same id.
 
         The retry is committed together with the outcome of this run. If the task was called directly as a function, it
-        is not retried and the original exception is raised.
+        is not retried and the original exception is raised. Several retries with the same arguments in one run are one.
 
         Args:
             args: Positional arguments for the retry. Defaults to the current ones.

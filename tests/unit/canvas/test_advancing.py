@@ -241,6 +241,32 @@ def test_a_run_that_retries_with_throw_false_leaves_the_workflow_to_the_retry(ap
     assert tasks.seen == [("add", 1, 1)]
 
 
+@pytest.mark.parametrize(
+    ("second", "runs"),
+    [
+        (lambda task: task.retry(countdown=0), [1, 1]),
+        (lambda task: task.retry(args=[1], countdown=0), [1, 1]),
+        (lambda task: task.replace(task.s(3)), [1, 1]),
+        (lambda task: task.retry(args=[2], countdown=0), [1, 1, 2]),
+    ],
+)
+def test_a_run_has_one_retry_for_the_same_arguments(app, tasks, drain, second, runs):
+    seen = []
+
+    @app.task(bind=True)
+    def fetch(self, x):
+        seen.append(x)
+        if len(seen) == 1:
+            self.retry(countdown=0, throw=False)
+            second(self)
+        return x
+
+    (fetch.s(1) | tasks.add.s(1)).delay()
+    drain(app)
+    assert seen == runs
+    assert tasks.seen == [("add", x, 1) for x in runs[1:]]
+
+
 def hooked(app, tasks, hook):
     """A task that fails at first, and whose hook asks for a repetition then."""
 

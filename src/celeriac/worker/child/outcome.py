@@ -199,7 +199,7 @@ class OutcomeBuilder(Struct, eq=False):
         Called after the hooks. A retry takes the workflow over. The call can be skipped if there is no retry and no
         workflow and the run was not ignored.
         """
-        if isinstance(outcome.raised, Replaced):
+        if isinstance(outcome.raised, Replaced) and not self.run.retry_calls:  # a retry takes the workflow over
             return self._replace(outcome, outcome.raised)
         if outcome.state == states.SUSPENDED and isinstance(outcome.raised, Suspended):
             self.follow_ups[:] = outcome.raised.messages  # the continuation takes the workflow over
