@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Literal, NamedTuple, cast
 
@@ -173,8 +173,8 @@ class _Check:
     def _add_request(self, request: RequestFields, state: CallState) -> None:
         call = Leaf(request.task, tuple(request.args), request.kwargs, {"queue": request.queue})
         self._add(request.task, self._problem_of(call, request), state, request.id)
-        for step, has_arguments in _later_calls(request):
-            problem = self._problem_of(step, request) if has_arguments or step.task not in self._tasks else None
+        for step in _later_calls(request, self._tasks):
+            problem = self._problem_of(step, request)
             key = (step.task, str(step.options.get("task_id", request.id)))
             if problem is not None and key not in self._steps:
                 self._steps.add(key)
@@ -224,27 +224,33 @@ def _problem_of_arguments(task: TaskLike, call: Leaf, *, builds_models: bool) ->
     return None
 
 
-def _later_calls(request: RequestFields) -> Iterator[tuple[Leaf, bool]]:
-    """Yield the calls that a request leads to, and whether their arguments are known. Raises DecodeError."""
+def _later_calls(request: RequestFields, tasks: Mapping[str, TaskLike]) -> Iterator[Leaf]:
+    """Yield the calls that a request leads to. Raises DecodeError."""
     for signature in filter(None, (*(request.callbacks or ()), *(request.chain or ()), request.chord)):
-        yield from _calls_in(_after_result(node_of(signature)), has_arguments=True)
+        yield from _calls_in(_after_result(node_of(signature)), tasks)
     for errback in request.errbacks or ():
-        yield from _calls_in(node_of(errback), has_arguments=False)
+        yield from _calls_in(_after_failure(node_of(errback), tasks), tasks)
     if request.task in MAP_TASKS:
-        yield from ((call, True) for call in calls_of_map(request.task, request.kwargs))
+        yield from calls_of_map(request.task, request.kwargs)
 
 
-def _calls_in(node: Node, *, has_arguments: bool) -> Iterator[tuple[Leaf, bool]]:
+def _calls_in(node: Node, tasks: Mapping[str, TaskLike]) -> Iterator[Leaf]:
     if isinstance(node, Leaf):
-        yield node, has_arguments
+        yield node
         for link in node.links:
-            yield from _calls_in(_after_result(link), has_arguments=True)
+            yield from _calls_in(_after_result(link), tasks)
         for link in node.errlinks:
-            yield from _calls_in(link, has_arguments=False)
+            yield from _calls_in(_after_failure(link, tasks), tasks)
     for index, part in enumerate(parts_of(node)):
         follows = index > 0 and isinstance(node, (Chain, Chord))
-        yield from _calls_in(_after_result(part) if follows else part, has_arguments=has_arguments)
+        yield from _calls_in(_after_result(part) if follows else part, tasks)
 
 
 def _after_result(node: Node) -> Node:
     return apply_partial(node, (_RESULT,))
+
+
+def _after_failure(errback: Node, tasks: Mapping[str, TaskLike]) -> Node:
+    """An error callback gets the request, the error and the traceback, or else the failed task's id."""
+    takes_errors = isinstance(errback, Leaf) and errback.task in tasks and tasks[errback.task].takes_errors(errback)
+    return apply_partial(errback, (_RESULT, _RESULT, _RESULT) if takes_errors else (_RESULT,))

@@ -103,6 +103,13 @@ def test_doctor_checks_the_items_of_a_map(site):
     assert "cannot run 1 call of jobs.remind (1 in workflows" in report(site)
 
 
+def test_doctor_checks_the_arguments_of_error_callbacks(site):
+    site.send("echo", 1, link_error=[site.app.signature("jobs.remind", ["fr"]), site.app.signature("jobs.echo")])
+    report(site, code=0)
+    site.send("echo", 1, link_error=site.app.signature("jobs.remind"))
+    assert "cannot run 1 call of jobs.remind (1 in workflows" in report(site)
+
+
 def test_doctor_reads_only_a_sample(site):
     for _ in range(50):
         site.send("removed")
