@@ -8,7 +8,7 @@ import inspect
 import types
 import typing
 from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -33,18 +33,25 @@ _FIELD_ATTRIBUTES = ("__required_keys__", "_field_defaults")
 """What marks a TypedDict, and what a named tuple."""
 
 
-def models_in(annotation: Any, outer: tuple[Any, ...] = ()) -> list[type]:
+def models_in(annotation: Any) -> list[type]:
     """Return the model classes that an annotation names, also in the fields of a TypedDict or a named tuple."""
+    classes = (typing.get_origin(part) or part for part in _parts_of(annotation))
+    return [cls for cls in classes if is_model(cls)]
+
+
+def _parts_of(annotation: Any, outer: tuple[Any, ...] = ()) -> Iterator[Any]:
+    """Yield an annotation and those within it, except for the fields of models."""
+    yield annotation
+    if is_model(typing.get_origin(annotation) or annotation) or len(outer) == _NESTED_MAX or annotation in outer:
+        return
+    parts: Iterable[Any] = typing.get_args(annotation)
+    if isinstance(annotation, type) and any(hasattr(annotation, name) for name in _FIELD_ATTRIBUTES):
+        parts = _class_hints(annotation).values()
     with suppress(Exception):  # an alias is evaluated here, and may name what only type checkers import
-        annotation = _unwrapped(annotation)
-    for cls in (typing.get_origin(annotation), annotation):
-        if is_model(cls):
-            return [cls]
-    if len(outer) == _NESTED_MAX or annotation in outer:
-        return []
-    has_fields = isinstance(annotation, type) and any(hasattr(annotation, name) for name in _FIELD_ATTRIBUTES)
-    parts = _class_hints(annotation).values() if has_fields else typing.get_args(annotation)
-    return [cls for inner in parts for cls in models_in(inner, (*outer, annotation))]
+        if (unwrapped := _unwrapped(annotation)) is not annotation:
+            parts = [unwrapped]
+    for part in parts:
+        yield from _parts_of(part, (*outer, annotation))
 
 
 def make_converter(annotation: Any) -> Converter | None:
@@ -52,14 +59,26 @@ def make_converter(annotation: Any) -> Converter | None:
     models = models_in(annotation)
     if not models:
         return None
+    if any(map(_is_opaque, _parts_of(annotation))):
+        return make_strict_converter(annotation)
     if any(map(is_pydantic, models)):
-        pydantic = import_pydantic()
-        try:
-            return partial(pydantic_from_plain, pydantic.TypeAdapter(annotation))
-        except (pydantic.PydanticUserError, NameError):
-            return None
+        return _pydantic_converter(annotation)
     annotation = _with_stand_ins(annotation)
     return partial(_convert, annotation) if _type_error(annotation) is None else None
+
+
+def _is_opaque(annotation: Any) -> bool:
+    """Return whether msgspec or pydantic would skip what this annotation holds, or drop some of its keys."""
+    cls = typing.get_origin(annotation) or annotation
+    return cls is Iterable or hasattr(cls, "__required_keys__") or type(cls).__name__ == "TypeAliasType"
+
+
+def _pydantic_converter(annotation: Any) -> Converter | None:
+    pydantic = import_pydantic()
+    try:
+        return partial(pydantic_from_plain, pydantic.TypeAdapter(annotation))
+    except (pydantic.PydanticUserError, NameError):
+        return None
 
 
 def import_pydantic() -> Any:
@@ -106,7 +125,7 @@ def _with_stand_ins(annotation: Any) -> Any:
     if not models_in(annotation):
         return annotation
     annotation = _unwrapped(annotation)
-    if isinstance(_type_error(annotation), (TypeError, RecursionError, type(None))):  # no stand-in would help
+    if isinstance(_type_error(annotation), (TypeError, type(None))):  # no stand-in would help
         return annotation
     origin: Any = typing.get_origin(annotation)
     if is_model(origin or annotation):
@@ -253,7 +272,7 @@ def _applied(convert: Converter, value: Any, path: str) -> Any:
 def _fit_annotated(annotation: Any, value: Any, path: str) -> Any:
     """Apply the constraints that msgspec or pydantic can read. Other metadata is ignored."""
     inner, *metadata = typing.get_args(annotation)
-    convert = make_converter(annotation) if any(map(is_pydantic, models_in(inner))) else None
+    convert = _pydantic_converter(annotation) if any(map(is_pydantic, models_in(inner))) else None
     if convert is not None:
         return _applied(convert, value, path)
     fitted = _fit(inner, value, path)

@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from decimal import Decimal
@@ -106,7 +107,12 @@ def sent(app):
         (Union[int, Address], 3),
         (NewType("Paid", Order), ORDER),
         (Shipment, {"order": ORDER, "parts": [{"order": ORDER, "parts": []}]}),
+        (Shipment, {"order": ORDER, "parts": [], "undeclared": 1}),
+        (TypedDict("Delivery", {"to": Address}), {"to": HOME}),
         (Numbered, Numbered(1, ORDER)),
+        (Iterable[Order], [ORDER]),
+        (Iterable[Address], [HOME]),
+        (list[extensions.TypeAliasType("Sale", Order)], [ORDER]),
         (list[NewType("Verified", Address)], [HOME]),
         (extensions.TypeAliasType("Orders", list[Order]), [ORDER]),
         (extensions.TypeAliasType("Many", list[T], type_params=(T,))[Address], [HOME]),
