@@ -13,6 +13,7 @@ from celeriac.model.tolerance import warn_no_effect
 from celeriac.wire.signatures import node_of
 
 _ADDRESS = ADDRESS | {"exchange_type"}
+_OF_ROUTES = _ADDRESS | {"priority"}
 _ARRAYS = (list, tuple)
 _LIMITS = ("rate_limit", "max_concurrency", "limits", "ordered_by", "time_limit", "soft_time_limit")
 _OF_MESSAGES = (*_LIMITS, "autoretry_for", "unique_for", "debounce")
@@ -68,10 +69,10 @@ def calls_of_map(map_name: str, kwargs: Mapping[str, Any]) -> list[Leaf]:
 def routed_as(
     app: AppLike, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Mapping[str, Any]:
-    """Return the options with the destination of the task `name`, unless they have one of their own."""
+    """Return the options with the destination and priority of the task `name`, unless they have their own."""
     send = resolve_options_by_name(app, name).send
     chosen = override_route(send.options, send.routed(args, kwargs, {}, app.tasks.get(name)))
-    return override_route({key: value for key, value in chosen.items() if key in _ADDRESS}, options)
+    return override_route({key: value for key, value in chosen.items() if key in _OF_ROUTES}, options)
 
 
 def _warn_of_unused_options(task: TaskLike) -> None:

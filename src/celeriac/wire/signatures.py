@@ -36,8 +36,8 @@ _NOT_OPTIONS = frozenset({"link", "link_error", "immutable"})
 _PARTS_MAX = 1_000_000
 """Maximum number of elements visited in one signature, because a pickled signature can be circular."""
 
-_KINDS = {"celery.map": "xmap", "celery.starmap": "xstarmap"}
-"""The `subtask_type` of tasks that have their own signature type."""
+_LEAF_KINDS = (None, "xmap", "xstarmap")
+"""The `subtask_type` of a single call. A map is written with None, as Celery does: its workers cannot route the others."""
 
 
 def mapping_of(node: Node) -> dict[str, Any]:
@@ -63,13 +63,12 @@ def _mapping_of(node: Node) -> dict[str, Any]:
             options["link"] = [_mapping_of(link) for link in node.links]
         if node.errlinks:
             options["link_error"] = [_mapping_of(link) for link in node.errlinks]
-        kind = _KINDS.get(node.task) if "it" in node.kwargs else None
         return {
             "task": node.task,
             "args": [*node.args],
             "kwargs": {**node.kwargs},
             "options": options,
-            "subtask_type": kind,
+            "subtask_type": None,
             "immutable": node.immutable,
         }
     if isinstance(node, Chord):
@@ -150,7 +149,7 @@ def _node_of(signature: object) -> Node:
     immutable = bool(signature.get("immutable"))
     own = {name: value for name, value in options.items() if name not in _NOT_OPTIONS}
     node: Node
-    if kind is None or kind in _KINDS.values():
+    if kind in _LEAF_KINDS:
         name = signature.get("task")
         if not isinstance(name, str) or not name:
             raise DecodeError(f"a signature needs a task name under 'task', got {str(name)[:60]!r}")
@@ -246,7 +245,7 @@ def iter_task_ids(signature: object) -> Iterator[tuple[str, Mapping[str, Any]]]:
         elif isinstance(part, Mapping):
             options = part.get("options")
             kwargs = part.get("kwargs")
-            if part.get("subtask_type") in (None, *_KINDS.values()):
+            if part.get("subtask_type") in _LEAF_KINDS:
                 if isinstance(options, Mapping):
                     task_id = options.get("task_id")
                     if isinstance(task_id, str) and task_id:

@@ -419,6 +419,22 @@ def test_a_map_warns_of_a_router_that_fails_for_an_item(app, peek, make):
     assert len(peek(app, "celery")) == 1
 
 
+@pytest.mark.parametrize("make", MAPS.values(), ids=MAPS)
+def test_a_map_has_the_priority_of_the_route_of_its_task(app, peek, make):
+    app.conf.task_routes = {"render": {"queue": "gpu", "priority": 7}}
+    make(app.task(lambda _: None, name="render")).delay()
+    assert [message.priority for message in peek(app, "gpu")] == [7]
+
+
+@pytest.mark.parametrize("kind", ["map", "starmap"])
+def test_a_map_as_a_later_step_has_no_subtask_type(app, peek, kind):
+    """With one, a worker of Celery 5.7 that has task_routes fails the step before it."""
+    render = app.task(lambda _: None, name="render")
+    (render.s(1) | getattr(render, kind)([(1,)])).delay()
+    (step,) = decode_request(peek(app, "celery")[0]).chain
+    assert (step["task"], step["subtask_type"]) == (f"celery.{kind}", None)
+
+
 def test_a_map_warns_of_items_with_different_routes(app, peek):
     app.conf.task_routes = route_by_argument
     with pytest.warns(NoEffectWarning, match="different routes"):
