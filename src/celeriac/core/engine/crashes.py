@@ -175,7 +175,7 @@ def _note_death(
     elif state.stopping:
         out.effects.append(LogMessage("debug", "child_ended", "A child process was stopped during startup.", fields))
     else:
-        text = f"A child process died during startup ({_short_reason(event.reason)}); restarting it with backoff."
+        text = f"A child process died during startup ({_short_reason(event.reason)})."
         out.effects.append(LogMessage("error", "child_start_failed", text, fields))
 
 
