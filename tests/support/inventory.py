@@ -68,7 +68,7 @@ def _leaves(value: Any, path: str, raw_key: str, seen: dict[int, object]) -> Ite
         return
     parts = _parts(value)
     if parts is None:
-        yield path, re.sub(r"0x[0-9a-f]+", "", repr(value))
+        yield path, re.sub(r"0x[0-9a-fA-F]+", "", repr(value))  # Windows writes addresses in upper case
     elif id(value) not in seen:
         seen[id(value)] = value
         for name, part in parts.items():
