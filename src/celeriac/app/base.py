@@ -185,7 +185,7 @@ class Celeriac(MissingAttributeHints):
     integration: Integration | None = None
     """The web framework in whose context tasks run. The modules of `celeriac.contrib` set it."""
 
-    is_eager_like_celery: ClassVar[bool] = False
+    is_eager_like_celery: bool = False
     """Whether eager calls log their outcome, raise `Retry` if errors propagate, and raise an earlier step's error."""
 
     def __init__(

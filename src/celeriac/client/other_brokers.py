@@ -87,7 +87,7 @@ def _kombu_address(option: str, connection: Any) -> BrokerAddress:
 
 def _kombu_login(connection: Any) -> str:
     user = quote(connection.userid or "", safe="")
-    password = connection.password() if callable(connection.password) else connection.password
+    password: Any = connection.password() if callable(connection.password) else connection.password
     if password:
         return f"{user}:{quote(password, safe='')}@"
     return f"{user}@" if user else ""

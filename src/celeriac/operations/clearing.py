@@ -7,8 +7,8 @@ from contextlib import ExitStack, closing
 
 from celeriac.beat.store import BeatApp
 from celeriac.control.worker_registry import RENEW_S, WorkerRegistry
-from celeriac.model.ports import Broker, StateBackend
-from celeriac.model.ports.transfer import Inventory
+from celeriac.model.ports import Backend, Broker, StateBackend
+from celeriac.model.ports.transfer import Inventory, Role
 from celeriac.operations.move.stores import answering_workers, app_stores, has_scheduler, name_of
 
 _LATE_S = 2.0
@@ -21,7 +21,9 @@ class StoreClearing:
     def __init__(self, app: BeatApp, stack: ExitStack) -> None:
         self._app = app
         stores = app_stores(app)
-        self._stores = {role: store for role, store in stores.items() if store.facts.is_movable}
+        self._stores: dict[Role, Broker | Backend] = {
+            role: store for role, store in stores.items() if store.facts.is_movable
+        }
         self.unsupported = [f"{role} ({stores[role].facts.name})" for role in stores if role not in self._stores]
         """The stores that stay as they are."""
         for store in self._stores.values():

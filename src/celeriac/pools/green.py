@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import FrameType
-from typing import Any
+from typing import Any, Literal
 
 from greenlet import getcurrent, gettrace, settrace  # type: ignore[import-untyped,unused-ignore]
 
@@ -130,7 +130,7 @@ class _LoopSwitcher:
         if gettrace() is None:
             settrace(self.trace)
 
-    def trace(self, event: str, greenlets: tuple[Any, Any]) -> None:
+    def trace(self, event: Literal["switch", "throw"], greenlets: tuple[Any, Any]) -> None:
         """Save the loop of the greenlet that is left, and restore that of the one that resumes."""
         asyncio = sys.modules.get(self._loop_module)
         if asyncio is not None and self._hub in greenlets:

@@ -212,11 +212,11 @@ class PreforkHost:
             self._seq = seq
             performed = perform(job)
             self._seq = 0
-            runtime_s = performed if isinstance(performed, float) else self._bare_runtime_s(performed)
+            runtime_s = performed if isinstance(performed, float) else self._bare_runtime_s(performed)  # pyright: ignore[reportArgumentType] - it is never an int
             if runtime_s < SHORT_S and not self._waits.depths:
                 slot_table.note_success(record, len(held), seq, runtime_s)
                 held[seq] = runtime_s
-            elif self._report(job, JobResult(SUCCESS, ACK, performed) if isinstance(performed, float) else performed):
+            elif self._report(job, JobResult(SUCCESS, ACK, performed) if isinstance(performed, float) else performed):  # pyright: ignore[reportArgumentType]
                 return True
         self._send_held()
         return False

@@ -64,7 +64,7 @@ def keep_running_loop_in(native_local: type) -> str:
         return "_asyncio"  # compiled, so no patch reaches it
     import asyncio
 
-    vars(asyncio.events)["_running_loop"] = type("RunningLoop", (native_local,), {"loop_pid": (None, None)})()
+    asyncio.events.__dict__["_running_loop"] = type("RunningLoop", (native_local,), {"loop_pid": (None, None)})()
     return "asyncio"
 
 

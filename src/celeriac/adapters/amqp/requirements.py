@@ -41,12 +41,13 @@ def requirements_of(
     found = [resource for name in names for resource in _of_queue(entities.queue(name), options)]
     found += [Resource("exchange", name, ("configure", "write"), "routing") for name in usage.exchanges]
     found += _shared(usage, BusOptions.of(options))
-    if len(address.endpoints) > 1:
+    first, *others = address.endpoints
+    if others:
         found.append(Resource("queue", PROBE_QUEUE, ("configure",), "health of nodes"))
     resources = list(dict.fromkeys(found))
     patterns = [_pattern(resources, right) for right in _ALL]
     is_user_in_url = address.credentials is None and address.login_method != "EXTERNAL"
-    user = shlex.quote(address.endpoints[0].user) if is_user_in_url else '"${RABBITMQ_USER:?}"'
+    user = shlex.quote(first.user) if is_user_in_url else '"${RABBITMQ_USER:?}"'
     command = f"rabbitmqctl set_permissions -p {shlex.quote(address.vhost)} {user} {shlex.join(patterns)}"
     return Requirements(resources, command if address.credentials is None else f"{_SCOPES_NOTE}\n{command}")
 

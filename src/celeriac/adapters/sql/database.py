@@ -166,7 +166,7 @@ class Database:
         self._opening = threading.Lock()
 
     def _engine_options(self) -> dict[str, Any]:
-        given = {"pool_recycle": _RECYCLE_S, **(self._options.get("engine_options") or {})}
+        given: dict[str, Any] = {"pool_recycle": _RECYCLE_S, **(self._options.get("engine_options") or {})}
         given |= {name: self._options[name] for name in ENGINE_OPTIONS if name in self._options}
         if self._options.get("for_tasks"):
             if given.get("isolation_level") == "AUTOCOMMIT":
@@ -187,7 +187,7 @@ class Database:
             given = {"poolclass": sa.pool.QueuePool, "pool_timeout": self._timeout_s, **given}
             given.setdefault("pool_use_lifo", True)  # a connection that is used again and again needs no test
         if self.schema:
-            execution = given.get("execution_options") or {}
+            execution: Any = given.get("execution_options") or {}
             schemas = {**(execution.get("schema_translate_map") or {}), None: self.schema}
             given["execution_options"] = {**execution, "schema_translate_map": schemas}
         return given

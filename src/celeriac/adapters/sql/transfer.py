@@ -62,7 +62,7 @@ class _SqlTransfer(Transfer):
     def _read(self, query: Any) -> Sequence[Any]:
         return self._db.read(lambda conn: list(conn.execute(query)), timeout=BULK)
 
-    def _rows(self, query: sa.Select[Any], key: Any) -> Iterator[Any]:
+    def _rows(self, query: Any, key: Any) -> Iterator[Any]:
         """Yield the rows of a query by pages, in the order of its unique column `key`."""
         page = query
         while rows := self._read(page.order_by(key).limit(_PAGE_ROWS)):

@@ -72,14 +72,17 @@ class RunReport(Protocol):
     @property
     def seq(self) -> int:
         """The number of the job."""
+        ...
 
     @property
     def runtime_s(self) -> float:
         """How long it ran."""
+        ...
 
     @property
     def records(self) -> tuple[Record, ...]:
         """The records to commit with it."""
+        ...
 
 
 class JobsSucceeded(Struct, frozen=True, gc=False):

@@ -108,7 +108,9 @@ class StoreMove:
         """Return the app's stores that this move does not involve, by role. Empty if it involves none of them."""
         involved = self.source.names | self.destination.names
         stores = app_stores(self._app)
-        others = {role: store for role, store in stores.items() if name_of(store) not in involved}
+        others: dict[Role, Broker | Backend] = {
+            role: store for role, store in stores.items() if name_of(store) not in involved
+        }
         return others if len(others) < len(stores) else {}
 
     def require_unused(self) -> None:
