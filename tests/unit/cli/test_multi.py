@@ -76,7 +76,7 @@ def example_commands() -> list[list[str]]:
 
 @pytest.mark.parametrize("words", example_commands(), ids=" ".join)
 def test_the_command_lines_of_the_examples_are_valid(words: list[str]):
-    name, *rest = words[2:] if words[0] == "-A" else words
+    name, *rest = words[words.index("-A") + 2 :] if "-A" in words else words
     if name == "multi":
         for node in parse_nodes([word for word in rest[1:] if word != "-HUP"], "box", []):
             assert worker_options(node.arguments)["pidfile"] == "/run/celeriac/%n.pid"
