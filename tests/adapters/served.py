@@ -5,8 +5,10 @@ from __future__ import annotations
 import dataclasses
 import importlib
 import os
+import socket
 import subprocess
 import sys
+import threading
 from contextlib import ExitStack, closing
 
 import msgspec
@@ -135,6 +137,18 @@ class ServerTests:
         with pytest.raises(BrokerMisconfigured, match="no store 'other'"):
             served.broker(f"{served.url}/other")
         assert not list(served.folder.iterdir())
+
+    def test_a_server_that_dies_during_the_handshake_has_not_refused_the_password(self, served):
+        def die():
+            with listener:
+                connection, _ = listener.accept()
+            with connection:
+                connection.recv(1)  # the handshake has begun
+
+        listener = socket.create_server(("127.0.0.1", served.port))
+        threading.Thread(target=die, daemon=True).start()
+        with pytest.raises(BrokerUnavailable):
+            served.broker()
 
     def test_only_the_listed_methods_can_be_called(self, served):
         served.start()

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hmac
 import socket
+import time
 import uuid
 from collections import deque
 from collections.abc import Callable
@@ -25,6 +26,7 @@ from celeriac.system.sockets import Wakeup
 _PORT = 5555
 _THREADS_MAX = 2000
 """An idle worker occupies two threads of the server."""
+_CONFIRM_AFTER_S = 0.1
 _REFUSALS = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 _EVENTS = zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED | _REFUSALS
 
@@ -46,6 +48,13 @@ class ZeromqConnection:
     """A REQ socket. Its monitor reports the failures that ZeroMQ would otherwise hide by reconnecting."""
 
     def __init__(self, address: Address, timeout_s: float) -> None:
+        try:
+            self._connect(address, timeout_s)
+        except StoreMisconfigured:  # a server that dies during the handshake looks the same, but only once
+            time.sleep(_CONFIRM_AFTER_S)
+            self._connect(address, timeout_s)
+
+    def _connect(self, address: Address, timeout_s: float) -> None:
         self._socket = _new_socket(zmq.Context.instance(), zmq.REQ, address)
         self._monitor = self._socket.get_monitor_socket(_EVENTS, f"inproc://monitor-{uuid.uuid4().hex}")
         try:
