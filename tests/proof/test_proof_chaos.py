@@ -22,7 +22,7 @@ def test_a_kill_each_second_loses_and_repeats_nothing(
     """Mixed pools on Redis miss the bound on recovery, because they reorder a backlog. The guide to pools says so."""
     plan = ChaosPlan(
         url="" if store == "sqlite" else request.getfixturevalue("redis_url"),
-        tasks=sized(tasks, 2_000),
+        tasks=sized(tasks, 1_000 * workers),  # enough for several kills
         workers=workers,
         pool=pool,
         kill_each_s=1.0,

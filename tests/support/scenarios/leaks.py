@@ -30,6 +30,7 @@ _FIXED_KEY_PREFIXES = (
     "celeriac:1:owner:",
     "celeriac:1:janitor",
     "celeriac:1:swept",
+    "celeriac:1:resting",
     "celeriac:1:grace",
     "celeriac:1:kv:workers:",
 )
