@@ -9,6 +9,8 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
+from celeriac.adapters.amqp.codec.methods import basic_cancel
+
 _METHOD = 1
 _PUBLISH = struct.pack(">HH", 60, 40)
 _CONSUME = struct.pack(">HH", 60, 20)
@@ -30,34 +32,46 @@ class NodeRelay:
         """A channel that declares a queue with this in its name stops for good."""
         self.declaration_s = 0.0
         """How much longer the declaration of each queue takes."""
+        self.keeps_deliveries = False
+        """When a client's connection ends, its consumers do too, but the server requeues nothing until `close`."""
         self.accepted = 0
         self._server_port = server_port
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
-        self._sockets = [self._listener]
+        self._clients: list[socket.socket] = []
+        self._servers: list[socket.socket] = []
         threading.Thread(target=self._accept, daemon=True).start()
 
     def close(self) -> None:
         """End all connections."""
-        for sock in self._sockets:
-            with suppress(OSError):
-                sock.shutdown(socket.SHUT_RDWR)
-            sock.close()
+        _close([self._listener, *self._clients, *self._servers])
+
+    def disconnect_clients(self) -> None:
+        """End the connections of the clients."""
+        _close(self._clients)
+
+    def stop_listening(self) -> None:
+        """Refuse new connections."""
+        _close([self._listener])
 
     def _accept(self) -> None:
         with suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
                 server = socket.create_connection(("127.0.0.1", self._server_port))
-                self._sockets += [client, server]
+                self._clients.append(client)
+                self._servers.append(server)
                 self.accepted += 1
                 threading.Thread(target=self._requests, args=(client, server), daemon=True).start()
                 threading.Thread(target=self._replies, args=(server, client), daemon=True).start()
 
     def _requests(self, client: socket.socket, server: socket.socket) -> None:
         stopped: set[int] = set()
+        tags: dict[int, str] = {}
 
         def passes(channel: int, method: bytes) -> bool:
+            if method.startswith(_CONSUME):
+                tags[channel] = _consumer_tag(method)
             if self.is_electing and method.startswith((_PUBLISH, _CONSUME, _DECLARE)):
                 stopped.add(channel)
             if self.endless_queue and method.startswith(_DECLARE) and self.endless_queue in method:
@@ -65,6 +79,10 @@ class NodeRelay:
             return channel not in stopped
 
         _forward(client, server, passes, preamble_bytes=8)
+        if not self.keeps_deliveries:
+            _shut_down(server)
+        with suppress(OSError):
+            server.sendall(b"".join(basic_cancel(channel, tag, nowait=True) for channel, tag in tags.items()))
 
     def _replies(self, server: socket.socket, client: socket.socket) -> None:
         def passes(_channel: int, method: bytes) -> bool:
@@ -73,6 +91,25 @@ class NodeRelay:
             return not (self.is_in_minority and method.startswith(_NEED_A_MAJORITY))
 
         _forward(server, client, passes)
+        _shut_down(client)
+
+
+def _consumer_tag(consume: bytes) -> str:
+    """Return the tag in basic.consume, which follows two reserved bytes and the queue's name."""
+    queue_at = len(_CONSUME) + 2
+    tag_at = queue_at + 1 + consume[queue_at]
+    return consume[tag_at + 1 : tag_at + 1 + consume[tag_at]].decode()
+
+
+def _shut_down(sock: socket.socket) -> None:
+    with suppress(OSError):
+        sock.shutdown(socket.SHUT_RDWR)
+
+
+def _close(sockets: list[socket.socket]) -> None:
+    for sock in list(sockets):
+        _shut_down(sock)
+        sock.close()
 
 
 def _forward(
@@ -89,5 +126,3 @@ def _forward(
                 withheld[channel] = not passes(channel, rest)
             if not withheld.get(channel):
                 sink.sendall(head + rest)
-    with suppress(OSError):
-        sink.shutdown(socket.SHUT_RDWR)

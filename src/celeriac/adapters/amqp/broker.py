@@ -36,6 +36,7 @@ from celeriac.adapters.amqp.consumer.rejections import Rejections, exchange_of_p
 from celeriac.adapters.amqp.consumer.relay import HoldRelay
 from celeriac.adapters.amqp.consumer.republish import Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
+from celeriac.adapters.amqp.consumer.stranded import StrandedDeliveries
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
 from celeriac.adapters.amqp.consumer.wakeups import AmqpWakeups
 from celeriac.adapters.amqp.dead_letters import DeadLetterQueues
@@ -203,6 +204,7 @@ class AmqpBroker(Broker):
             fronts=fronts,
             relay=self._relay,
             settler=self._settler,
+            stranded=StrandedDeliveries(self.consume_connection, dispatcher, copies),
             state=self.state,
         )
         self._node = node

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +15,7 @@ from celeriac_conformance.proxy import FaultyProxy
 from support.brokers import opener
 from support.servers.fixtures import OF_STAGES
 from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
+from support.servers.rabbit_relay import NodeRelay
 from support.waiting import SCALE
 
 
@@ -78,3 +79,10 @@ def proxy(rabbit_server: Rabbit) -> Iterator[FaultyProxy]:
     """A fault proxy in front of the shared server."""
     with FaultyProxy(("127.0.0.1", rabbit_server.port)) as faulty_proxy:
         yield faulty_proxy
+
+
+@pytest.fixture
+def node(rabbit_server: Rabbit) -> Iterator[NodeRelay]:
+    """A proxy in front of the shared server that can behave like a failing node of a cluster."""
+    with closing(NodeRelay(rabbit_server.port)) as relay:
+        yield relay

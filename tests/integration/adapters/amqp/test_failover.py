@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
@@ -25,12 +25,6 @@ from support.waiting import SCALE, eventually
 
 Opener = Callable[..., AmqpBroker]
 SHORT_S = 0.5 * SCALE
-
-
-@pytest.fixture
-def node(rabbit_server: Rabbit) -> Iterator[NodeRelay]:
-    with closing(NodeRelay(rabbit_server.port)) as relay:
-        yield relay
 
 
 def sends(broker: AmqpBroker, queue: str = "q") -> bool:

@@ -128,10 +128,15 @@ def error_from_reply(code: int, reason: str, peer: str, method: tuple[int, int] 
     return made
 
 
-def is_access_refused(exc: BaseException) -> bool:
-    """Return whether an exception reports the reply code 403. `StoreMisconfigured` has the code only in its text."""
+def has_reply_code(exc: BaseException, code: int) -> bool:
+    """Return whether an exception reports a reply code. Except for `ChannelRefused`, it is only in the text."""
     _, _, server_reply = str(exc).partition("(server reply: ")
-    return server_reply.startswith(f"{ACCESS_REFUSED} ")
+    return server_reply.startswith(f"{code} ")
+
+
+def is_access_refused(exc: BaseException) -> bool:
+    """Return whether an exception reports the reply code 403."""
+    return has_reply_code(exc, ACCESS_REFUSED)
 
 
 def is_not_permitted(exc: BaseException) -> bool:

@@ -300,6 +300,8 @@ class DeliveryDispatcher:
         owner = self._previous_owner(delivery, deaths)
         is_suspect = self._count_earlier_deliveries(delivery, requeues, owner)
         came_back = requeues > 0 or was_dead_lettered
+        if came_back and self.table.stranded:
+            self.table.stranded.pop(delivery.fingerprint, None)
         eta_at = delivery.message.eta_at
         disposition = choose_disposition(
             is_done=came_back and self.table.was_done(delivery.fingerprint),

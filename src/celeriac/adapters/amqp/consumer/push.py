@@ -284,6 +284,7 @@ class PushConsumer:
         consume = methods.basic_consume(number, feed.source, consumer.tag, arguments=feed.arguments)
         qos = methods.basic_qos(number, window)
         if old is not None:
+            old.is_cancelled = True
             end = methods.basic_cancel(number, old.tag, nowait=True)
             # An auto-delete queue is deleted with its last consumer, so start the new one first.
             qos, consume = (qos, consume + end) if feed.needs_consumer else (end + qos, consume)
@@ -332,6 +333,7 @@ class PushConsumer:
             ]
             for _, consumer in over:
                 consumer.feed.consumer = None
+                consumer.is_cancelled = True
         for inbound, consumer in over:
             if inbound is not None and inbound.channel.is_open:
                 inbound.channel.send(methods.basic_cancel(inbound.channel.number, consumer.tag, nowait=True))

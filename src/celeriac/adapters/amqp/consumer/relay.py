@@ -228,7 +228,7 @@ class HoldRelay:
         moves = [
             CopyRequest(
                 one,
-                _proven_crashes(one),
+                one.proven_crashes,
                 is_running or one.is_start_recorded,
                 to=self.holds.name(one.consumer.feed.task_queue),
             )
@@ -342,8 +342,3 @@ class HoldRelay:
                 if not held.copy and not held.owner and not held.is_stuck:
                     found.append(held)
         return found
-
-
-def _proven_crashes(held: UnackedDelivery) -> int:
-    """Return the crash count, excluding the crash of an owner that may still be alive."""
-    return held.marks.crashes if held.owner else held.crashes

@@ -179,7 +179,7 @@ class QueueFeed:
 class AmqpConsumer:
     """One consumer of a feed. Its prefetch window counts only its own deliveries, so a replacement starts at zero."""
 
-    __slots__ = ("began_at", "feed", "is_confirmed", "settled_before", "tag", "unacked", "window")
+    __slots__ = ("began_at", "feed", "is_cancelled", "is_confirmed", "settled_before", "tag", "unacked", "window")
 
     def __init__(self, feed: QueueFeed, tag: str, window: int, began_at: float) -> None:
         self.feed = feed
@@ -191,12 +191,13 @@ class AmqpConsumer:
         """The value of `UnackedTable.settled` when the consumer started."""
         self.is_confirmed = False
         """Whether consume-ok has arrived. Cancelling before that makes RabbitMQ close the connection."""
+        self.is_cancelled = False
 
 
 class InboundChannel:
     """A channel that receives deliveries."""
 
-    __slots__ = ("_unsent", "channel", "consumers", "incoming", "is_closed", "lock", "tags")
+    __slots__ = ("_unsent", "channel", "consumers", "endpoint", "incoming", "is_closed", "lock", "tags")
 
     def __init__(self, connection: SharedAmqpConnection) -> None:
         """Open the channel. Raises StoreUnavailable, StoreMisconfigured."""
@@ -210,6 +211,7 @@ class InboundChannel:
         self.is_closed = False
         self._unsent: list[bytes] = []
         self.channel: AmqpChannel = connection.open_channel(self.incoming.append)
+        self.endpoint = connection.endpoint
 
     @property
     def is_open(self) -> bool:
@@ -350,6 +352,11 @@ class UnackedDelivery(Struct, gc=False, eq=False):
         return feed.source == feed.task_queue
 
     @property
+    def proven_crashes(self) -> int:
+        """The crash count, excluding the crash of an owner that may still be alive."""
+        return self.marks.crashes if self.owner else self.crashes
+
+    @property
     def sort_key(self) -> tuple[bool, bool, bool, int]:
         """The order of delivery: crashed, then from a front queue, then suspects, then the rest; each in arrival order."""
         return not self.crashes, not self.is_fetched, not self.is_suspect, self.key
@@ -376,6 +383,8 @@ class UnackedTable:
         self.unconfirmed: dict[str, tuple[InboundChannel, int] | None] = {}
         """Ids of unconfirmed copies. If one has already arrived, its value is the original to acknowledge on confirm.
         """
+        self.stranded: dict[Fingerprint, UnackedDelivery] = {}
+        """Deliveries of closed channels that the server may not requeue (`celeriac.adapters.amqp.consumer.stranded`)."""
         self.backlogs: frozenset[str] = frozenset()
         """Task queues that have a backlog and a front queue."""
         self.settled = 0
@@ -407,6 +416,7 @@ class UnackedTable:
     def restore(self, held: UnackedDelivery) -> None:
         """Put back a delivery that could not be settled, unless its channel has closed."""
         if held.inbound.is_closed:
+            self._note_if_stranded(held)
             return
         self.held[held.key] = held
         held.consumer.unacked += 1
@@ -424,6 +434,7 @@ class UnackedTable:
             if held.copy:
                 self.copies.pop(held.copy, None)
             held.consumer.feed.unacked -= 1
+            self._note_if_stranded(held)
         for ready in self.ready.values():
             if ready:
                 left = [held for held in ready if held.inbound is not inbound]
@@ -435,6 +446,11 @@ class UnackedTable:
         inbound.consumers.clear()
         inbound.incoming.clear()
         self._expect_redeliveries(gone)
+
+    def _note_if_stranded(self, held: UnackedDelivery) -> None:
+        feed = held.consumer.feed
+        if held.consumer.is_cancelled and feed.kind == "quorum" and not feed.is_single_active:
+            self.stranded[held.fingerprint] = held
 
     def _expect_redeliveries(self, gone: Sequence[UnackedDelivery]) -> None:
         """Expect redeliveries of recently settled messages, whose acknowledgements may have been lost."""
