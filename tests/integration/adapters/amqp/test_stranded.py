@@ -14,7 +14,7 @@ from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.model.attempts import Cause, cause_of
 from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Ack, Delivery, Message, Release, Settlement
+from celeriac.model.message import Ack, Delivery, Message, Settlement
 from support.servers.rabbit import Vhost
 from support.servers.rabbit_cluster import cluster
 from support.servers.rabbit_relay import NodeRelay
@@ -47,6 +47,12 @@ def become_busy(worker: AmqpBroker) -> None:
     worker.wakeups.listen(["q"])
 
 
+def fail(node: NodeRelay) -> None:
+    node.keeps_deliveries = True
+    node.stop_listening()
+    node.disconnect_clients()
+
+
 def start_task(open_broker: Opener, url: str, window: int = 1, **options: Any) -> tuple[AmqpBroker, Delivery]:
     """Return a worker and the one task that it holds."""
     worker = open_broker(url, queue_type="quorum", amqp_relay_s=1000.0, **options)
@@ -76,9 +82,7 @@ def test_a_task_is_sent_again_if_its_node_has_failed(
 ) -> None:
     worker, _ = start_task(open_broker, f"{rabbit_vhost.url(port=node.port)};{rabbit_vhost.url()}", window)
     cancel(worker)
-    node.keeps_deliveries = True
-    node.stop_listening()
-    node.disconnect_clients()
+    fail(node)
 
     again = next_delivery(worker)
 
@@ -87,22 +91,20 @@ def test_a_task_is_sent_again_if_its_node_has_failed(
     assert COPIED in caplog.text
 
 
-def test_a_task_is_sent_again_if_its_node_is_left_while_the_task_is_released(
+def test_a_task_is_sent_again_if_its_node_fails_during_its_settlement(
     rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener
 ) -> None:
-    url = f"{rabbit_vhost.url(port=node.port)};{rabbit_vhost.url()}"
-    worker, first = start_task(open_broker, url, timeout_s=SCALE)
+    worker, first = start_task(open_broker, f"{rabbit_vhost.url(port=node.port)};{rabbit_vhost.url()}")
     replace_consumer(worker)
-    node.keeps_deliveries = True
-    node.is_electing = True  # the copy never reaches the server
+    table = worker._table
+    with table.lock:
+        held = table.find(first.receipt)
+        table.remove(held)
+    fail(node)
+    eventually(lambda: held.inbound.is_closed)
 
-    def release() -> bool:
-        with suppress(BrokerUnavailable):
-            return bool(worker.settle([Settlement(first.receipt, Release(crashed=True))]).stale)
-        return False
-
-    eventually(release, 60, "the node is left")
-    assert worker.consume_connection.endpoint != worker.address.endpoints[0]
+    with table.lock:
+        table.restore(held)
 
     assert next_delivery(worker).message.id == "a"
 
