@@ -656,3 +656,13 @@ def test_a_call_that_does_not_fit_its_task_fails_without_being_parked(run):
         with start_worker(app, perform_ping_check=False), pytest.raises(TypeError, match="argument 'language'$"):
             app.send_task("greet", ["ann"], {"language": "fr"}).get(60)
     """)
+
+
+def test_a_worker_only_warns_of_an_unknown_time_zone_because_celerys_starts(run):
+    run("""
+        import pytest
+        from celery import Celery
+        app = Celery(broker="memory://", timezone="Europe/Berln")
+        with pytest.warns(Warning, match="'Europe/Berln' is not a known time zone"):
+            app.Worker(pool="solo")
+    """)

@@ -148,5 +148,6 @@ def resolve_timezone(name: Any, utc: bool) -> tzinfo | None:
         return ZoneInfo(str(name))
     except (KeyError, ValueError, OSError) as exc:
         raise ImproperlyConfigured(
-            f"setting timezone: {name!r} is not a known time zone; use a name such as Europe/London"
+            f"setting timezone: {name!r} is not a known time zone; use a name such as Europe/London, "
+            "and install tzdata if the system has no time zones"
         ) from exc

@@ -18,7 +18,7 @@ from celeriac.app.worker_options import check_single_process_tasks
 from celeriac.client.key_secret import copy_secret_to_new_keys
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.node_names import full_node_name
-from celeriac.model.tolerance import warn_no_effect
+from celeriac.model.tolerance import refuse_or_warn, warn_no_effect
 from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
 from celeriac.system.processes import exit_now, send_signal
 from celeriac.system.signals import Signals
@@ -81,6 +81,10 @@ class AppWorker(WorkController):
             warn_no_effect("--schedule and --scheduler have no effect without -B; add it to send periodic tasks")
         own = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
         self.config = app.worker_config(**{name: value for name, value in options.items() if name not in own})
+        try:
+            _ = app.timezone
+        except ImproperlyConfigured as exc:
+            refuse_or_warn(exc, "schedules and app.now() will fail")
         if self.config.policy.single_process:
             check_single_process_tasks(app.router(), app.tasks.values(), app.queue_selection.apply(self.config.queues))
         worker_init.send(self)

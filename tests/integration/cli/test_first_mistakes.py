@@ -53,6 +53,7 @@ def test_the_banner_names_the_queues_that_are_left_out_and_a_missing_scheduler(f
     [
         ("schedule list", 0, "nightly: this app has no task 'shop.exprot'. Did you mean shop.export?"),
         ("status -t 0.1", 69, "celeriac -A shop worker`"),
+        ("worker -- timezone=Europe/Berln", 78, "setting timezone: 'Europe/Berln' is not a known time zone"),
         ("worker -B -- timezone=Europe/Berln", 78, "'Europe/Berln' is not a known time zone"),
         ("beat -- timezone=Europe/Berln", 78, "'Europe/Berln' is not a known time zone"),
     ],
@@ -61,6 +62,13 @@ def test_a_command_names_the_mistake(folder, arguments, code, text):
     command = ["-m", "celeriac", "-A", "shop", *arguments.split()]
     done = run_python(command, cwd=folder, timeout_s=limit_s(20))
     assert (done.returncode, text in done.stderr, "Traceback" in done.stderr) == (code, True, False), done.stderr
+
+
+@pytest.mark.parametrize("zone", ["'UTC'", "datetime.timezone(datetime.timedelta(hours=2))"])
+def test_a_worker_needs_no_time_zone_database_for_utc_or_a_tzinfo(folder, zone):
+    blocked = "import datetime, sys\nsys.modules['zoneinfo'] = None\n"
+    (folder / "shop.py").write_text(f"{blocked}{APP}app.conf.timezone = {zone}")
+    assert "ready for tasks" in banner(folder)
 
 
 @pytest.mark.parametrize("arguments", ["failures", "why 17", "call shop.plain", "schedule list", "status", "console"])
