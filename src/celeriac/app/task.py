@@ -479,8 +479,25 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     @property
     def backend(self) -> ResultStore:
-        """The app's result store."""
-        return self.app.backend
+        """The app's result store. Assigning another warns, because only code that reads this attribute uses it."""
+        assigned: ResultStore | None = self.__dict__.get("backend")
+        return self.app.backend if assigned is None else assigned
+
+    @backend.setter
+    def backend(self, store: ResultStore | None) -> None:
+        if store is None or ("app" in self.__dict__ and store is self.app.backend):
+            del self.backend
+            return
+        name = getattr(self, "name", None) or type(self).__name__
+        warn_no_effect(
+            f"task {name}: assigning 'backend' has no effect on where its states and results are stored: "
+            "an app has one result_backend for all its tasks"
+        )
+        self.__dict__["backend"] = store
+
+    @backend.deleter
+    def backend(self) -> None:
+        self.__dict__.pop("backend", None)
 
     # Inside a running task
 

@@ -90,6 +90,40 @@ def test_a_backend_that_the_class_of_a_task_declares_warns(app, backend):
         app.register_task(type("Registered", (base,), {"name": "registered", "run": lambda _: None}))
 
 
+def test_an_assigned_backend_warns_and_is_seen_only_by_code_that_reads_the_attribute(app):
+    task = app.task(name="apart", bind=True)(lambda self: self.backend)
+    other = object()
+    with pytest.warns(CeleriacWarning, match="task apart: .*one result_backend for all"):
+        task.backend = other
+    assert task() is other
+    task.update_state("some-id", "HALF")
+    assert app.AsyncResult("some-id").state == "HALF"
+    task.backend = None
+    assert task.backend is app.backend
+
+
+@pytest.mark.filterwarnings("error")
+def test_a_patch_of_the_backend_of_a_task_warns_and_is_undone(app):
+    task = app.task(name="apart")(lambda: None)
+    with pytest.warns(CeleriacWarning, match="one result_backend"), patch.object(task, "backend") as fake:
+        assert task.backend is fake
+    assert task.backend is app.backend
+    task.backend = app.backend  # as monkeypatch undoes it
+    assert "backend" not in vars(task)
+
+
+def test_a_task_may_assign_a_backend_before_it_is_registered(app):
+    class Apart(Task):
+        def __init__(self):
+            self.backend = "mine"
+
+        def run(self):
+            return self.backend
+
+    with pytest.warns(CeleriacWarning, match="task Apart: .*one result_backend"):
+        assert app.register_task(Apart)() == "mine"
+
+
 def test_the_first_of_two_tasks_of_one_name_stays(app):
     first = app.task(name="twice")(lambda: 1)
     with pytest.warns(DuplicateTaskNameWarning, match="task named twice is already registered"):
