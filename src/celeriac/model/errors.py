@@ -120,6 +120,9 @@ class ContentDisallowed(DecodeError):
 class OperationalError(CeleriacError):
     """A server could not be reached or did not carry out a request."""
 
+    has_advice = False
+    """True if the server has answered, and the message says what to do about that."""
+
 
 class BrokerUnavailable(OperationalError):
     """The broker is unavailable. Retrying later may succeed."""

@@ -71,6 +71,22 @@ def test_a_worker_needs_no_time_zone_database_for_utc_or_a_tzinfo(folder, zone):
     assert "ready for tasks" in banner(folder)
 
 
+def test_a_full_redis_lets_a_queue_be_paused_and_is_not_called_unreachable(folder, make_redis):
+    server = make_redis({"maxmemory-policy": "noeviction"})
+    with server.client() as client:
+        client.config_set("maxmemory", 1)
+
+    def run(*arguments):
+        return run_python(["-m", "celeriac", "-A", "shop", "-b", server.url(), *arguments], cwd=folder)
+
+    refused = run("call", "shop.plain")
+    assert (refused.returncode, "maxmemory" in refused.stderr, "reachable" in refused.stderr) == (69, True, False)
+    paused = run("queues", "pause", "mail")
+    assert paused.returncode == 0, paused.stderr
+    with Celeriac(broker=server.url(), set_as_current=False) as app:
+        assert [depth.paused for depth in app.connection().broker.admin.depth(["mail"])] == [True]
+
+
 @pytest.mark.parametrize("arguments", ["failures", "why 17", "call shop.plain", "schedule list", "status", "console"])
 def test_a_command_without_an_app_creates_no_store(folder, arguments):
     command = ["-m", "celeriac", *arguments.split()]

@@ -180,7 +180,8 @@ class RedisAdmin(BrokerAdmin):
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue, which need not exist yet."""
         keys = self._keys
-        self._run([("SADD" if paused else "SREM", keys.paused, queue), keys.even_when_full("SADD", keys.queues, queue)])
+        change = keys.even_when_full("SADD" if paused else "SREM", keys.paused, queue)
+        self._run([change, keys.even_when_full("SADD", keys.queues, queue)])
         if self._on_pause is not None:
             self._on_pause()
 

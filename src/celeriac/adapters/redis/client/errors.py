@@ -95,7 +95,9 @@ def translate_error(
 
 def _classify(error: ServerError, where: str) -> StoreUnavailable | StoreRejected | StoreMisconfigured:
     if error.code in _UNAVAILABLE:
-        return StoreUnavailable(_format_error(where, _UNAVAILABLE[error.code], error))
+        unavailable = StoreUnavailable(_format_error(where, _UNAVAILABLE[error.code], error))
+        unavailable.has_advice = True
+        return unavailable
     if error.code in _MISCONFIGURED:
         refusal = StoreLoginRefused if error.code in {"NOAUTH", "WRONGPASS"} else StoreMisconfigured
         return refusal(_format_error(where, _MISCONFIGURED[error.code], error))
