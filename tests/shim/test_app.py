@@ -666,3 +666,22 @@ def test_a_worker_only_warns_of_an_unknown_time_zone_because_celerys_starts(run)
         with pytest.warns(Warning, match="'Europe/Berln' is not a known time zone"):
             app.Worker(pool="solo")
     """)
+
+
+def test_the_first_of_two_retries_with_equal_arguments_counts(run):
+    done = run("""
+        from celery import Celery
+        app = Celery(broker="memory://", backend="memory://")
+        seen = []
+
+        @app.task(bind=True)
+        def fetch(self):
+            seen.append((self.request.headers or {}).get("mirror"))
+            if not self.request.retries:
+                self.retry(countdown=0, headers={"mirror": "a"}, throw=False)
+                self.retry(countdown=0, headers={"mirror": "b"})
+
+        fetch.apply()
+        assert seen == [None, "a"], seen
+    """)
+    assert "differs in headers" in done.stderr

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
@@ -15,7 +16,7 @@ from celeriac.client.protocols import TaskLike
 from celeriac.client.signals import before_publish, has_publish_receivers
 from celeriac.core.prepare import prepare_retry
 from celeriac.model.call import Call, RequestFields
-from celeriac.model.context import Context, amend_fields, get_current_run
+from celeriac.model.context import Context, Run, amend_fields, get_current_run
 from celeriac.model.errors import BrokerRejected, EncodeError, Reject, Retry
 from celeriac.model.hidden import ALL_HIDDEN, HiddenArguments, hides_all
 from celeriac.model.introspection import signature_of
@@ -23,6 +24,8 @@ from celeriac.settings.serializers import app_serializer
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import by_content_type
+
+log = logging.getLogger("celeriac.worker")
 
 
 def collect_retry(
@@ -83,17 +86,28 @@ def collect_retry(
     if is_elsewhere:
         _send_elsewhere(task, call, fields, options)
     else:
-        _add_retry(run.retry_calls, call)
+        _add_retry(run, call, options)
 
 
-def _add_retry(calls: list[Call], call: Call) -> None:
-    """Add a retry, or replace the one with the same arguments. Each branch of a task group may ask for it."""
-    for index, earlier in enumerate(calls):
-        with suppress(Exception):  # comparing arguments is user code
-            if tuple(earlier.args) == tuple(call.args) and earlier.kwargs == call.kwargs:
-                calls[index] = call
-                return
-    calls.append(call)
+def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:
+    """Add a retry, unless the run has one with equal arguments. Each branch of a task group may ask for it.
+
+    The first one counts, because it may already be encoded when a hook asks for another.
+    """
+    for earlier, kept in zip(run.retry_calls, run.retry_options, strict=False):
+        if _is_equal((tuple(earlier.args), earlier.kwargs), (tuple(call.args), call.kwargs)):
+            if names := sorted(name for name in {*kept, *options} if not _is_equal(kept.get(name), options.get(name))):
+                text = "Task %s[%s] called retry() again with equal arguments. Only the first call counts; this one differs in %s"
+                log.warning(text, call.task, call.id, ", ".join(names), extra={"action": "retry_dropped"})
+            return
+    run.retry_options = (*run.retry_options[: len(run.retry_calls)], options)
+    run.retry_calls.append(call)
+
+
+def _is_equal(first: object, second: object) -> bool:
+    with suppress(Exception):  # comparing is user code
+        return bool(first == second)
+    return False
 
 
 def _send_without_message(

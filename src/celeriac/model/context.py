@@ -426,6 +426,8 @@ class Run(Struct, eq=False):
     guard: Guard | None = None
     """The thread's guard, if another thread may interrupt the run."""
     retry_calls: list[Call] = []
+    retry_options: tuple[Mapping[str, Any], ...] = ()
+    """The options that `retry` was given for each of the `retry_calls`."""
     parent: Run | None = None
     """The run that called this one."""
     in_body: bool = False

@@ -34,6 +34,30 @@ def test_a_retry_is_sent_once_and_is_no_failure(app, options):
         assert (result.state, retries, failures) == ("SUCCESS", [0, 1], [])
 
 
+@pytest.mark.parametrize(("second_s", "is_warned"), [(60, False), (600, True)])
+def test_the_first_retry_of_several_branches_counts(app, caplog, second_s, is_warned):
+    retries = []
+
+    @app.task(bind=True)
+    async def fetch(self):
+        async def branch(countdown):
+            self.retry(countdown=countdown)
+
+        retries.append(self.request.retries)
+        if not self.request.retries:
+            async with asyncio.TaskGroup() as branches:
+                branches.create_task(branch(60))
+                branches.create_task(branch(second_s))
+
+    with Sandbox(app) as sandbox:
+        fetch.delay()
+        sandbox.advance("2 minutes")
+        assert retries == [0, 1]
+        sandbox.advance("1 hour")
+        assert retries == [0, 1]
+    assert caplog.text.count("differs in countdown") == is_warned
+
+
 @pytest.mark.parametrize("is_durable", [False, True])
 def test_a_task_is_replaced(app, is_durable):
     @app.task

@@ -10,7 +10,9 @@ from msgspec.structs import replace
 
 from celeriac.exceptions import MaxRetriesExceededError, Reject, Retry
 from celeriac.model.message import Ack, Settlement
+from celeriac.testing import start_worker
 from celeriac.wire.protocol2 import decode_request
+from support.waiting import eventually
 
 
 def test_a_task_that_retries_runs_again_under_its_id_until_it_succeeds(app, drain):
@@ -277,6 +279,26 @@ def test_with_throw_false_the_run_ends_by_its_own_outcome_and_the_retry_follows(
 
     work.delay()
     assert [ended.state for ended in drain(app)] == ["SUCCESS", "SUCCESS"]
+
+
+@pytest.mark.parametrize("is_in_hook", [False, True])
+def test_a_second_retry_with_other_options_is_dropped_with_a_warning(app, caplog, is_in_hook):
+    def again(task, *_):
+        task.retry(countdown=0, queue="second", throw=False)
+
+    @app.task(bind=True, **({"on_retry": again} if is_in_hook else {}))
+    def work(self):
+        first = self.retry(countdown=0, queue="first", throw=False)
+        if not is_in_hook:
+            again(self)
+        raise first
+
+    work.delay()
+    admin = app.connection().broker.admin
+    with start_worker(app, queues=["celery"], perform_ping_check=False):
+        eventually(lambda: admin.peek("first", 9) or admin.peek("second", 9))
+    assert [len(admin.peek(queue, 9)) for queue in ("first", "second")] == [1, 0]
+    assert caplog.text.count("differs in queue") == 1
 
 
 def test_called_as_a_function_a_retry_raises_the_original_exception(app):
