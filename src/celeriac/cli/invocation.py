@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from celeriac.app.base import Celeriac
 from celeriac.cli import commands
-from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_USAGE, CommandError
+from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.user_options import apply_user_options
 from celeriac.model.errors import CeleriacError
 from celeriac.model.shell import quote
@@ -88,11 +88,14 @@ def _read_settings(app: Celeriac, config: str = "") -> None:
             if config:
                 app.add_defaults(read_source(resolve(config)))
             len(app.conf)
-    except ImportError as exc:
+    except CeleriacError:
+        raise
+    except Exception as exc:
         raise CommandError(
-            f"The app's configuration could not be imported: {exc}",
-            "Check the value passed to config_from_object or --config.",
-            EXIT_SOFTWARE,
+            f"The app's configuration could not be imported: {type(exc).__name__}: {exc}",
+            "Correct the module, or the value passed to config_from_object or --config.",
+            # Another error may pass, as when the module reads its secrets from a server. A restart then helps.
+            EXIT_CONFIG if isinstance(exc, (ImportError, SyntaxError)) else EXIT_SOFTWARE,
             user_traceback(exc),
         ) from exc
 

@@ -87,6 +87,19 @@ def test_a_full_redis_lets_a_queue_be_paused_and_is_not_called_unreachable(folde
         assert [depth.paused for depth in app.connection().broker.admin.depth(["mail"])] == [True]
 
 
+@pytest.mark.parametrize(
+    ("source", "code"),
+    [("import no_such_module", 78), ("from os import nothing", 78), ("timezone = (", 78), ("raise OSError", 70)],
+)
+def test_a_broken_configuration_module_is_a_configuration_error_unless_a_restart_may_help(folder, source, code):
+    (folder / "shop.py").write_text("import celeriac; app = celeriac.Celeriac(config_source='shop_settings')")
+    (folder / "shop_settings.py").write_text(source)
+    done = run_python(["-m", "celeriac", "-A", "shop", "worker"], cwd=folder, timeout_s=limit_s(20))
+    assert (done.returncode, done.stderr.count("Traceback")) == (code, 1), done.stderr
+    assert "shop_settings.py" in done.stderr
+    assert "configuration could not be imported" in done.stderr
+
+
 @pytest.mark.parametrize("arguments", ["failures", "why 17", "call shop.plain", "schedule list", "status", "console"])
 def test_a_command_without_an_app_creates_no_store(folder, arguments):
     command = ["-m", "celeriac", *arguments.split()]

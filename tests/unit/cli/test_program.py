@@ -144,7 +144,7 @@ def test_a_config_module_applies_only_where_the_app_sets_nothing(tmp_path: Path,
     words = ["-A", "confproj", "--config", "extra_conf", "purge", "-f"]
     assert main(words) == 0
     assert "from own" in capsys.readouterr().out
-    assert main(["-A", "confproj", "--config", "no_such_conf", "purge", "-f"]) == 70
+    assert main(["-A", "confproj", "--config", "no_such_conf", "purge", "-f"]) == 78
     assert "no_such_conf" in capsys.readouterr().err
 
 
