@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 
 from interop.stage import BOTH, OURS, REDIS, THEIRS, Client, MixedFleet, eventually
@@ -145,6 +147,13 @@ def test_a_task_that_is_replaced_keeps_its_place(client: Client) -> None:
 
 def test_maps_and_chunks_are_run(client: Client) -> None:
     assert client.play("mapped") == [[2, 4], [[2, 4], [6]]]
+
+
+@on(REDIS)
+def test_a_worker_of_celery_with_routes_sends_a_map_that_is_a_later_step(make_stage: Any) -> None:
+    stage = make_stage(task_routes={"other": {"queue": "other"}})
+    stage.start(THEIRS, "-c", "1", name="routed", queues="routed").ready()
+    assert stage.client(OURS, "routed").play("maps_as_later_steps") == [[1, 2], [2, 4]]
 
 
 def test_stamps_arrive(client: Client) -> None:

@@ -382,6 +382,13 @@ def mapped(side):
     return [result.get(timeout=WITHIN_S) for result in results]
 
 
+def maps_as_later_steps(side):
+    """Each kind of map behind a task, whose worker has to send it."""
+    add, same = _task(side, "add"), _task(side, "same")
+    maps = same.map([1, 2]), add.starmap([(1, 1), (2, 2)])
+    return [_chain(side, add.s(1, 2), step).apply_async().get(timeout=WITHIN_S) for step in maps]
+
+
 def stamped_by_visitor(side):
     """Each task of a chain with a stamp of its own; what the last one saw."""
 
