@@ -53,6 +53,7 @@ def test_the_banner_names_the_queues_that_are_left_out_and_a_missing_scheduler(f
     [
         ("schedule list", 0, "nightly: this app has no task 'shop.exprot'. Did you mean shop.export?"),
         ("status -t 0.1", 69, "celeriac -A shop worker`"),
+        ("worker -- timezone=Europe/Berln", 78, "setting timezone: 'Europe/Berln' is not a known time zone"),
         ("worker -B -- timezone=Europe/Berln", 78, "'Europe/Berln' is not a known time zone"),
         ("beat -- timezone=Europe/Berln", 78, "'Europe/Berln' is not a known time zone"),
     ],
@@ -61,6 +62,42 @@ def test_a_command_names_the_mistake(folder, arguments, code, text):
     command = ["-m", "celeriac", "-A", "shop", *arguments.split()]
     done = run_python(command, cwd=folder, timeout_s=limit_s(20))
     assert (done.returncode, text in done.stderr, "Traceback" in done.stderr) == (code, True, False), done.stderr
+
+
+@pytest.mark.parametrize("zone", ["'UTC'", "datetime.timezone(datetime.timedelta(hours=2))"])
+def test_a_worker_needs_no_time_zone_database_for_utc_or_a_tzinfo(folder, zone):
+    blocked = "import datetime, sys\nsys.modules['zoneinfo'] = None\n"
+    (folder / "shop.py").write_text(f"{blocked}{APP}app.conf.timezone = {zone}")
+    assert "ready for tasks" in banner(folder)
+
+
+def test_a_full_redis_lets_a_queue_be_paused_and_is_not_called_unreachable(folder, make_redis):
+    server = make_redis({"maxmemory-policy": "noeviction"})
+    with server.client() as client:
+        client.config_set("maxmemory", 1)
+
+    def run(*arguments):
+        return run_python(["-m", "celeriac", "-A", "shop", "-b", server.url(), *arguments], cwd=folder)
+
+    refused = run("call", "shop.plain")
+    assert (refused.returncode, "maxmemory" in refused.stderr, "reachable" in refused.stderr) == (69, True, False)
+    paused = run("queues", "pause", "mail")
+    assert paused.returncode == 0, paused.stderr
+    with Celeriac(broker=server.url(), set_as_current=False) as app:
+        assert [depth.paused for depth in app.connection().broker.admin.depth(["mail"])] == [True]
+
+
+@pytest.mark.parametrize(
+    ("source", "code"),
+    [("import no_such_module", 78), ("from os import nothing", 78), ("timezone = (", 78), ("raise OSError", 70)],
+)
+def test_a_broken_configuration_module_is_a_configuration_error_unless_a_restart_may_help(folder, source, code):
+    (folder / "shop.py").write_text("import celeriac; app = celeriac.Celeriac(config_source='shop_settings')")
+    (folder / "shop_settings.py").write_text(source)
+    done = run_python(["-m", "celeriac", "-A", "shop", "worker"], cwd=folder, timeout_s=limit_s(20))
+    assert (done.returncode, done.stderr.count("Traceback")) == (code, 1), done.stderr
+    assert "shop_settings.py" in done.stderr
+    assert "configuration could not be imported" in done.stderr
 
 
 @pytest.mark.parametrize("arguments", ["failures", "why 17", "call shop.plain", "schedule list", "status", "console"])
