@@ -54,16 +54,16 @@ def connect(number):
     return pika.BlockingConnection(parameters).channel()
 
 
-def returned(channel):
+def returned():
     time.sleep(30)
+    channel = connect(3)
     return [queue for queue in QUEUES if channel.basic_get(queue, auto_ack=True)[0]]
 
 
 try:
     for number in (1, 2, 3):
         start(number)
-    leader, client, observer = map(connect, (1, 2, 3))
-    time.sleep(20)  # until the cluster has formed
+    leader, client, _ = map(connect, (1, 2, 3))
     leader.confirm_delivery()
     for queue in QUEUES:
         leader.queue_declare(queue, durable=True, arguments={"x-queue-type": "quorum"})
@@ -74,12 +74,12 @@ try:
             channel.cancel()
     seen = {}
     power_off(2)
-    seen["node lost"] = returned(observer)
+    seen["node lost"] = returned()
     start(2)
     connect(2)
-    seen["node back"] = returned(observer)
+    seen["node back"] = returned()
     subprocess.run(["rabbitmq-upgrade", "-n", "node1@localhost", "drain"], check=True, stdout=subprocess.DEVNULL)
-    seen["new leader"] = returned(observer)
+    seen["new leader"] = returned()
 finally:
     for number in list(nodes):
         power_off(number)

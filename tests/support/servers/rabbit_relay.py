@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
-from celeriac.adapters.amqp.codec.methods import basic_cancel
+from celeriac.adapters.amqp.codec.methods import basic_cancel, connection_close
 
 _METHOD = 1
 _PUBLISH = struct.pack(">HH", 60, 40)
@@ -18,6 +18,7 @@ _DECLARE = struct.pack(">HH", 50, 10)
 _DECLARE_OK = struct.pack(">HH", 50, 11)
 _NEED_A_MAJORITY = (struct.pack(">HH", 60, 80), struct.pack(">HH", 60, 60))
 _HEAD = struct.Struct(">BHI")
+_SHUTDOWN = connection_close(320, "CONNECTION_FORCED - shutdown")
 
 
 class NodeRelay:
@@ -49,6 +50,15 @@ class NodeRelay:
     def disconnect_clients(self) -> None:
         """End the connections of the clients."""
         _close(self._clients)
+
+    def shut_down(self) -> None:
+        """Announce a shutdown to the clients, and reset their connections without waiting for a reply."""
+        self.stop_listening()
+        for client in self._clients:
+            with suppress(OSError):
+                client.sendall(_SHUTDOWN)
+                client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        self.disconnect_clients()
 
     def stop_listening(self) -> None:
         """Refuse new connections."""

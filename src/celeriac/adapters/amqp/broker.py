@@ -197,6 +197,7 @@ class AmqpBroker(Broker):
             deduplicator=deduplicator,
             holds=holds,
         )
+        self._stranded = StrandedDeliveries(self.consume_connection, dispatcher, copies)
         node = NodeConsumer(
             publish_connection=self.publish_connection,
             dispatcher=dispatcher,
@@ -204,7 +205,7 @@ class AmqpBroker(Broker):
             fronts=fronts,
             relay=self._relay,
             settler=self._settler,
-            stranded=StrandedDeliveries(self.consume_connection, dispatcher, copies),
+            stranded=self._stranded,
             state=self.state,
         )
         self._node = node
@@ -260,6 +261,8 @@ class AmqpBroker(Broker):
                 self._settler.release_unwanted(self._relay.unwanted())
                 self._push.flush_acks()
                 self.sync_acks(_ACK_SYNC_S)
+            with suppress(*STORE_ERRORS):
+                self._stranded.recover()
             with suppress(*STORE_ERRORS):
                 self._relay.delete_queues()
         self.consume_connection.close()

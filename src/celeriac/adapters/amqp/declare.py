@@ -215,6 +215,8 @@ class KnownQueue(NamedTuple):
     """Whether the server delivers to one consumer only, and turns to another when that one is cancelled."""
     dead_letter_exchange: DeadLetterExchange | None = None
     """The one in the queue's arguments. AMQP does not show one that a policy sets."""
+    is_kind_assumed: bool = False
+    """Whether the app names no type, and the queue could only be declared passively, which does not show it."""
 
 
 class Declarer:
@@ -408,8 +410,9 @@ class Declarer:
                 if declaration.passive:
                     raise
                 self._is_restricted = True
+                declaration = declaration._replace(passive=True)
                 try:
-                    self.declare_all([declaration._replace(passive=True)])
+                    self.declare_all([declaration])
                 except ChannelRefused as missing:
                     raise QueueDenied(f"{denied}; and {missing}") from denied
                 return declaration
@@ -491,6 +494,7 @@ def _as_known(entity: Queue, found: DeclareQueue) -> KnownQueue:
         entity.consumer_arguments or {},
         is_single_active=bool(found.arguments.get("x-single-active-consumer")),
         dead_letter_exchange=_dead_letter_exchange(found.arguments),
+        is_kind_assumed=found.passive and _TYPE not in found.arguments,
     )
 
 

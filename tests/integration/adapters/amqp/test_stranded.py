@@ -11,8 +11,11 @@ from typing import Any
 import pytest
 
 from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.client.errors import CONNECTION_FORCED, has_reply_code
+from celeriac.adapters.amqp.codec import methods
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.model.attempts import Cause, cause_of
+from celeriac.model.entities import Entities, Queue
 from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.message import Ack, Delivery, Message, Settlement
 from support.servers.rabbit import Vhost
@@ -146,12 +149,66 @@ def test_a_task_that_the_server_requeues_is_delivered_once(
     if fault == "connection":
         node.disconnect_clients()
     else:
-        node.stop_listening()
-        eventually(lambda: rabbit_vhost.close_connections() and worker.consume_connection.epoch > 1, 30)
+        node.shut_down()
     eventually(lambda: worker.consume_connection.epoch > 1 and not worker._table.held and not worker._table.stranded)
 
     other.wakeups.listen(["q"])
     assert_nothing_is_left(other, next_delivery(other))
+
+
+def test_a_worker_that_stops_sends_what_is_left(rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener) -> None:
+    worker, _ = start_task(open_broker, f"{rabbit_vhost.url(port=node.port)};{rabbit_vhost.url()}")
+    replace_consumer(worker)
+    worker._node.stop()
+    fail(node)
+    eventually(lambda: not worker.consume_connection.heartbeat_tick())
+    worker.consume_connection.open()
+    with worker._table.lock:
+        worker._push.process_incoming()
+
+    worker.close()
+
+    eventually(lambda: rabbit_vhost.look("q"))
+
+
+def test_the_reason_of_a_server_that_closes_the_socket_at_once_is_kept(
+    rabbit_vhost: Vhost, node: NodeRelay, open_broker: Opener
+) -> None:
+    """RabbitMQ 4.2 does not wait for the reply when it shuts down."""
+    connection = open_broker(rabbit_vhost.url(port=node.port)).consume_connection
+    channel = connection.open_channel()
+    connection.has_reader = True
+
+    node.shut_down()
+
+    with suppress(BrokerUnavailable):
+        channel.send(methods.HEARTBEAT_FRAME)
+    eventually(lambda: not connection.heartbeat_tick() and channel.error)
+    assert has_reply_code(channel.error, CONNECTION_FORCED)
+
+
+@pytest.mark.parametrize(("arguments", "is_warned"), [({}, True), ({"x-queue-type": "quorum"}, False)])
+def test_a_worker_on_a_cluster_warns_if_it_cannot_learn_the_type_of_a_queue(
+    rabbit_vhost: Vhost,
+    open_broker: Opener,
+    caplog: pytest.LogCaptureFixture,
+    arguments: dict[str, str],
+    is_warned: bool,
+) -> None:
+    server, user = rabbit_vhost.server, f"reader-{rabbit_vhost.name}"
+    rabbit_vhost.declare("q", x_queue_type="quorum")
+    server.make_user(user)
+    try:
+        server.allow(user, rabbit_vhost.name, configure="^$")
+        url = rabbit_vhost.url(user=user)
+        entities = Entities(queues=(Queue("q", queue_arguments=arguments),))
+        worker = open_broker(f"{url};{url.replace('127.0.0.1', 'localhost')}", entities=entities)
+        worker.wakeups.listen(["q"])
+        worker.close()
+    finally:
+        server.drop_user(user)
+
+    assert caplog.text.count("is taken for a classic queue") == is_warned
 
 
 @pytest.mark.proof

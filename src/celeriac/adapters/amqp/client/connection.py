@@ -274,11 +274,14 @@ class AmqpConnection:
             return
         parsed = self._parse_method(event)
         if isinstance(parsed, replies.Close):
+            reason = error_from_reply(parsed.code, parsed.text, self.peer)
             sock = self._sock
             if sock is not None:
+                # A node that shuts down closes the socket at once. Its reason says more than a write that fails on that.
+                self._fatal_error = reason
                 with suppress(*STORE_ERRORS):
                     self._write_raw(sock, methods.connection_close_ok(), CLOSE_S)
-            self._tear_down(error_from_reply(parsed.code, parsed.text, self.peer))
+            self._tear_down(reason)
         elif isinstance(parsed, replies.Blocked):
             self.blocked_by = parsed.reason or "an alarm"
             self._notify_watchers(None)

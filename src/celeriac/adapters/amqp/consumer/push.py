@@ -55,6 +55,10 @@ _STALLED_TIMEOUTS = 3
 """A channel counts as stalled when a request has gone unanswered for this many reply timeouts."""
 _RETRY_S = 1.0
 """The delay before retrying a refused consumer, e.g. on another connection's exclusive queue."""
+_KIND_ASSUMED = (
+    "queue %s is taken for a classic queue, because this worker does not declare it. Name its type in the queue "
+    "argument x-queue-type, or a quorum queue can hold tasks back when a node fails"
+)
 
 
 class PushConsumer:
@@ -237,6 +241,8 @@ class PushConsumer:
             feed.epoch = -1
         if feed.epoch != self.connection.epoch:
             known = self._topology.declare_for_consuming(feed.queue)
+            if known.is_kind_assumed and self.connection.cluster.has_choice and feed.epoch < 0:
+                log.warning(_KIND_ASSUMED, known.name, extra={"action": "amqp_queue_type_assumed", "queue": feed.queue})
             feed.describe(known, self._topology.entities.queue(feed.queue).main_exchange.name)
             feed.epoch = self.connection.epoch
 

@@ -1,8 +1,8 @@
 """Recovery of the deliveries that a quorum queue keeps after the worker's node has failed.
 
 A quorum queue requeues what the active consumers of an unreachable node held, but not what its cancelled consumers held
-(RabbitMQ 4.2). Those messages stay unacknowledged until the node is back and the queue has a new leader. A busy worker
-often has such deliveries (`celeriac.adapters.amqp.consumer.push`), so it publishes copies after it has reconnected.
+(RabbitMQ 4.2). Those messages stay unacknowledged at least until the node is back. A busy worker often has such
+deliveries (`celeriac.adapters.amqp.consumer.push`), so it publishes copies after it has reconnected.
 
 If only the connection has failed, the server does requeue the originals. A state store lets one of the two run, so with
 one the copies are always made. Without one, they are made only if the node fails a probe.
@@ -25,7 +25,7 @@ _COPIED = "%d tasks of a lost connection were sent again, because a quorum queue
 
 
 class StrandedDeliveries:
-    """The publisher of copies for `UnackedTable.stranded`. For the maintenance thread."""
+    """The publisher of copies for `UnackedTable.stranded`. For one thread at a time."""
 
     def __init__(self, connection: SharedAmqpConnection, dispatcher: DeliveryDispatcher, copies: Republisher) -> None:
         self._connection = connection
@@ -36,25 +36,28 @@ class StrandedDeliveries:
         """The decision for each epoch of the connection. It is made once, since the node may return."""
 
     def recover(self) -> None:
-        """Copy or forget each stranded delivery. After a store error, or if a queue is full, they stay for the next call."""
-        table = self._table
-        with table.lock:
-            channels = {held.inbound for held in table.stranded.values()}
-        if not channels or not self._connection.is_open:
+        """Copy or forget each stranded delivery. After a store error, or if its queue is full, it stays for the next call."""
+        with self._table.lock:
+            stranded = list(self._table.stranded.values())
+        if not stranded or not self._connection.is_open:
             return
-        uncertain = set(filter(self._may_keep_deliveries, channels))
-        with table.lock:
-            # Some have been redelivered during the probe.
-            stranded = {key: held for key, held in table.stranded.items() if held.inbound in channels}
-        moves = [self._copy_request(held) for held in stranded.values() if held.inbound in uncertain]
-        results = self._copies.move(moves) if moves else []
-        refused = {move.held for move, result in zip(moves, results, strict=True) if result is CopyResult.REFUSED}
-        with table.lock:
-            for key, held in stranded.items():
-                if held not in refused and table.stranded.get(key) is held:
-                    del table.stranded[key]
+        results = [self._recover_one(held) for held in stranded]
         if CopyResult.STORED in results:
             log.warning(_COPIED, results.count(CopyResult.STORED), extra={"action": "amqp_stranded_copied"})
+
+    def _recover_one(self, held: UnackedDelivery) -> CopyResult:
+        table = self._table
+        key = held.fingerprint
+        result = CopyResult.REFUSED
+        try:
+            # It may have been redelivered to this worker during the probe.
+            needs_copy = self._may_keep_deliveries(held.inbound) and key in table.stranded
+            (result,) = self._copies.move([self._copy_request(held)]) if needs_copy else [CopyResult.SUPERSEDED]
+        finally:
+            with table.lock:
+                if table.stranded.pop(key, None) is not None and result is CopyResult.REFUSED:
+                    table.stranded[key] = held  # at the end, so that it does not hold up the others
+        return result
 
     def _may_keep_deliveries(self, inbound: InboundChannel) -> bool:
         """Return whether the deliveries of a closed channel need copies."""
