@@ -63,6 +63,7 @@ LOG_MAYBE_REPEATED = "Task %(name)s[%(id)s] may have run before (attempt %(attem
 LOG_SUBTASKS_LEFT = "Task %(name)s[%(id)s] leaves asyncio tasks running (%(subtasks)s): %(reason)s"
 LOG_NOT_AWAITED = "Task %(name)s[%(id)s] never awaited %(call)s() at %(file)s:%(line)d, so nothing was sent"
 LOG_DROPPED = "Task %(name)s[%(id)s]: the outcome of this run is dropped: %(reason)s"
+LOG_STOPPED = "Task %(name)s[%(id)s] was stopped: %(reason)s"
 
 LEASE_LOST = "this worker lost its lease on the message, which is delivered again"
 
@@ -110,10 +111,10 @@ def task_repeated(fields: RequestFields, attempt: int, cause: Cause) -> None:
     _write(logging.WARNING, "task.repeated", text, data)
 
 
-def outcome_dropped(head: Head, reason: str) -> None:
+def outcome_dropped(head: Head, reason: str, *, was_stopped: bool = False) -> None:
     """Log that the outcome of a run is not committed."""
     data = {"id": head.id, "name": head.shadow or head.task, "reason": reason}
-    _write(logging.WARNING, "task.outcome_dropped", LOG_DROPPED, data)
+    _write(logging.WARNING, "task.outcome_dropped", LOG_STOPPED if was_stopped else LOG_DROPPED, data)
 
 
 def task_succeeded(labels: RequestLabels | RequestFields, runtime_s: float, shown: str) -> None:

@@ -7,6 +7,7 @@ instead with its default settings, which a proof checks by running the same task
 from __future__ import annotations
 
 import os
+import re
 import signal
 import sys
 import time
@@ -138,6 +139,9 @@ SAMPLE = {
 }
 """The endings that `make test` runs for each pool, with the pool's usual body and in each form by turns."""
 
+LOST_LEASE = "lost lease"
+LOST_LEASE_SAMPLE = {("mixed", "def"), ("mixed", "async"), ("solo", "def")}
+
 FORMS = ("chain", "chord", "unique")
 
 
@@ -206,6 +210,7 @@ class EndingSite(Site):
         options += {"mixed": [], "single": ["--single-process"]}.get(cell.pool, ["-P", cell.pool])
         options += ["--max-tasks-per-child", "1"] if cell.ending == "recycling" else []
         options += ["--without-mingle", "--without-gossip"] if self.package == "celery" else []
+        options += ["--", f"worker_lease_s={SCALE}"] if cell.ending == LOST_LEASE else []
         if options != self.options:
             self.clear()
         if not self.workers or self.worker.process.poll() is not None:
@@ -348,6 +353,30 @@ def test_a_task_ends_as_the_table_says(ours: EndingSite, cell: Cell) -> None:
             again = ours.app.tasks[call.task].delay(cell.ending, call.key)
             assert again.id != call.result.id
             again.get(WAIT_S)
+
+
+@pytest.mark.parametrize(
+    ("pool", "body"),
+    [
+        pytest.param(pool, body, marks=() if (pool, body) in LOST_LEASE_SAMPLE else pytest.mark.proof)
+        for pool in POOLS
+        for body in ("def", "async")
+    ],
+)
+def test_a_task_whose_lease_is_lost_is_logged_as_stopped_and_does_not_fail(
+    ours: EndingSite, pool: str, body: str
+) -> None:
+    with ours.isolating_failure():
+        call = Call(ours, Cell(pool, LOST_LEASE, body, "chain"))
+        with ours.server.client() as client:
+            assert client.delete("unacked_index", "unacked")  # as if another worker had taken the message
+        eventually(lambda: re.search(rf"{call.key}\].*lost its lease", call.worker.output()))
+        ours.run(call.task)
+        calls = BEGINS if call.cell.runs_in == "prefork" else UNWINDS
+        assert call.outcome("kept") == Outcome("PENDING", calls, "PENDING")
+        log = call.worker.output()
+        assert "ERROR" not in log
+        assert re.findall(rf"{call.key}\](.*) lost its lease", log) == [" was stopped: this worker"]
 
 
 @pytest.mark.proof

@@ -191,7 +191,8 @@ def test_a_lost_lease_is_logged_by_both_workers(site: RepeatSite):
     site.start()
     assert result_of(result) == 2
     os.kill(node, signal.SIGCONT)
-    dropped = f"Task hold[{result.id}]: the outcome of this run is dropped: this worker lost its lease"
+    end = ": the outcome of this run is dropped" if site.proxy is None else " was stopped"
+    dropped = f"Task hold[{result.id}]{end}: this worker lost its lease"
     eventually(lambda: dropped in victim.output(), WAIT_S)
     assert victim.stop() == 0
     assert site.app.AsyncResult(result.id).get(timeout=WAIT_S) == 2

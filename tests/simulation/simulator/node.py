@@ -170,7 +170,8 @@ class SimNode:
         task = body.job.arrival.delivery.message.id if body is not None else ""
         self._tell("interrupt", child=effect.child, seq=effect.seq, state=effect.how, task=task)
         slipped = self.world.rng.random() < 0.05
-        self.world.after(self.world.lag(0.0003), child.interrupt, effect.seq, effect.how, slipped)
+        how = "hard" if effect.signal == "SIGKILL" else effect.how  # no body can handle that signal
+        self.world.after(self.world.lag(0.0003), child.interrupt, effect.seq, how, slipped)
 
     def _kill(self, effect: KillChild) -> None:
         self._tell("kill", child=effect.child)

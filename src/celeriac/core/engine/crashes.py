@@ -51,7 +51,7 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     is_blameless = child.killed or _died_of_interrupt(child, now)
     dispositions = [_crash(state, job, event.reason, now, out, is_blameless=is_blameless) for job in crashed]
     requeue_jobs(state, out, now, unstarted)
-    _note_death(state, child, event, crashed, dispositions, out)
+    _note_death(state, child, event, crashed, dispositions, now, out)
     if not state.stopping:
         failures = 0 if child.has_finished_job or crashed else child.failures + 1
         _replace_child(state, child, failures, now, out, was_host=was_host)
@@ -79,8 +79,8 @@ def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[lis
     unstarted: list[InFlightJob] = []
     crashed: list[InFlightJob] = []
     for job in child.in_flight.values():
-        if job.lost and job.seq in running:
-            out.effects.append(OutcomeDropped(job.head))
+        if job.lost and (job.interrupted or job.seq in running):
+            out.effects.append(OutcomeDropped(job.head, was_stopped=job.interrupted))
         if job.confirming or job.lost:
             continue  # a confirming job only awaits its confirmation; a lost job belongs to another node
         # A job that started but is no longer in its body was about to report, which is not a crash. It still cannot be
@@ -154,9 +154,18 @@ def _note_death(
     event: ChildDied,
     crashed: Sequence[InFlightJob],
     dispositions: Sequence[str],
+    now: Now,
     out: StepOutput,
 ) -> None:
-    expected = child.retired or child.killed or (child.leaving and not crashed)
+    lost = [job for job in child.in_flight.values() if job.lost and job.seq in event.running]
+    # The signal that stops a job ends a process of its own, even if the job has just finished.
+    was_stopped = not child.pool_state.shared and (
+        _died_of_interrupt(child, now) or any(job.interrupted for job in lost)
+    )
+    expected = child.retired or child.killed or was_stopped or (child.leaving and not crashed)
+    if not expected:
+        crashed = [*crashed, *lost]
+        dispositions = [*dispositions, *("its lease was already lost" for _ in lost)]
     fields = {
         "child": child.id,
         "reason": event.reason,

@@ -131,7 +131,7 @@ class RecallJobs(Struct, frozen=True, gc=False):
 class InterruptJob(Struct, frozen=True, gc=False):
     """Interrupt one running job.
 
-    `soft` raises SoftTimeLimitExceeded in it. `hard` (time limit or lost lease), `terminate` and `shutdown` end it,
+    `soft` raises SoftTimeLimitExceeded in it. `hard`, `terminate` (on request or lost lease) and `shutdown` end it,
     and a pool with one slot per child may do so by ending the child. `shutdown` raises a SystemExit in every pool.
     """
 
@@ -179,6 +179,7 @@ class OutcomeDropped(Struct, frozen=True, gc=False):
     """Log that a run ended or was stopped after its lease was lost, and that its outcome is not committed."""
 
     head: Head
+    was_stopped: bool = False
 
 
 class ExitNode(Struct, frozen=True, gc=False):

@@ -57,13 +57,15 @@ def enforce_hard_limit(
 
 
 def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
-    """Send a hard interrupt to a running job, and schedule the kill of its child in case the job continues."""
+    """Stop a job at its hard limit or for a lost lease, and schedule the kill of its child in case the job continues."""
     if job.interrupted:
         return
     job.interrupted = True
     child.interrupted_at = now.monotonic
-    # A job whose lease is lost may already run elsewhere, so a process of its own gets no time to unwind.
-    out.effects.append(InterruptJob(child.id, job.seq, "hard", "SIGKILL" if job.lost else "SIGTERM"))
+    if job.lost:  # it may already run elsewhere, so a process of its own gets no time to unwind
+        out.effects.append(InterruptJob(child.id, job.seq, "terminate", "SIGKILL"))
+    else:
+        out.effects.append(InterruptJob(child.id, job.seq, "hard"))
     state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
 
 

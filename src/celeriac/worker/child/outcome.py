@@ -405,7 +405,7 @@ class OutcomeBuilder(Struct, eq=False):
         return summary
 
     def _is_stopped_on_request(self) -> bool:
-        """Return whether a shutdown or a termination has ended the body. That is no error of the task, and the node logs it."""
+        """Return whether a shutdown, a termination or a lost lease has ended the body. The node logs that."""
         return isinstance(self.run.ended_by, (WorkerTerminate, TerminateExit))
 
     def send_postrun(self, outcome: Outcome) -> None:

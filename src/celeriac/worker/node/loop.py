@@ -565,7 +565,7 @@ class Node:
         elif isinstance(effect, fx.LogMessage):
             log_engine_message(effect, self._pool)
         elif isinstance(effect, fx.OutcomeDropped):
-            log_tasks.outcome_dropped(effect.head, log_tasks.LEASE_LOST)
+            log_tasks.outcome_dropped(effect.head, log_tasks.LEASE_LOST, was_stopped=effect.was_stopped)
         elif isinstance(effect, fx.ExitNode):
             self._context.exit_code = effect.code
 

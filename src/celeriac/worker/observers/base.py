@@ -188,9 +188,9 @@ class Observers:
                 self.tell(self.watching, "on_started", job, self._context.pool.pid_of(child), at)
 
     def interrupting(self, interrupt: InterruptJob) -> None:
-        """Report an interrupt that is about to be sent."""
+        """Report an interrupt that is about to be sent, unless the job now belongs to another node."""
         job = self._job(interrupt.child, interrupt.seq)
-        if job is not None:
+        if job is not None and not job.lost:
             self.tell(self.watching, "on_interrupting", job, interrupt)
 
     def finished(self, child: int, job: InFlightJob, done: DoneFrame) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.core.engine.effects import OutcomeDropped
+from celeriac.core.engine.effects import LogMessage, OutcomeDropped
 from celeriac.core.engine.events import ChildDied, LeaseLost
 from celeriac.model.attempts import Cause
 from celeriac.model.message import Release
@@ -19,7 +19,18 @@ def test_the_outcome_of_a_run_that_lost_its_lease_is_reported_as_dropped(driver)
             node.finished(job)
         else:
             node.step(ChildDied(1, (job.seq,), "signal 9"))
-        assert (node.of(OutcomeDropped), node.items()) == ([OutcomeDropped(job.arrival.head)], [])
+        dropped = OutcomeDropped(job.arrival.head, was_stopped=end == "died")
+        assert (node.of(OutcomeDropped), node.items()) == ([dropped], [])
+
+
+def test_a_child_that_crashes_with_a_lost_job_is_not_called_idle(driver):
+    node = driver()
+    node.up()
+    (job,) = node.deliver("late")
+    node.step(LeaseLost((job.arrival.delivery.receipt,)))
+    node.step(ChildDied(1, (job.seq,), "signal 11 (SIGSEGV)"))
+    (error,) = [each.text for each in node.of(LogMessage) if each.level == "error"]
+    assert error.endswith("lost its process (SIGSEGV); its lease was already lost.")
 
 
 def test_jobs_whose_outcomes_may_be_in_corrupt_output_are_counted_as_started(driver):

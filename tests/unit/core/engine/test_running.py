@@ -270,7 +270,7 @@ def test_a_running_job_whose_lease_is_lost_is_interrupted_and_its_outcome_droppe
     (job,) = node.deliver("late")
     node.started(job)
     node.step(LeaseLost((Receipt(1, 1),)))
-    assert node.of(InterruptJob) == [InterruptJob(1, job.seq, "hard", "SIGKILL")], "it may already run elsewhere"
+    assert node.of(InterruptJob) == [InterruptJob(1, job.seq, "terminate", "SIGKILL")], "it may already run elsewhere"
     node.finished(job)
     assert not node.items()
 
@@ -287,7 +287,7 @@ def test_a_job_that_is_seen_to_begin_after_its_lease_was_lost_is_ended(node):
     (job,) = node.deliver("late")
     node.step(LeaseLost((Receipt(1, 1),)))
     node.started(job)
-    assert interrupts(node) == [(job.seq, "hard")]
+    assert interrupts(node) == [(job.seq, "terminate")]
 
 
 # ---------------------------------------------------------------- late and unknown
