@@ -36,7 +36,6 @@ from celeriac.adapters.amqp.consumer.rejections import Rejections, exchange_of_p
 from celeriac.adapters.amqp.consumer.relay import HoldRelay
 from celeriac.adapters.amqp.consumer.republish import Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
-from celeriac.adapters.amqp.consumer.stranded import StrandedDeliveries
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
 from celeriac.adapters.amqp.consumer.wakeups import AmqpWakeups
 from celeriac.adapters.amqp.dead_letters import DeadLetterQueues
@@ -197,7 +196,6 @@ class AmqpBroker(Broker):
             deduplicator=deduplicator,
             holds=holds,
         )
-        self._stranded = StrandedDeliveries(self.consume_connection, dispatcher, copies)
         node = NodeConsumer(
             publish_connection=self.publish_connection,
             dispatcher=dispatcher,
@@ -205,7 +203,6 @@ class AmqpBroker(Broker):
             fronts=fronts,
             relay=self._relay,
             settler=self._settler,
-            stranded=self._stranded,
             state=self.state,
         )
         self._node = node
@@ -262,7 +259,7 @@ class AmqpBroker(Broker):
                 self._push.flush_acks()
                 self.sync_acks(_ACK_SYNC_S)
             with suppress(*STORE_ERRORS):
-                self._stranded.recover()
+                self._relay.stranded.recover()
             with suppress(*STORE_ERRORS):
                 self._relay.delete_queues()
         self.consume_connection.close()

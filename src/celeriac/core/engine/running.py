@@ -134,9 +134,10 @@ def _free_slot(
 
 def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
     """Settle a job with the outcome that its child has reported, unless the node knows better."""
+    was_stopped = job.interrupted and event.state in _CUT_SHORT
     if job.lost:
-        out.effects.append(OutcomeDropped(job.head, was_stopped=job.interrupted and event.state in _CUT_SHORT))
-    elif job.interrupted and job.final is not None and not job.is_failure_path and event.state in _CUT_SHORT:
+        out.effects.append(OutcomeDropped(job.head, was_stopped=was_stopped))
+    elif was_stopped and job.final is not None and not job.is_failure_path:
         finish_interrupted(state, out, now, job, job.final)
     elif isinstance(event.verdict, Release) and job.is_failure_path:
         settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now

@@ -22,7 +22,6 @@ from celeriac.adapters.amqp.consumer.keep_alive import QueueKeepAlive
 from celeriac.adapters.amqp.consumer.push import PushConsumer
 from celeriac.adapters.amqp.consumer.relay import HoldRelay
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
-from celeriac.adapters.amqp.consumer.stranded import StrandedDeliveries
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.state import BrokerState
@@ -131,7 +130,6 @@ class NodeConsumer:
         fronts: FrontQueues,
         relay: HoldRelay,
         settler: AmqpSettler,
-        stranded: StrandedDeliveries,
         state: BrokerState,
     ) -> None:
         self._connection = push.connection
@@ -144,7 +142,6 @@ class NodeConsumer:
         self._fronts = fronts
         self._relay = relay
         self._settler = settler
-        self._stranded = stranded
         self._state = state
         self.relay_s = 20.0
         self.running_s = 5.0
@@ -338,7 +335,7 @@ class NodeConsumer:
             self._process_received,
             self._poll_front_queues,
             self._process_pending,
-            self._stranded.recover,
+            self._relay.stranded.recover,
             self._relay_old,
             self._apply_pauses,
             self.push.flush_acks,

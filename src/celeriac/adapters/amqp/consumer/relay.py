@@ -22,6 +22,7 @@ from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposi
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
 from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
+from celeriac.adapters.amqp.consumer.stranded import StrandedDeliveries
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
 from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.dedupe import Deduplicator
@@ -56,6 +57,7 @@ class HoldRelay:
         holds: HoldQueues,
     ) -> None:
         self.holds = holds
+        self.stranded = StrandedDeliveries(connection, dispatcher, copies)
         self._connection = connection
         self._table = table
         self._dispatcher = dispatcher
