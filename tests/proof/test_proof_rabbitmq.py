@@ -129,7 +129,7 @@ def test_a_million_calls_with_unread_results_leak_nothing(stage: Stage, kept: bo
 def test_a_kill_each_second_loses_nothing(rabbit_vhost: Vhost, kind: str, pool: str, tasks: int, workers: int):
     plan = ChaosPlan(
         url=rabbit_vhost.url(),
-        tasks=sized(tasks, 2_000),
+        tasks=sized(tasks, 10_000),  # enough for a dozen kills, of which some must hit work
         workers=workers,
         pool=pool,
         kill_each_s=1.0,
