@@ -120,7 +120,8 @@ def test_tasks_of_a_dead_celery_worker_run_on_ours_only_after_the_visibility_tim
     eventually(lambda: stage.notes("held.begun"))
     sent_at = time.monotonic()
     waiting = [client.send("counted", number) for number in range(3)]
-    eventually(lambda: not stored.llen(queue), what="the victim has taken all")
+    # Celery pops a message before it records it as unacknowledged, and a kill in between loses it.
+    eventually(lambda: all(each in str(stored.hvals("unacked")) for each in waiting), what="the victim holds all")
     victim.kill_all()
     stage.open("held")
     stage.start(OURS, "-c", "1", name="heir", queues=queue).ready()

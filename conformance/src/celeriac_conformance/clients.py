@@ -245,7 +245,7 @@ class ClientProcess:
             stdout.close()
 
     def _value(self, command: str, bound_s: float) -> Any:
-        deadline = time.monotonic() + bound_s * scale()
+        deadline = time.monotonic() + wait_limit_s(bound_s * scale())
         length = HEADER.unpack(self._exactly(HEADER.size, deadline, command))[0]
         answer = msgspec.msgpack.decode(self._exactly(length, deadline, command), type=ClientReply)
         if answer.error:
