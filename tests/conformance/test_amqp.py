@@ -13,7 +13,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
 class TestClassicQueues(OnRabbit, BrokerSuite):
     adapter = AmqpBroker
     histories = 12  # Tools look at all queues of the server after each step, which is 30 ms of it.
-    options = {"amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": 1.0}  # noqa: RUF012 - read alone
+    options = {"amqp_hold_ttl_s": 1.0}  # noqa: RUF012 - read alone
 
     @pytest.mark.proof
     def test_random_histories_agree_with_the_reference(self):

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
 
 class TestQuorumQueues(OnRabbit, BrokerDeliveryTests, BrokerSettlementTests, BrokerAdminTests, BrokerCrashTests):
     adapter = AmqpBroker
-    options = {"amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": 1.0, "queue_type": "quorum"}  # noqa: RUF012 - read alone
+    options = {"amqp_hold_ttl_s": 1.0, "queue_type": "quorum"}  # noqa: RUF012 - read alone
 
 
 class TestPriorityQueues(OnRabbit, BrokerDeliveryTests, BrokerFactTests):

@@ -27,7 +27,7 @@ class WithState(OnRabbit, BrokerAdminTests, BrokerFailureTests):
 
     def options_for(self, url: str) -> Mapping[str, object]:
         file = self.folder / f"{sha256(url.encode()).hexdigest()[:12]}.db"
-        return {"amqp_relay_running_s": 0.0, "state_file": str(file), **self.options}
+        return {"state_file": str(file), **self.options}
 
 
 class TestClassicQueuesWithState(WithState):

@@ -134,7 +134,7 @@ class Side:
         }
         if self._row.exchange_type == "headers":
             queue["binding_arguments"] = {"x-match": "all", "kind": "order"}
-        own = {"amqp_relay_running_s": 0.3} if self._name == OURS else {}
+        own = {"amqp_relay_s": 0.3} if self._name == OURS else {}
         return {"queues": [queue], "broker_transport_options": {"confirm_publish": True, **own}}
 
     def start_workers(self) -> None:

@@ -94,7 +94,7 @@ _AMQP_CONNECTION = _names("""
     host port username userid password credential_provider
 """)
 _AMQP_BROKER = _AMQP_CONNECTION | _names("""
-    queue_type queue_max_priority amqp_relay_s amqp_relay_running_s amqp_hold_ttl_s amqp_dead_letter_exchange
+    queue_type queue_max_priority amqp_relay_s amqp_hold_ttl_s amqp_dead_letter_exchange
     amqp_dead_letter_routing_key amqp_keep_queues confirm_publish
 """)
 _AMQP_ADVICE = _advice(

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 _BATCH = 100
 _LEASE_S = 60.0
 """The lease on claimed messages. It is renewed between callbacks, so it must outlast one of them."""
+_PUSH_S = 0.5
+"""The shortest wait for a server that pushes messages, which never says that a queue is empty."""
 _RENEW_S = 1.0
 _PRIORITY_MAX = 9
 """The largest priority that every broker accepts."""
@@ -99,12 +101,12 @@ Progress = Callable[[MigrationState, Body, QueuedMessage], object]
 
 
 def _claim_each(
-    claims: _Claims, queues: Sequence[str], state: MigrationState, *, limit: int | None, timeout_s: float, forever: bool
+    claims: _Claims, state: MigrationState, *, limit: int | None, timeout_s: float, forever: bool
 ) -> Iterator[tuple[Receipt, Message]]:
     """Yield claimed messages until the caller has counted `limit` of them in `state`, or none arrives in time."""
     while not limit or state.count < limit:
         size = min(_BATCH, limit - state.count) if limit else _BATCH
-        batch = claims.take(queues, size, timeout_s)
+        batch = claims.take(size, timeout_s)
         if not batch and not forever:
             return
         for receipt, message in batch:
@@ -159,10 +161,8 @@ def start_filter(
     accepted = key_ring_names(app.conf).union(app.conf["accept_content"] if accept is None else accept)
     if broker.admin is not None:
         state.total_apx = sum(depth.ready + depth.delayed for depth in broker.admin.depth(names))
-    with _Claims(broker) as claims, suppress(StopFiltering):
-        for receipt, message in _claim_each(
-            claims, names, state, limit=limit, timeout_s=timeout or 0.0, forever=forever
-        ):
+    with _Claims(broker, names) as claims, suppress(StopFiltering):
+        for receipt, message in _claim_each(claims, state, limit=limit, timeout_s=timeout or 0.0, forever=forever):
             body = _body_of(message, accepted)
             if wanted and body["task"] not in wanted:
                 continue
@@ -181,20 +181,23 @@ def start_filter(
 class _Claims:
     """The messages that a scan has claimed. Those that stay are held until the end, so that each is seen once."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, queues: Sequence[str]) -> None:
         self._broker = broker
+        self._queues = queues
         self._held: dict[Receipt, None] = {}
         self._renew_at = 0.0
         self.finished: list[Receipt] = []
         """The messages to acknowledge."""
 
-    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> list[tuple[Receipt, Message]]:
+    def take(self, limit: int, wait_s: float) -> list[tuple[Receipt, Message]]:
         """Return the next messages that are not revoked, or none after `wait_s` seconds without a message."""
         self._settle(self.finished, Ack())
+        if self._broker.facts.lease == "connection":
+            wait_s = max(wait_s, _PUSH_S)
         deadline = time.monotonic() + wait_s
         while True:
             self.renew()
-            deliveries = self._broker.take(queues, limit, max(0.0, min(_RENEW_S, deadline - time.monotonic())))
+            deliveries = self._broker.take(self._queues, limit, max(0.0, min(_RENEW_S, deadline - time.monotonic())))
             self._held.update(dict.fromkeys(delivery.receipt for delivery in deliveries))
             found = [(delivery.receipt, delivery.message) for delivery in deliveries if not delivery.cancelled]
             if found or (not deliveries and time.monotonic() >= deadline):
@@ -217,6 +220,7 @@ class _Claims:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
+        self._broker.stop_consuming(self._queues)
         self._settle(self.finished, Ack())
         self._settle(list(self._held), Release())
 

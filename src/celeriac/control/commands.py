@@ -199,7 +199,6 @@ _DECLARED = (
         ),
     ),
     Command("cancel_consumer", "control", "Stop consuming from a queue; reserved tasks still run.", (_QUEUE,)),
-    Command("suspend_consumer", "control", "Return a queue's skipped tasks for a purge.", (_QUEUE,), is_visible=False),
     Command("enable_events", "control", "Start sending task events."),
     Command("disable_events", "control", "Stop sending task events."),
     Command("heartbeat", "control", "Send a heartbeat event at once."),

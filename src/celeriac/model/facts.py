@@ -106,6 +106,12 @@ class BrokerFacts(Struct, frozen=True):
     """Whether it is normal for `Wakeups.listen` to return no descriptor, so that a worker does not warn of it."""
     is_movable: bool = False
     """Whether it implements `Broker.transfer`. It then also has the parts `admin`, `failures` and `lanes`."""
+    is_searchable: bool = True
+    """Whether a worker may claim and release many messages to find those for a pool that has room.
+
+    If False, it takes no more from a queue whose next message is for a full pool. It releases that message, which the
+    broker should then deliver first.
+    """
     own_store_id: str = ""
     """Set by a broker whose `store_id` may be that of results in another database of its server."""
 

@@ -272,6 +272,8 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """How long a terminated task with a process of its own may run its ``finally`` blocks before it is killed."""
     respawn_max_s: float = 10.0
     """The maximum delay before restarting a child that keeps dying during startup."""
+    searches: bool = True
+    """Whether a worker with several pools claims past the messages of a full pool. See `BrokerFacts.is_searchable`."""
     deferrals_per_s_max: int = 2048
     """The maximum number of messages per second that are handed back because their pool is full.
 

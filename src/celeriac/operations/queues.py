@@ -41,8 +41,6 @@ _EXAMINED_MAX = 2000
 """How many tasks of a longer queue one page of a search examines."""
 _SPENT_PASSED_MAX = 10_000
 """How many spent timers `peek` reads past."""
-_RETURN_S = 1.5
-"""How long a purge waits for workers to return the messages that the server has pushed to them."""
 _NAMING_CALLS = 20
 """How many calls of each task are parsed only for the names of their arguments."""
 _SAMPLE_SIZE = 1000
@@ -587,10 +585,6 @@ class QueueOperations:
         """
         app = self._connections.app
         admin = self._connections.admin()
-        broker = self._connections.broker()
-        if broker.facts.lease == "connection" and broker.wakeups is not None:
-            # A worker with a full pool keeps the tasks that it skips, which can be the whole queue.
-            ask_workers(app, broker, "suspend_consumer", {"queue": queue}, _RETURN_S)
         if self.can_search() and queue != DELETING_QUEUE and may_have_waiting_tasks(app):
             count = Purge(self._connections, self._tasks, queue).run().count
         else:

@@ -244,6 +244,7 @@ class AmqpAdmin(BrokerAdmin):
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume deliveries from a queue. Pausing requires a state store."""
         self._broker.state.pause(queue, paused)
+        self._broker.wakeups.node.are_pauses_outdated = True
         self._broker.wakeups.wake_waiters()
 
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:

@@ -1,9 +1,7 @@
 """The RabbitMQ broker, using Celery's queue layout: ``amqp://``, ``amqps://`` and ``pyamqp://``.
 
-Messages are consumed in one of two ways. Occasional callers poll the queues (`celeriac.adapters.amqp.consumer.pull`).
-A worker node calls `AmqpWakeups.listen` once; from then on the server pushes to it
-(`celeriac.adapters.amqp.consumer.push`) and a background thread maintains its unacknowledged deliveries
-(`celeriac.adapters.amqp.consumer.node`).
+From the first `listen` or `take` on, the server pushes messages (`celeriac.adapters.amqp.consumer.push`), and a
+background thread maintains the unacknowledged deliveries (`celeriac.adapters.amqp.consumer.node`).
 """
 
 from __future__ import annotations
@@ -29,8 +27,7 @@ from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FrontQueues
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
 from celeriac.adapters.amqp.consumer.keep_alive import QueueKeepAlive
-from celeriac.adapters.amqp.consumer.node import NodeConsumer
-from celeriac.adapters.amqp.consumer.pull import PullConsumer
+from celeriac.adapters.amqp.consumer.node import RELAY_S, NodeConsumer
 from celeriac.adapters.amqp.consumer.push import PushConsumer
 from celeriac.adapters.amqp.consumer.rejections import Rejections, exchange_of_policy
 from celeriac.adapters.amqp.consumer.relay import HoldRelay
@@ -64,10 +61,6 @@ from celeriac.model.ports import Broker
 from celeriac.model.requirements import BrokerUsage, Requirements
 from celeriac.model.shield import shielded
 
-_RELAY_S = 20.0
-"""How long a delivery is held before it is relayed. Far below any server's consumer_timeout."""
-_RUNNING_S = 5.0
-"""How long a task runs before it is marked as running on the server. For shorter tasks the copy costs too much."""
 _HOLD_TTL_S = 4.0
 _COPY_S = 0.5
 """How long a settlement waits for an in-flight copy of its message, which is late if a publish stalls."""
@@ -88,7 +81,7 @@ class AmqpBroker(Broker):
         url: The broker URL. Separate the nodes of a cluster with semicolons.
         options: The connection options of `AmqpAddress`, and:
 
-            - ``amqp_relay_s``, ``amqp_relay_running_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
+            - ``amqp_relay_s``, ``amqp_hold_ttl_s``: the timing of hold queues, in seconds.
             - ``amqp_dead_letter_exchange``, ``amqp_dead_letter_routing_key``: what a policy sets for the queues.
             - ``amqp_keep_queues``: whether a worker protects queues from the policy ``expires``.
             - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
@@ -164,6 +157,7 @@ class AmqpBroker(Broker):
             run_tracking="reported",
             confirms_are_optional=True,
             batch_scale=4,
+            is_searchable=False,
         )
 
     def _reset_consumers(self) -> None:
@@ -183,7 +177,6 @@ class AmqpBroker(Broker):
             table, dispatcher, copies, Rejections(self.publisher, exchange_of_policy(self._options))
         )
         self._push = PushConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
-        self._pull = PullConsumer(self.consume_connection, table, dispatcher, self.consume_topology)
         ttl_s = float(self._options.get("amqp_hold_ttl_s") or _HOLD_TTL_S)
         fronts = FrontQueues(dispatcher, self._push)
         holds = HoldQueues(self.consume_connection, dispatcher, fronts, ttl_s)
@@ -207,12 +200,10 @@ class AmqpBroker(Broker):
         )
         self._node = node
         self.wakeups.node = node
-        node.relay_s = float(self._options.get("amqp_relay_s") or _RELAY_S)
-        node.running_s = float(self._options.get("amqp_relay_running_s", _RUNNING_S))
+        node.relay_s = float(self._options.get("amqp_relay_s") or RELAY_S)
         keeps_queues = self._options.get("amqp_keep_queues", os.environ.get("CELERIAC_AMQP_KEEP_QUEUES") or True)
         if parse_flag("amqp_keep_queues", keeps_queues):
             node.keep_alive = QueueKeepAlive(self.address, self.publish_topology, self.dead_keep_s)
-        self._pull.run_pending_work = self._run_pending_work
         self._settler.await_copies = self._await_copies
         self._settler.wake_maintenance = node.wake_maintenance
         self._pid = os.getpid()
@@ -254,12 +245,9 @@ class AmqpBroker(Broker):
                 self._push.flush_acks()
                 self.sync_acks(_ACK_SYNC_S)
             with suppress(*STORE_ERRORS):
-                self._settler.release_unwanted(self._push.take_surplus())
-                self._settler.release_unwanted(self._relay.unwanted())
+                self._node.return_all_untaken()
                 self._push.flush_acks()
                 self.sync_acks(_ACK_SYNC_S)
-            with suppress(*STORE_ERRORS):
-                self._relay.stranded.recover()
             with suppress(*STORE_ERRORS):
                 self._relay.delete_queues()
         self.consume_connection.close()
@@ -268,8 +256,6 @@ class AmqpBroker(Broker):
         with self._table.lock:
             self._push.process_incoming()
             self._relay.holds.process_incoming()
-            for inbound in self._pull.inbound_channels:
-                self._dispatcher.process_incoming(inbound)
         self._reset_consumers()
 
     def _check_open(self) -> None:
@@ -331,12 +317,13 @@ class AmqpBroker(Broker):
         if not queues or limit <= 0:
             return ()
         deadline = time.monotonic() + wait_s
-        node = self._node
-        if node.queues and set(queues) <= set(node.queues):
-            held = node.take(queues, limit, deadline, lambda: not self._is_open)
-        else:
-            held = self._take_by_polling(queues, limit, deadline)
+        held = self._node.take(queues, limit, deadline, lambda: not self._is_open)
         return self._deliveries(held) if held else ()
+
+    def stop_consuming(self, queues: Sequence[str]) -> None:
+        """Cancel the consumers of these queues. What has arrived but was not taken returns in the background."""
+        self._known.update(dict.fromkeys(queues))
+        self._node.stop_consuming(queues)
 
     def requirements(self, usage: BrokerUsage) -> Requirements:
         """Return the queues, exchanges and permissions that an app needs."""
@@ -375,36 +362,6 @@ class AmqpBroker(Broker):
             for one in held
         ]
 
-    def _take_by_polling(self, queues: Sequence[str], limit: int, deadline: float) -> list[UnackedDelivery]:
-        for queue in queues:
-            self._known.setdefault(queue)
-        while True:
-            asked = queues
-            if self.state.has_store:
-                paused = self.state.paused(queues)
-                asked = [queue for queue in queues if queue not in paused]
-            held = self._pull.poll(asked, limit) if asked else []
-            self._run_pending_work()
-            left_s = deadline - time.monotonic()
-            if held or left_s <= 0 or not self._is_open:
-                return held
-            if not asked:
-                time.sleep(min(left_s, 0.05))
-                continue
-            until = deadline if not self.state.has_store else min(deadline, time.monotonic() + _POLL_S)
-            held = self._pull.wait(asked, limit, until, lambda: not self._is_open)
-            self._run_pending_work()
-            if held:
-                if not self._node.queues:
-                    self._settler.release_unwanted(self._pull.surplus(asked))
-                return held
-
-    def _run_pending_work(self) -> None:
-        """Run the pending server operations on this thread if there is no maintenance thread."""
-        if self._dispatcher.pending_work and not self._node.has_maintenance_thread:
-            self._relay.work()
-        self._push.flush_acks()
-
     def _await_copies(self, held: Sequence[UnackedDelivery]) -> None:
         with self.consume_connection.reading_here(), suppress(*STORE_ERRORS):
             self._relay.await_copies(held, _COPY_S)
@@ -423,9 +380,6 @@ class AmqpBroker(Broker):
     def _process_closed_channels(self) -> None:
         """Drop the deliveries of closed channels, so that their receipts are reported as stale."""
         with self._table.lock:
-            for inbound in self._pull.inbound_channels:
-                if inbound.incoming and not inbound.channel.is_open:
-                    self._dispatcher.process_incoming(inbound)
             if not all(inbound.channel.is_open for inbound in self._push.inbound_channels):
                 self._push.process_incoming()
             if self._relay.holds.inbound is not None and not self._relay.holds.inbound.channel.is_open:
@@ -462,11 +416,11 @@ class AmqpBroker(Broker):
 
     def known_queues(self) -> Iterable[str]:
         """Return the queues that this object has published to, taken from or listens to."""
-        return [*self._known, *(name for name in self._node.queues if name not in self._known)]
+        return [*self._known, *sorted(self._node.queues.difference(self._known))]
 
     def sync_acks(self, timeout_s: float | None = None) -> None:
         """Block until the server has processed every acknowledgement. Raises a store error."""
-        for inbound in (*self._push.inbound_channels, *self._pull.inbound_channels, self._relay.holds.inbound):
+        for inbound in (*self._push.inbound_channels, self._relay.holds.inbound):
             if inbound is not None and inbound.is_open:
                 inbound.sync(timeout_s)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from celeriac.core.engine.admission import admit, note_claim
+from celeriac.core.engine.blocked_queues import note_streak
 from celeriac.core.engine.deferral import learn_lanes
 from celeriac.core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac.core.engine.events import Arrival, Delivered, Now
@@ -75,7 +76,9 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
 def _learn_for_several_pools(state: EngineState, event: Delivered, first_seq: int) -> None:
     for pool in state.pools.values():
         _learn_once_mixed(state, pool, first_seq)
-    if state.lane_search is not None or (event.arrivals and event.arrivals[-1].delivery.message.lane):
+    if not state.policy.searches:
+        note_streak(state, event)
+    elif state.lane_search is not None or (event.arrivals and event.arrivals[-1].delivery.message.lane):
         learn_lanes(state, event.arrivals)
 
 

@@ -17,6 +17,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from math import inf
 
+from celeriac.core.engine.blocked_queues import block_or_delay
 from celeriac.core.engine.effects import SettleItem
 from celeriac.core.engine.events import Arrival, Now
 from celeriac.core.engine.settle import hand_back, settle_without_child
@@ -68,7 +69,7 @@ def limit_request(state: EngineState, now: Now, total: int, least: int, surplus:
     """
     state.refill_at = inf
     t = now.monotonic
-    if not total or not (state.default_pool.dormant or any(child.up for child in state.children.values())):
+    if not total or not can_take_messages(state):
         return 0
     budget = refill_budget(state, now) - surplus - sum(len(pool.suspects) for pool in state.pools.values())
     if least:
@@ -84,6 +85,11 @@ def limit_request(state: EngineState, now: Now, total: int, least: int, surplus:
         return 0
     # Most messages may be for the full pool, so the capacity of the other pools is not the limit here.
     return _within_lane_search(state, max(0, int(budget)))
+
+
+def can_take_messages(state: EngineState) -> bool:
+    """Return whether a child is up, or the first one waits for a message."""
+    return state.default_pool.dormant or any(child.up for child in state.children.values())
 
 
 def _within_lane_search(state: EngineState, wanted: int) -> int:
@@ -173,7 +179,7 @@ def _release_due(
     """Release the jobs of a queue whose time is up at `due_by`. `alone` is True for a queue of suspects."""
     if not any(job.release_at <= due_by for job in queue):
         return
-    if state.mixed and not alone:
+    if state.mixed and state.policy.searches and not alone:
         _note_skipped(state, queue, now.monotonic)
     kept: list[InFlightJob] = []
     is_behind_released = False
@@ -214,6 +220,8 @@ def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *,
     if alone:
         # Delay it, or it would come straight back to wait behind the same suspects.
         pause_s = min(_ALONE_AFTER_MAX_S, state.policy.alone_s * job.arrival.delivery.receipt.attempt)
+    elif state.mixed and not state.policy.searches:
+        pause_s = block_or_delay(state, job, now)
     elif state.mixed:
         cost = _PINNED_COST if state.pinned else 1.0
         # Jobs that lost their capacity also end up here. A negative budget would block searches for a long time.

@@ -6,7 +6,8 @@ from math import inf
 
 from msgspec import Struct
 
-from celeriac.core.engine.deferral import expected_capacity, limit_request, postpone_search
+from celeriac.core.engine.blocked_queues import request_size, update_blocks
+from celeriac.core.engine.deferral import can_take_messages, expected_capacity, limit_request, postpone_search
 from celeriac.core.engine.effects import RequestMessages
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.prefetch import prefetch_count
@@ -53,6 +54,9 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         if room.idle_slots > 0:
             idle_slots += room.idle_slots
     wanted = total_capacity
+    if state.mixed and not state.policy.searches:
+        _request_without_search(state, now, out, total_capacity, least_capacity, has_demand=has_demand)
+        return
     if state.mixed:
         if 0 < least_refill < inf:
             postpone_search(state, now, least_refill)
@@ -65,6 +69,20 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     if _needs_request(state.asked, limit, idle_slots, has_demand=has_demand):
         state.asked = limit
         out.take = RequestMessages(limit)
+
+
+def _request_without_search(
+    state: EngineState, now: Now, out: StepOutput, total_capacity: int, least_capacity: int, *, has_demand: bool
+) -> None:
+    blocked_queues = update_blocks(state, now)
+    limit = 0
+    if total_capacity and (has_demand or state.asked) and can_take_messages(state):
+        wanted = request_size(state, least_capacity) + state.limits.paused_arrivals
+        limit = min(wanted, state.limits.claim_max)
+    if limit != state.asked or (limit and blocked_queues != state.blocked_queues):
+        state.asked = limit
+        state.blocked_queues = blocked_queues
+        out.take = RequestMessages(limit, blocked_queues)
 
 
 def _needs_request(open_request: int, limit: int, idle_slots: int, *, has_demand: bool) -> bool:

@@ -67,6 +67,8 @@ class RequestMessages(Struct, frozen=True, gc=False):
     """
 
     limit: int
+    blocked_queues: frozenset[str] = frozenset()
+    """The queues not to take from."""
 
 
 class SkipLanes(Struct, frozen=True, gc=False):

@@ -239,6 +239,7 @@ class PoolState:
         "awaits_slot",
         "backlog",
         "capacity",
+        "delayed_until",
         "dormant",
         "hosts",
         "is_failing",
@@ -287,6 +288,8 @@ class PoolState:
         """The backlog of jobs that must run in a process of their own."""
         self.capacity = 0
         """How many more jobs fitted at the last request for messages."""
+        self.delayed_until = -inf
+        """When the last job that found this pool stalled is delivered again."""
         self.prefetch_extra: int | None = None
         """The latest `PrefetchChanged.extra`. It is relative, so that the prefetch follows the size of the pool."""
         self.limited_ready = 0
@@ -340,6 +343,14 @@ class Skipped(NamedTuple):
     earlier: int = 0
 
 
+class QueueBlock(NamedTuple):
+    """A queue whose next message is for a full pool. The times are monotonic."""
+
+    pool: PoolState
+    since_at: float
+    recheck_at: float
+
+
 class EngineState:
     """The complete state of one node's engine."""
 
@@ -347,6 +358,8 @@ class EngineState:
         "alarms",
         "asked",
         "backlogs",
+        "blocked_queues",
+        "blocks",
         "check_at",
         "children",
         "code",
@@ -377,6 +390,8 @@ class EngineState:
         "skipped",
         "spawns",
         "stopping",
+        "streak_length",
+        "streak_pool",
         "tasks",
         "unfit_calls",
         "unknown_noted",
@@ -431,8 +446,14 @@ class EngineState:
         self.lane_search: LaneSearch | None = None
         self.shared_lanes = self._lanes_of_several_pools() if self.mixed else frozenset()
         """The parameters of `fair_by` whose lanes can have messages for more than one pool."""
+        self.blocks: dict[str, QueueBlock] = {}
+        self.blocked_queues: frozenset[str] = frozenset()
+        """Those of the last `RequestMessages`."""
+        self.streak_pool = self.default_pool
+        self.streak_length = 0
+        """How many of the latest messages were all for `streak_pool`."""
         self.refill_at = inf
-        """When the set-aside budget allows another request, if the node is waiting for that."""
+        """When the set-aside budget or a block allows another request, if the node is waiting for that."""
         self.next_seq = 1
         self.next_child = 1
         self.stopping = False

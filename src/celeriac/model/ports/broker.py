@@ -103,7 +103,7 @@ class Broker(StoreAdapter):
         Args:
             queues: The queues to claim from. None of them may be starved, unless ``queue_order_strategy`` applies.
             limit: The maximum number of messages.
-            wait_s: Seconds to wait for a message. 0 polls once.
+            wait_s: Seconds to wait for a message. 0 polls once, or returns what a server that pushes has sent so far.
 
         Returns:
             The claimed messages, or an empty sequence after about `wait_s`.
@@ -171,6 +171,12 @@ class Broker(StoreAdapter):
     def transfer(self) -> BrokerTransfer:
         """Return what ``celeriac migrate`` lists and fills the open store with, if ``facts.is_movable``."""
         raise NotImplementedError
+
+    def stop_consuming(self, queues: Sequence[str]) -> None:
+        """Tell a server that pushes messages to send no more from these queues, until the next `take`. Never raises.
+
+        Messages that have arrived but were not taken return to their queues soon. Claims stay valid.
+        """
 
     def push_delay_s(self) -> float:
         """Return the seconds from a settlement to the arrival of the next message, if the server pushes messages.

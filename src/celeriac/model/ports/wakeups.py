@@ -47,9 +47,6 @@ class Wakeups(ABC):
     def wake_listener(self, queue: str) -> None:
         """Wake another listener of `queue`, because it has messages that this listener cannot take."""
 
-    def suspend_queue(self, queue: str) -> None:
-        """Return the messages of a queue that have arrived but were not taken, and receive none for some seconds."""
-
     def woken_queues(self) -> Collection[str] | None:
         """Return the queues that have had a wakeup since they were last named in a claim. Never raises.
 

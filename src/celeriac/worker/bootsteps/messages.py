@@ -252,6 +252,7 @@ class _QueueReader(threading.Thread):
             except Exception as exc:  # noqa: BLE001 - if this thread ended, nothing would be consumed
                 self._report("consumer_failed", f"cannot consume from {', '.join(names)}, trying again: {exc}")
                 time.sleep(wait_s)
+        self._broker.stop_consuming(names)
         with suppress(CeleriacError):  # the messages return when their lease ends
             released = [Settlement(receipt, Release()) for receipt in tuple(self._unsettled)]
             self._broker.settle([*self._uncommitted, *released])

@@ -157,7 +157,6 @@ class CommandHandlers:
             ),
             "add_consumer": self._add_consumer,
             "cancel_consumer": self._cancel_consumer,
-            "suspend_consumer": self._suspend_consumer,
             "enable_events": lambda _, __: self._events(True),
             "disable_events": lambda _, __: self._events(False),
             "heartbeat": lambda _, __: self._heartbeat(),
@@ -419,11 +418,6 @@ class CommandHandlers:
         if queue in self.queues:
             self._take_from(tuple(name for name in self.queues if name != queue))
         return {"ok": f"no longer consuming from {queue}"}
-
-    def _suspend_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
-        if self._broker.wakeups is not None:
-            self._broker.wakeups.suspend_queue(arguments["queue"])
-        return {"ok": "suspended"}
 
     def _take_from(self, queues: tuple[str, ...]) -> None:
         self.queues = queues

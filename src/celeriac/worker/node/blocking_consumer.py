@@ -170,9 +170,9 @@ class BlockingConsumer(BrokerConsumer):
         self._adapter = WakeupAdapter(broker)
         super().__init__(broker, committer, queues, selector, clock, report, wakeups=self._adapter)
 
-    def want(self, limit: int) -> None:
+    def want(self, limit: int, blocked_queues: frozenset[str] = frozenset()) -> None:
         """Set how many messages the node wants."""
-        super().want(limit)
+        super().want(limit, blocked_queues)
         self._adapter.set_demand(limit)
 
     def step(self) -> list[ConsumerEvent]:

@@ -148,6 +148,7 @@ def policy_for_broker(policy: EnginePolicy, facts: BrokerFacts) -> EnginePolicy:
         hand_back_s=policy.hand_back_s * facts.prefetch_scale,
         depth_max=policy.depth_max * batch_scale,
         batch_max=policy.batch_max * batch_scale,
+        searches=facts.is_searchable,
     )
 
 

@@ -157,6 +157,7 @@ class BrokerConsumer:
         self._all_queues = queues
         self._queues = queues
         """Those of `_all_queues` that are claimed from at present."""
+        self._blocked_queues: frozenset[str] = frozenset()
         self._state = QueueState.BUSY
         self._open_request = 0
         """The number of messages in the engine's unanswered request, or 0 if there is none."""
@@ -204,8 +205,14 @@ class BrokerConsumer:
 
     # ---------------------------------------------------------------- what the node asks for
 
-    def want(self, limit: int) -> None:
-        """Request up to `limit` messages, replacing any earlier request. The next delivery ends the request."""
+    def want(self, limit: int, blocked_queues: frozenset[str] = frozenset()) -> None:
+        """Request up to `limit` messages of the queues that are not blocked, replacing any earlier request.
+
+        The next delivery ends the request.
+        """
+        if blocked_queues != self._blocked_queues:
+            self._blocked_queues = blocked_queues
+            self._switch_queues(self._usable_queues())
         self._open_request = limit
         if limit == 0:
             self._stop_listening()
@@ -218,8 +225,13 @@ class BrokerConsumer:
 
     def take_from(self, queues: tuple[str, ...]) -> None:
         """Replace the queues to consume from, which may be empty. Messages already taken stay with the node."""
+        self._broker.stop_consuming([queue for queue in self._all_queues if queue not in queues])
         self._all_queues = queues
         self._switch_queues(self._usable_queues())
+
+    def stop_consuming(self) -> None:
+        """Let the broker send no more, because the node is stopping."""
+        self._broker.stop_consuming(self._all_queues)
 
     def _switch_queues(self, queues: tuple[str, ...]) -> None:
         self._stop_listening()
@@ -395,11 +407,15 @@ class BrokerConsumer:
     # ---------------------------------------------------------------- claiming
 
     def _usable_queues(self) -> tuple[str, ...]:
-        """Return the queues to claim from, so that the node does not collect outcomes without limit."""
-        if len(self._rejected) < _WAITING_MAX:
-            return self._all_queues
-        full = self._committer.full_queues(self._rejected)
-        return tuple(queue for queue in self._all_queues if queue in full) if full else self._all_queues
+        """Return the queues to claim from."""
+        queues = self._all_queues
+        if len(self._rejected) >= _WAITING_MAX:  # the node must not collect outcomes without limit
+            full = self._committer.full_queues(self._rejected)
+            if full:
+                queues = tuple(queue for queue in queues if queue in full)
+        if self._blocked_queues:
+            queues = tuple(queue for queue in queues if queue not in self._blocked_queues)
+        return queues
 
     def _next_claim(self) -> Claim | None:
         """Return what this step claims, or None if it has no reason to."""

@@ -286,6 +286,7 @@ class Node:
 
     def _announce_stop(self, signal_name: str, request: StopRequested) -> StopRequested:
         self._pool.announce_shutdown()
+        self._consumer.stop_consuming()
         self._observers.tell(self._observers.all, "on_node_stopping", signal_name, request, self._stops.is_cold)
         return request
 
@@ -497,7 +498,7 @@ class Node:
             elif isinstance(effect, fx.Settle):
                 self._settle(effect)
             elif isinstance(effect, fx.RequestMessages):
-                self._consumer.want(effect.limit)
+                self._consumer.want(effect.limit, effect.blocked_queues)
             else:
                 self._apply_rare(effect)
 

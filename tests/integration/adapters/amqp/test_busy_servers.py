@@ -20,7 +20,7 @@ from celeriac.model.message import Ack, Delivery, Message, Settlement
 from support.servers.rabbit import PATIENT, RabbitServer, Vhost
 from support.waiting import SCALE, eventually
 
-OPTIONS = {"amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": 1.0}
+OPTIONS = {"amqp_hold_ttl_s": 1.0}
 SHORT_S = 2.0 * SCALE
 """A short command timeout that a healthy server still meets."""
 

@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.delays, pytest.mark.usefixtures("slow_holds")]
 BOUND_S = 10.0
 TTL_S = 1.0 * scale()
 """The hold queues' message TTL. An expired message can go to any node, even if its own node is only slow."""
-OPTIONS = {"amqp_relay_s": 0.5, "amqp_relay_running_s": 0.0, "amqp_hold_ttl_s": TTL_S}
+OPTIONS = {"amqp_relay_s": 0.5, "amqp_hold_ttl_s": TTL_S}
 
 
 @pytest.fixture(params=["classic", pytest.param("quorum", marks=pytest.mark.proof)])

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from celeriac import Celeriac
 
-app = Celeriac("jobs", broker={url!r}, broker_transport_options={{"amqp_relay_running_s": 0.0}})
+app = Celeriac("jobs", broker={url!r}, broker_transport_options={{"amqp_relay_s": 0.3}})
 
 
 @app.task(bind=True)

@@ -32,7 +32,7 @@ from pathlib import Path
 from celeriac import Celeriac
 from celeriac.exceptions import Reject
 
-app = Celeriac("jobs", broker={url!r}, broker_transport_options={{"amqp_relay_running_s": 0.5, "amqp_relay_s": 2}})
+app = Celeriac("jobs", broker={url!r}, broker_transport_options={{"amqp_relay_s": 2}})
 app.conf.update({settings!r})
 
 

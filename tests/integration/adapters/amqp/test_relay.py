@@ -58,7 +58,7 @@ def stage(
     with vhosts_of(short_timeout_server).lent(has_delays=True) as vhost:
         vhost.declare("celery", x_queue_type=getattr(request, "param", "classic"))
         inspector = RabbitInspector(short_timeout_server, vhost)
-        broker, backend = inspector.urls(amqp_relay_s=_RELAY_S, amqp_relay_running_s=0.5, amqp_hold_ttl_s=_TTL_S)
+        broker, backend = inspector.urls(amqp_relay_s=_RELAY_S, amqp_hold_ttl_s=_TTL_S)
         for name, url in (("CELERIAC_BROKER_URL", broker), ("CELERIAC_RESULT_BACKEND", backend)):
             monkeypatch.setenv(name, url)
         jobs.app.conf.update(broker_url=broker, result_backend=backend)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -12,6 +13,7 @@ from celeriac.adapters.amqp.codec import methods
 from celeriac.adapters.amqp.codec.frames import BasicReturn, Deliver, Event, GetOk, Method, PublisherConfirm
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.amqp.codec.replies import (
+    BASIC_CANCEL,
     BASIC_GET_EMPTY,
     BASIC_GET_OK,
     BASIC_QOS_OK,
@@ -21,6 +23,8 @@ from celeriac.adapters.amqp.codec.replies import (
     Reply,
     read_method,
 )
+
+log = logging.getLogger("celeriac.amqp")
 
 _R = TypeVar("_R", bound=Reply)
 
@@ -43,6 +47,12 @@ MethodCall = tuple[bytes, Kind]
 
 def ignore_event(event: ChannelEvent) -> None:
     """Ignore an event on a channel that consumes nothing. Its owner notices a closure at the next use."""
+
+
+def log_unexpected(peer: str, channel: int, kind: Kind) -> None:
+    """Warn of a method from the server that answers no request."""
+    text = "%s sent the AMQP method %d.%d on channel %d, which answers no request"
+    log.warning(text, peer, *kind, channel, extra={"action": "amqp_unexpected_frame"})
 
 
 def parse_reply(reply: MethodReply, kind: type[_R]) -> _R:
@@ -112,7 +122,7 @@ class AmqpChannel:
         self.error: AmqpError | None = None
         """The error that closed the channel, unless its owner closed it."""
         self.awaited: deque[PendingReply] = deque()
-        """Pending replies in arrival order. Changed under the connection's write lock, and by the reading thread."""
+        """Pending replies, oldest first. Changed under the connection's write lock, and by the reading thread."""
         self.write_count = 0
         """The number of complete writes, which tells an interrupted sender whether its frames have left."""
         self.on_event = on_event
@@ -204,18 +214,32 @@ class AmqpChannel:
     def receive(self, event: Event) -> bool:
         """Pass an event to its pending reply or to the owner. Return True if it went to the owner."""
         if isinstance(event, (Method, GetOk)):
-            wanted = BASIC_GET_OK if isinstance(event, GetOk) else (event.class_id, event.method_id)
-            if self.awaited:
-                expects = self.awaited[0].expects
-                if expects == wanted or (expects == BASIC_GET_OK and wanted == BASIC_GET_EMPTY):
-                    self.awaited.popleft().resolve(event)
-                    return False
+            kind = BASIC_GET_OK if isinstance(event, GetOk) else (event.class_id, event.method_id)
+            pending = self._pop_awaited(BASIC_GET_OK if kind == BASIC_GET_EMPTY else kind)
+            if pending is not None:
+                pending.resolve(event)
+                return False
+            if kind != BASIC_CANCEL:
+                log_unexpected(self.connection.peer, self.number, kind)
             if isinstance(event, GetOk):
-                # The caller gave up waiting. Requeue the message, or it would stay unacknowledged on this channel.
+                # Requeue the message, or it would stay unacknowledged on this channel.
                 self.send(methods.basic_nack(self.number, event.delivery_tag, False, True))
                 return False
         self.on_event(event)  # type: ignore[arg-type]  # heartbeats only arrive on channel 0
         return True
+
+    def _pop_awaited(self, kind: Kind) -> PendingReply | None:
+        """Remove and return the oldest request that expects this kind of reply.
+
+        Replies of different kinds can overtake each other: RabbitMQ's channel sends qos-ok, but its queue consume-ok.
+        """
+        # By position, because other threads append meanwhile.
+        for position in range(len(self.awaited)):
+            pending = self.awaited[position]
+            if pending.expects == kind:
+                del self.awaited[position]
+                return pending
+        return None
 
     def end(self, error: AmqpError) -> None:
         """Mark the channel as closed, fail its pending replies and notify its owner."""

@@ -108,12 +108,6 @@ class ClusterMonitor:
             self._wakeup.set()
             self._start()
 
-    def is_failing(self, endpoint: Endpoint) -> bool:
-        """Probe a node on the calling thread. False if it is the only one, or if it answers with a refusal."""
-        with suppress(StoreRejected, StoreMisconfigured), closing(NodeProbe(self._address, endpoint)) as probe:
-            return self.has_choice and probe.check() is Health.FAILING
-        return False
-
     def _start(self) -> None:
         """Start the thread unless it runs. The caller holds the lock."""
         if self._is_running:

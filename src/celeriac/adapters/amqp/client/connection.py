@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from celeriac.adapters.amqp.client.channel import AmqpChannel, PendingReply
+from celeriac.adapters.amqp.client.channel import AmqpChannel, PendingReply, log_unexpected
 from celeriac.adapters.amqp.client.credentials import TokenRenewer
 from celeriac.adapters.amqp.client.errors import AmqpError, connection_error, copy_error, error_from_reply
 from celeriac.adapters.amqp.client.handshake import OpenedConnection
@@ -219,7 +219,7 @@ class AmqpConnection:
                 self._connection_event(event)
                 continue
             channel = channels.get(number)
-            if channel is None:
+            if channel is None:  # frames that were under way when it closed
                 continue
             if type(event) is Deliver:
                 channel.on_event(event)
@@ -266,7 +266,8 @@ class AmqpConnection:
     def _connection_event(self, event: Event) -> None:
         if not isinstance(event, Method):
             return
-        if (event.class_id, event.method_id) == replies.CONNECTION_CLOSE_OK:
+        kind = (event.class_id, event.method_id)
+        if kind == replies.CONNECTION_CLOSE_OK:
             # This is the server's last frame; it now waits for the client to close the socket.
             self._tear_down(
                 connection_error(f"the connection to {self.peer} was closed by this process", maybe_done=False)
@@ -288,6 +289,8 @@ class AmqpConnection:
         elif isinstance(parsed, replies.Unblocked):
             self.blocked_by = ""
             self._notify_watchers(None)
+        elif kind != replies.CONNECTION_UPDATE_SECRET_OK:
+            log_unexpected(self.peer, 0, kind)
 
     def _parse_method(self, event: Method) -> replies.Reply | None:
         """Parse a method. If it is malformed, tear down the connection and return None."""

@@ -41,16 +41,17 @@ the server, such as publishing a copy or checking an owner, is left in `pending_
 
 from __future__ import annotations
 
+import logging
 import re
 import secrets
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Container, Sequence
 from contextlib import suppress
 from enum import Enum
 from hashlib import sha256
 from heapq import heappop, heappush
-from itertools import takewhile
+from itertools import count, takewhile
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -59,13 +60,7 @@ from celeriac.adapters.amqp.client.channel import ChannelEnded
 from celeriac.adapters.amqp.client.errors import AmqpError
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import Deliver, GetOk, Method
-from celeriac.adapters.amqp.codec.replies import (
-    BASIC_CANCEL,
-    BASIC_CONSUME_OK,
-    CancelledByServer,
-    ConsumeOk,
-    read_method,
-)
+from celeriac.adapters.amqp.codec.replies import BASIC_CANCEL, CancelledByServer, read_method
 from celeriac.adapters.amqp.consumer.unacked import (
     AmqpConsumer,
     InboundChannel,
@@ -81,6 +76,8 @@ from celeriac.adapters.amqp.messages.tasks import DeathRecord, decode_message
 from celeriac.model.attempts import CAUSES, Cause, after
 from celeriac.model.entities import NAME_BYTES_MAX
 from celeriac.model.message import Message, Routing
+
+log = logging.getLogger("celeriac.amqp")
 
 HOLD_PREFIX = "celeriac.hold."
 FRONT_PREFIX = "celeriac.front."
@@ -224,6 +221,9 @@ class DeliveryDispatcher:
         self.error: AmqpError | None = None
         """The error that last closed a channel."""
         self._decoder = FastDecoder()
+        self._turns = count(1)
+        self._last_turns: defaultdict[str, int] = defaultdict(int)
+        """By queue, the turn in which it was last taken from."""
         self._active_isolated: UnackedDelivery | None = None
         self._kept_deliveries: list[_KeptDelivery] = []
         """A heap of the deliveries that wait in the process."""
@@ -244,8 +244,10 @@ class DeliveryDispatcher:
                 self._handle_event(inbound, event)
                 continue
             consumer = inbound.consumers.get(event.consumer_tag)
-            # The delivery of an unknown consumer is requeued when the channel closes.
-            if consumer is not None:
+            if consumer is None:
+                text = "a message arrived for the unknown consumer %r; it returns to its queue when this worker stops"
+                log.warning(text, event.consumer_tag, extra={"action": "amqp_unexpected_frame"})
+            else:
                 self.admit(inbound, consumer, event, now)
 
     def admit(
@@ -300,8 +302,6 @@ class DeliveryDispatcher:
         owner = self._previous_owner(delivery, deaths)
         is_suspect = self._count_earlier_deliveries(delivery, requeues, owner)
         came_back = requeues > 0 or was_dead_lettered
-        if came_back and self.table.stranded:
-            self.table.stranded.pop(delivery.fingerprint, None)
         eta_at = delivery.message.eta_at
         disposition = choose_disposition(
             is_done=came_back and self.table.was_done(delivery.fingerprint),
@@ -404,14 +404,13 @@ class DeliveryDispatcher:
         heappush(self._kept_deliveries, _KeptDelivery(delivery.message.eta_at, delivery.key))
 
     def take_ready(
-        self, queues: Sequence[str], limit: int, first_position: int, paused_queues: Container[str] = ()
+        self, queues: Sequence[str], limit: int, paused_queues: Container[str] = ()
     ) -> list[UnackedDelivery]:
         """Hand out up to `limit` ready deliveries.
 
         Args:
-            queues: The queues to take from, in turn.
+            queues: The queues to take from. The one that has waited longest for its turn comes first.
             limit: The most deliveries to return.
-            first_position: Where to start in `queues`, modulo their number. Vary it, so that no queue starves.
             paused_queues: The queues to skip.
         """
         if self._kept_deliveries:
@@ -419,11 +418,13 @@ class DeliveryDispatcher:
         if self.isolated:
             self.release_next_isolated()
         deliveries: list[UnackedDelivery] = []
-        for offset in range(len(queues)):
-            queue = queues[(first_position + offset) % len(queues)]
+        if len(queues) > 1:
+            queues = sorted(queues, key=self._last_turns.__getitem__)
+        for queue in queues:
             ready_queue = self.table.ready.get(queue)
-            if not ready_queue or queue in paused_queues:
+            if not ready_queue or queue in paused_queues or len(deliveries) == limit:
                 continue
+            self._last_turns[queue] = next(self._turns)
             is_single_active = ready_queue[0].consumer.feed.is_single_active
             available_count = self._count_in_turn(ready_queue) if is_single_active else len(ready_queue)
             for _ in range(min(limit - len(deliveries), available_count)):
@@ -431,6 +432,18 @@ class DeliveryDispatcher:
                 delivery.is_handed_out = True
                 deliveries.append(delivery)
         return deliveries
+
+    def untaken(self, feed: QueueFeed) -> list[UnackedDelivery]:
+        """Return the ready and the isolated deliveries of a task queue."""
+        isolated = [delivery for delivery in self.isolated if delivery.consumer.feed.queue == feed.queue]
+        return [*feed.ready, *isolated]
+
+    def withdraw(self, feed: QueueFeed, deliveries: Container[UnackedDelivery]) -> None:
+        """Keep some of a task queue's `untaken` deliveries from being handed out. The caller must release them."""
+        for line in (feed.ready, self.isolated):
+            others = [delivery for delivery in line if delivery not in deliveries]
+            line.clear()
+            line.extend(others)
 
     def _count_in_turn(self, ready_queue: deque[UnackedDelivery]) -> int:
         """Count the ready deliveries that arrived before the queue's oldest delivery that still needs a claim."""
@@ -505,24 +518,18 @@ class DeliveryDispatcher:
         if isinstance(event, ChannelEnded):
             self.error = event.error
             self.table.end(inbound)
-        elif isinstance(event, Method) and (event.class_id, event.method_id) in (BASIC_CANCEL, BASIC_CONSUME_OK):
+        elif isinstance(event, Method) and (event.class_id, event.method_id) == BASIC_CANCEL:
             # A malformed method identifies no consumer.
             with suppress(ProtocolError):
-                _update_consumer(inbound, read_method(event))
-        # Other replies need no handling.
+                _note_cancelled(inbound, read_method(event))
 
 
-def _update_consumer(inbound: InboundChannel, reply: object) -> None:
-    """Record that the server has confirmed or cancelled a consumer."""
-    if not isinstance(reply, (CancelledByServer, ConsumeOk)):
-        return
-    consumer = inbound.consumers.get(reply.tag)
-    if consumer is None:
-        return
-    if isinstance(reply, ConsumeOk):
-        consumer.is_confirmed = True
-    elif consumer.feed.consumer is consumer:
-        consumer.feed.consumer = None
+def _note_cancelled(inbound: InboundChannel, method: object) -> None:
+    """Record that the server has cancelled a consumer."""
+    assert isinstance(method, CancelledByServer), method
+    consumer = inbound.consumers.get(method.tag)
+    if consumer is not None and consumer in consumer.feed.consumers:
+        consumer.feed.remove_consumer(consumer)
         consumer.feed.was_cancelled = True
 
 

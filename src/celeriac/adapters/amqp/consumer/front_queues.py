@@ -17,6 +17,7 @@ from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerE
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import GetOk
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, front_queue_name
+from celeriac.adapters.amqp.consumer.prefetch import QueueLoad
 from celeriac.adapters.amqp.consumer.push import PushConsumer
 from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, InboundChannel, QueueFeed
 from celeriac.adapters.amqp.declare import Declarer, transit_queue
@@ -94,21 +95,21 @@ class FrontQueues:
         log.warning(text, task_queue, name, why, extra={"action": "amqp_no_front_queue", "queue": task_queue})
         return False
 
-    def poll_backlogs(self, queues: Sequence[str], interval_s: float) -> None:
-        """Find the queues with a backlog and fetch from their front queues, at most once per `interval_s`.
+    def poll_backlogs(self, queues: Sequence[str]) -> None:
+        """Read the load of busy queues, and fetch from the front queues of backlogs, at most once per `FRONT_POLL_S`.
 
         Raises StoreUnavailable.
         """
         table = self._table
         push = self._push
-        if time.monotonic() < self._polled_at + interval_s:
+        if time.monotonic() < self._polled_at + FRONT_POLL_S:
             return
         feeds = [push.feeds[queue] for queue in queues if queue in push.feeds and queue not in push.paused]
         # A consumer without deliveries implies an empty queue, so an idle node sends no requests.
         feeds = [
             feed
             for feed in feeds
-            if (feed.unacked or feed.consumer is None) and feed.inbound and not feed.was_cancelled
+            if (feed.unacked or feed.ready or not feed.consumers) and feed.inbound and not feed.was_cancelled
         ]
         backlogs: list[QueueFeed] = []
         try:
@@ -118,22 +119,25 @@ class FrontQueues:
         except ChannelRefused:
             # One of the queues was deleted.
             self._declared_until.clear()
+            for feed in feeds:
+                feed.load = QueueLoad()
         finally:
             table.backlogs = frozenset(feed.task_queue for feed in backlogs)
 
     def _find_backlogs(self, feeds: Sequence[QueueFeed]) -> list[QueueFeed]:
-        depths = zip(feeds, self._depths([feed.task_queue for feed in feeds]), strict=True)
-        backlogs = [feed for feed, depth in depths if depth >= _BACKLOG_MIN and self.ensure_queue(feed)]
-        for feed, depth in zip(
-            backlogs, self._depths([front_queue_name(feed.task_queue) for feed in backlogs]), strict=True
-        ):
-            if depth:
-                self._fetch(feed, depth)
+        task_counts = self._counts([feed.task_queue for feed in feeds])
+        for feed, counts in zip(feeds, task_counts, strict=True):
+            feed.load = QueueLoad(counts.messages, has_other_consumers=counts.consumers > len(feed.consumers))
+        backlogs = [feed for feed in feeds if feed.load.ready_count >= _BACKLOG_MIN and self.ensure_queue(feed)]
+        front_counts = self._counts([front_queue_name(feed.task_queue) for feed in backlogs])
+        for feed, counts in zip(backlogs, front_counts, strict=True):
+            if counts.messages:
+                self._fetch(feed, counts.messages)
         return backlogs
 
-    def _depths(self, names: Sequence[str]) -> list[int]:
+    def _counts(self, names: Sequence[str]) -> Sequence[replies.DeclareOk]:
         with self._declaring:
-            return [found.messages for found in self._declarer.counts(names)]
+            return self._declarer.counts(names)
 
     def _fetch(self, task_feed: QueueFeed, count: int) -> None:
         table = self._table
@@ -162,7 +166,7 @@ class FrontQueues:
                 table.end(inbound)
                 push.front_inbound = None
             raise
-        consumer = AmqpConsumer(feed, "", 0, time.monotonic())
+        consumer = AmqpConsumer(feed, "", 0)
         with table.lock:
             for answer in answers:
                 if isinstance(answer, GetOk) and not inbound.is_closed:

@@ -19,7 +19,7 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, front_queue_name, hold_queue_name
 from celeriac.adapters.amqp.consumer.front_queues import FRONT_S, FrontQueues
 from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX
-from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, InboundChannel, QueueFeed, UnackedDelivery
+from celeriac.adapters.amqp.consumer.unacked import InboundChannel, QueueFeed, UnackedDelivery
 from celeriac.adapters.amqp.declare import REFUSED_S, Declarer, transit_queue
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 
@@ -159,7 +159,7 @@ class HoldQueues:
             extra={"action": "amqp_hold_queue_unavailable", "queue": feed.source},
         )
         feed.source = hold_queue_name(self._dispatcher.rename(), feed.task_queue)
-        feed.consumer = None
+        feed.consumers = ()
         self._declare(feed.source, feed.task_queue)
         if not self._has_leader(feed.source):
             raise connection_error(
@@ -191,17 +191,10 @@ class HoldQueues:
     def _consume(self, feed: QueueFeed, inbound: InboundChannel) -> None:
         if _is_consumed(feed, inbound):
             return
-        number = inbound.channel.number
-        consumer = AmqpConsumer(feed, f"h{next(self._numbers)}", 0, time.monotonic())
-        with self._table.lock:
-            inbound.consumers[consumer.tag] = consumer
-            feed.consumer = consumer
-            feed.epoch = inbound.channel.epoch
+        feed.consumers = ()
+        feed.epoch = inbound.channel.epoch
         # A quorum queue treats an unlimited prefetch as 2,000, and messages beyond that would expire in the queue.
-        inbound.channel.send(
-            methods.basic_qos(number, WINDOW_MAX)
-            + methods.basic_consume(number, feed.source, consumer.tag, nowait=True)
-        )
+        inbound.consume(feed, f"h{next(self._numbers)}", WINDOW_MAX, self._table.lock)
 
     def resume(self) -> None:
         """Consume the hold queues again after a connection loss, to recover their messages. Raises a store error."""
@@ -234,7 +227,7 @@ class HoldQueues:
             return
         channel = inbound.channel
         number = inbound.channel.number
-        consumers = [feed.consumer for feed in feeds.values() if feed.consumer is not None]
+        consumers = [consumer for feed in feeds.values() for consumer in feed.consumers]
         channel.calls(
             [(methods.basic_cancel(number, consumer.tag), replies.BASIC_CANCEL_OK) for consumer in consumers], _DELETE_S
         )
@@ -263,4 +256,4 @@ class HoldQueues:
 
 def _is_consumed(feed: QueueFeed, inbound: InboundChannel) -> bool:
     """Return whether the feed has a consumer on this channel."""
-    return feed.consumer is not None and feed.epoch == inbound.channel.epoch
+    return bool(feed.consumers) and feed.epoch == inbound.channel.epoch

@@ -127,7 +127,7 @@ class QueueKeepAlive:
             else:
                 uses[dead_queue(queue)] = self._count
             # A busy or paused worker cancels its consumer.
-            if feed.consumer is None and not feed.needs_consumer:
+            if not feed.consumers and not feed.needs_consumer:
                 uses[queue] = self._rotate_tasks if feed.kind == "quorum" and self._has_policy else self._count
         return uses
 

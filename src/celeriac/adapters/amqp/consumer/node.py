@@ -13,16 +13,18 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 
 from celeriac.adapters.amqp.client.errors import copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FRONT_POLL_S, FrontQueues
 from celeriac.adapters.amqp.consumer.keep_alive import QueueKeepAlive
+from celeriac.adapters.amqp.consumer.prefetch import BACKLOG_WAIT_S, should_return
 from celeriac.adapters.amqp.consumer.push import PushConsumer
 from celeriac.adapters.amqp.consumer.relay import HoldRelay
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
-from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
+from celeriac.adapters.amqp.consumer.unacked import QueueFeed, UnackedDelivery
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.state import BrokerState
 from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured, OperationalError
@@ -100,23 +102,24 @@ class MaintenanceThread(threading.Thread):
             )
 
 
-_UNWANTED_S = 0.08
-"""How long an untaken delivery is kept, since a short task may free a slot meanwhile."""
-_BUSY_S = 0.25
-"""How often to check whether settlements have opened a window for unwanted deliveries."""
-
+RELAY_S = 45.0
+"""How long a delivery is held before it is relayed. The shortest consumer_timeout that RabbitMQ supports is a minute."""
+_SHORT_TASK_S = 0.25
+"""A cancelled consumer's delivery is not relayed before this age, because thousands may be about to finish."""
+_CANCEL_S = 1.0
+"""How long a caller waits for a cancellation. The maintenance thread completes a slower one."""
 _OWNER_CHECK_S = 0.25
 """How often to check whether a missing previous owner has reconnected."""
-_IN_TURN_RELAYS = 30
+_IN_TURN_RELAYS = 13
 """A single active consumer relays reserved deliveries this many times later: by default, a third of consumer_timeout."""
-_WAIT_STEP_S = 1.0
-_SUSPENDED_S = 2.5
+_WAIT_STEP_S = 0.05
+"""How often a blocking `take` looks for deliveries that became ready without a frame from the server."""
 _UNRECORDED_S = 5.0
 """How long suspects run without a start record after a copy failed. Each attempt may stall the node for seconds."""
 
 
 class NodeConsumer:
-    """The consuming state of a listening worker node.
+    """The consuming state of a worker node, or of another program that takes messages.
 
     `start_listening`, `suspend_listening`, `take` and `record_start` run on the node's thread. The other methods may run
     on any thread.
@@ -143,16 +146,15 @@ class NodeConsumer:
         self._relay = relay
         self._settler = settler
         self._state = state
-        self.relay_s = 20.0
-        self.running_s = 5.0
-        self.queues: tuple[str, ...] = ()
-        """The queues that the node listens to, or last listened to."""
+        self.relay_s = RELAY_S
+        self.queues: frozenset[str] = frozenset()
+        """The queues that were listened to or taken from, and not given up since."""
         self.is_listening = False
-        self._idle_at = 0.0
-        """The monotonic time since which the node has neither listened nor taken."""
+        self.are_pauses_outdated = True
+        """Whether the pauses must be read before anything more is taken."""
         self._running: frozenset[int] = frozenset()
         self._pauses_at = 0.0
-        self._suspended_until: dict[str, float] = {}
+        self._starting = threading.Lock()
         self._records_starts_at = 0.0
         self._maintenance: MaintenanceThread | None = None
         self.keep_alive: QueueKeepAlive | None = None
@@ -161,41 +163,48 @@ class NodeConsumer:
     # ---------------------------------------------------------------- the node's thread
 
     def suspend_listening(self) -> None:
-        """Stop waiting for deliveries. The maintenance thread releases those that are not taken soon."""
+        """Stop waiting for deliveries. The consumers stay."""
         self.is_listening = False
         self._connection.has_reader = False
-        self._idle_at = time.monotonic()
-        self.wake_maintenance()
+        self.push.wanted = ()
 
     def start_listening(self, queues: Sequence[str]) -> None:
-        """Start push delivery from exactly these queues, and the maintenance thread."""
+        """Wait for the deliveries of these queues, as a worker node."""
         self.dispatcher.is_node = True
-        self._connection.start_receiving()
         self._connection.timeouts.grows = True
         self._publish_connection.timeouts.grows = True
-        if self.queues != tuple(queues):
-            gone = [queue for queue in self.queues if queue not in queues]
-            self.queues = tuple(queues)
-            if gone:
-                self._settler.release_unwanted(self.push.take_surplus(gone))
-        if self._maintenance is None:
-            self._maintenance = MaintenanceThread(self._run_round)
-            self._maintenance.start()
-            if self.keep_alive is not None:
-                self._keep_alive_thread = MaintenanceThread(partial(self._keep_queues, self.keep_alive))
-                self._keep_alive_thread.start()
-            # The first probe creates its queue, which is impossible once a node is cut off.
-            self._connection.cluster.probe_now()
         self.is_listening = True
         self._connection.has_reader = True
-        # An error here is raised by the next take().
-        with suppress(*STORE_ERRORS):
-            if self._has_no_consumer():
-                self.push.take(self.queues, 0, 1)
+        new_queues = [queue for queue in queues if queue not in self.queues]
+        if new_queues:
+            self._add_queues(new_queues)
+            with suppress(*STORE_ERRORS):  # the next `take` raises it
+                self._read_pauses()
+                self.push.ensure_consumers(new_queues)
+        if self.keep_alive is not None and self._keep_alive_thread is None:
+            self._keep_alive_thread = MaintenanceThread(partial(self._keep_queues, self.keep_alive))
+            self._keep_alive_thread.start()
 
-    def _has_no_consumer(self) -> bool:
-        feeds = self.push.feeds
-        return not any(queue in feeds and feeds[queue].consumer is not None for queue in self.queues)
+    def _add_queues(self, queues: Sequence[str]) -> None:
+        with self._starting:
+            self.queues = self.queues.union(queues)
+            self.are_pauses_outdated = True
+            if self._maintenance is None:
+                self._connection.start_receiving()
+                self._maintenance = MaintenanceThread(self._run_round)
+                self._maintenance.start()
+                # The first probe creates its queue, which is impossible once a node is cut off.
+                self._connection.cluster.probe_now()
+
+    def stop_consuming(self, queues: Sequence[str]) -> None:
+        """Receive no more from these queues. The maintenance thread returns what was not taken."""
+        with self._starting:
+            self.queues = self.queues.difference(queues)
+        with suppress(*STORE_ERRORS):  # that thread tries again
+            for feed in list(self.push.feeds.values()):
+                if feed.queue in queues and feed.can_narrow:
+                    self.push.cancel(feed, _CANCEL_S)
+        self.wake_maintenance()
 
     def process_hold_queues(self) -> None:
         """Process copies that arrived on the hold queues, so that their originals can be acknowledged."""
@@ -212,28 +221,29 @@ class NodeConsumer:
         self, queues: Sequence[str], limit: int, deadline: float, is_closed: Callable[[], bool]
     ) -> list[UnackedDelivery]:
         """Return up to `limit` deliveries, waiting until the monotonic `deadline`. Raises a store error."""
-        if not self._connection.is_open:
+        if not self.queues.issuperset(queues):
+            self._add_queues(queues)
+        if not self.dispatcher.is_node:
+            self._connection.open()
+        elif not self._connection.is_open:
             # The maintenance thread reconnects, so that the node does not block on it.
             self.wake_maintenance()
             error = self.dispatcher.error
             raise BrokerUnavailable("the connection to RabbitMQ is lost") if error is None else copy_error(error)
         if not self.push.is_waiting:
             self._connection.poll_events(0.0)
-        self._idle_at = 0.0
-        try:
-            while True:
-                held = self.push.take(queues, limit)
-                self.process_hold_queues()
-                left_s = deadline - time.monotonic()
-                if held or left_s <= 0 or is_closed():
-                    return held
-                due_at = self.dispatcher.next_due_at
-                step_s = _WAIT_STEP_S if due_at is None else max(0.001, due_at - time.time())
-                with self._connection.reading_here():
-                    self._connection.poll_events(min(left_s, step_s))
-        finally:
-            if not self.is_listening:
-                self._idle_at = time.monotonic()
+        while True:
+            if self.are_pauses_outdated:
+                self._read_pauses()
+            deliveries = self.push.take(queues, limit)
+            self.process_hold_queues()
+            left_s = deadline - time.monotonic()
+            if deliveries or left_s <= 0 or is_closed():
+                return deliveries
+            with self._connection.reading_here():
+                self._connection.poll_events(min(left_s, _WAIT_STEP_S))
+            if is_closed():
+                return []
 
     def record_start(self, suspects: Sequence[UnackedDelivery]) -> None:
         """Mark suspects as running on the server.
@@ -259,8 +269,7 @@ class NodeConsumer:
     def report_running(self, keys: Sequence[int]) -> None:
         """Record that exactly these deliveries are running. Raises a store error.
 
-        Those in a hold queue or older than `running_s` are marked as running on the server, and stopped ones are
-        unmarked.
+        Those in a hold queue are marked as running on the server, and stopped ones are unmarked.
         """
         running = frozenset(keys)
         self._running = running
@@ -280,7 +289,6 @@ class NodeConsumer:
 
     def _unmarked(self) -> list[UnackedDelivery]:
         """Return the running deliveries that should be marked as running but are not yet."""
-        before = time.monotonic() - self.running_s
         with self._table.lock:
             found = [self._table.held.get(key) for key in self._running]
         return [
@@ -290,7 +298,7 @@ class NodeConsumer:
             and not held.is_running
             and not held.copy
             and not held.is_stuck
-            and (held.consumer.feed.is_hold or held.received_at <= before)
+            and held.consumer.feed.is_hold
         ]
 
     # ---------------------------------------------------------------- the maintenance thread
@@ -299,11 +307,6 @@ class NodeConsumer:
         """Request a maintenance round now."""
         if self._maintenance is not None:
             self._maintenance.call()
-
-    @property
-    def has_maintenance_thread(self) -> bool:
-        """Whether a maintenance thread runs the pending server operations."""
-        return self._maintenance is not None
 
     def stop(self) -> None:
         """Stop the maintenance thread and stop listening. Idempotent."""
@@ -315,7 +318,7 @@ class NodeConsumer:
             self._keep_alive_thread.stop(_INTERVAL_S)
         self._connection.has_reader = False
         self.is_listening = False
-        self.queues = ()
+        self.queues = frozenset()
 
     def _keep_queues(self, keep_alive: QueueKeepAlive) -> float:
         return keep_alive.run_round(list(self.push.feeds.values()), lambda: self._maintenance is None)
@@ -328,22 +331,21 @@ class NodeConsumer:
         self._publish_connection.heartbeat_tick()
         self._connection.heartbeat_tick()
         error: BaseException | None = None
-        pause_s = _INTERVAL_S
-        steps: tuple[Callable[[], float | None], ...] = (
+        steps = (
             self.push.discard_stalled_channels,
             self._reconnect,
             self._process_received,
             self._poll_front_queues,
             self._process_pending,
-            self._relay.stranded.recover,
+            self._refresh_pauses,
+            self._narrow,
             self._relay_old,
-            self._apply_pauses,
             self.push.flush_acks,
-            self._release_surplus,
+            self._wake_listener,
         )
         for step in steps:
             try:
-                pause_s = step() or pause_s
+                step()
             except Exception as exc:  # noqa: BLE001 - one bad message or queue must not stop the other steps
                 error = error or exc
                 if not self._connection.is_open:
@@ -351,13 +353,11 @@ class NodeConsumer:
         if error is not None:
             raise error
         if self._relay.missing:
-            return min(pause_s, _OWNER_CHECK_S)
-        return min(pause_s, FRONT_POLL_S) if self._table.held else pause_s
+            return _OWNER_CHECK_S
+        return FRONT_POLL_S if self._table.held else _INTERVAL_S
 
     def _poll_front_queues(self) -> None:
-        # Surplus is kept only while the backlog lasts, so check more often then.
-        is_keeping = 0 < self._idle_at < time.monotonic() - _UNWANTED_S and any(self._table.ready.values())
-        self._fronts.poll_backlogs(self.queues, _UNWANTED_S if is_keeping else FRONT_POLL_S)
+        self._fronts.poll_backlogs(sorted(self.queues))
 
     def _process_pending(self) -> None:
         self._relay.recheck_owners()
@@ -365,13 +365,11 @@ class NodeConsumer:
         self._relay.relay_urgent()
 
     def _reconnect(self) -> None:
-        """Reconnect if necessary, and restore the consumers of the task queues and hold queues."""
+        """Reconnect if necessary, and restore the consumers of the hold queues. `take` restores the others."""
         was_open = self._connection.is_open
         if not was_open:
             self._connection.open()
         self._relay.resume()
-        if self.is_listening and self._has_no_consumer():
-            self.push.take(self.queues, 0, 1)
         if not was_open:
             self._connection.notify()
 
@@ -385,68 +383,119 @@ class NodeConsumer:
             if inbound is not None:
                 inbound.flush()
 
+    def _wake_listener(self) -> None:
+        if self.is_listening and self.push.is_waiting:
+            self._connection.notify()
+
+    def _refresh_pauses(self) -> None:
+        if time.monotonic() >= self._pauses_at:
+            self._read_pauses()
+
+    def _read_pauses(self) -> None:
+        """Learn which queues are paused. Raises a store error."""
+        self._pauses_at = time.monotonic() + _INTERVAL_S
+        queues = self.queues
+        paused = self._state.paused(sorted(queues))
+        with self._starting:
+            if queues is self.queues:  # otherwise the answer may leave out a paused queue
+                self.push.paused = paused
+                self.are_pauses_outdated = False
+
+    # ---------------------------------------------------------------- narrowing and relaying
+
+    def _narrow(self) -> None:
+        """Cancel the consumers of each queue whose deliveries do not start here, and return those to the server."""
+        for feed in list(self.push.feeds.values()):
+            if self._is_given_up(feed) or self._has_surplus(feed):
+                self.push.cancel(feed, self._connection.address.timeout_s, then=self._return_untaken)
+            elif self._may_narrow(feed):
+                self._return_untaken(feed, only=_is_fetched_in_vain)
+
+    def _is_given_up(self, feed: QueueFeed) -> bool:
+        """Return whether a queue is paused or no longer consumed, and can do without its consumers."""
+        is_paused = feed.queue in self.push.paused and not feed.needs_consumer
+        if feed.queue in self.queues and not is_paused:
+            return False
+        if feed.can_narrow:
+            return True
+        # A standby must not start beside a running task, and a task's retry needs its queue.
+        with self._table.lock:
+            deliveries = self._table.held.values()
+            return not any(delivery.is_handed_out and delivery.message.queue == feed.queue for delivery in deliveries)
+
+    def _may_narrow(self, feed: QueueFeed) -> bool:
+        is_wanted = feed.queue in self.push.wanted and not feed.ready
+        return feed.can_narrow and not is_wanted
+
+    def _has_surplus(self, feed: QueueFeed) -> bool:
+        if not self._may_narrow(feed):
+            return False
+        with self._table.lock:
+            deliveries = self.dispatcher.untaken(feed)
+        if not deliveries:
+            return False
+        return should_return(
+            feed.load,
+            waited_s=time.monotonic() - min(delivery.received_at for delivery in deliveries),
+            waiting_count=len(deliveries),
+            running_count=len(self._running),
+            keeps_place=feed.kind == "classic",
+        )
+
+    def _return_untaken(self, feed: QueueFeed, only: Callable[[UnackedDelivery], bool] | None = None) -> None:
+        with self._table.lock:
+            self.push.process_incoming()
+            deliveries = set(filter(only, self.dispatcher.untaken(feed)))
+            if not deliveries:
+                return
+            self.dispatcher.withdraw(feed, deliveries)
+        self._settler.release_unwanted(sorted(deliveries, key=attrgetter("sort_key")))
+
+    def return_all_untaken(self) -> None:
+        """Return the untaken deliveries before the connection closes, which would count for each. Raises a store error."""
+        for feed in list(self.push.feeds.values()):
+            if feed.can_narrow:
+                self.push.cancel(feed, _CANCEL_S, then=self._return_untaken)
+        self._settler.release_unwanted(self._relay.unwanted())
+
     def _relay_old(self) -> None:
-        late = self._unmarked()
-        if late:
-            self._relay.move(late, is_running=True)
-        old = self._relay.old(time.monotonic() - self.relay_s)
-        running = [held for held in old if held.is_running or held.key in self._running]
-        waiting = [held for held in old if not (held.is_running or held.key in self._running)]
-        waiting = [held for held in waiting if not self._keeps_place(held)]
-        if running:
-            self._relay.move(running, is_running=True)
-        if waiting:
-            self._relay.move(waiting, is_running=False)
+        """Relay the old deliveries, and those that a quorum queue would keep if their node failed now."""
+        unmarked = self._unmarked()
+        if unmarked:
+            self._relay.move(unmarked, is_running=True)
+        now = time.monotonic()
+        old = [delivery for delivery in self._relay.old(now - self.relay_s) if not self._keeps_place(delivery)]
+        self._close_windows(old)
+        exposed = filter(_could_be_stranded, self._relay.old(now - _SHORT_TASK_S))
+        running: list[UnackedDelivery] = []
+        waiting: list[UnackedDelivery] = []
+        for delivery in dict.fromkeys([*old, *exposed]):
+            if delivery.is_running or delivery.key in self._running:
+                running.append(delivery)
+            else:
+                waiting.append(delivery)
+        for deliveries, is_running in ((running, True), (waiting, False)):
+            if deliveries:
+                self._relay.move(deliveries, is_running)
+                self._relay.await_copies(deliveries)
+
+    def _close_windows(self, deliveries: Sequence[UnackedDelivery]) -> None:
+        """Cancel the consumers to which a relay of `deliveries` would bring messages that the node does not want."""
+        examples = {delivery.consumer.feed: delivery for delivery in deliveries if delivery.is_in_task_queue}
+        for feed, delivery in examples.items():
+            if self._may_narrow(feed) and self._relay.prepare(delivery):
+                self.push.cancel(feed, self._connection.address.timeout_s)
 
     def _keeps_place(self, held: UnackedDelivery) -> bool:
         """Return whether an old delivery stays in its queue, where a standby would find it in its turn."""
         is_reserved = held.consumer.feed.is_single_active and not held.is_handed_out
         return is_reserved and time.monotonic() < held.received_at + _IN_TURN_RELAYS * self.relay_s
 
-    def suspend_queue(self, queue: str) -> None:
-        """Pause a queue briefly, unless it is not consumed or would be deleted without a consumer."""
-        feed = self.push.feeds.get(queue)
-        if feed is not None and not feed.needs_consumer:
-            self._suspended_until[queue] = time.monotonic() + _SUSPENDED_S
-            self._pauses_at = 0.0
-            self.wake_maintenance()
 
-    def _apply_pauses(self) -> None:
-        """Cancel the consumers of paused queues and release their deliveries; restart those of resumed queues."""
-        if time.monotonic() < self._pauses_at:
-            return
-        self._pauses_at = time.monotonic() + _INTERVAL_S
-        before = self.push.paused
-        suspended = {queue for queue in self.queues if time.monotonic() < self._suspended_until.get(queue, 0.0)}
-        self.push.paused = self._state.paused(self.queues) | suspended
-        if self.push.paused:
-            self._settler.release_unwanted(self.push.take_surplus(sorted(self.push.paused)))
-        if before - self.push.paused:
-            if self.is_listening:
-                self.push.take(self.queues, 0, 1)
-            self._connection.notify()
+def _could_be_stranded(delivery: UnackedDelivery) -> bool:
+    return delivery.consumer.is_cancelled and delivery.consumer.feed.may_be_quorum
 
-    def _release_surplus(self) -> float:
-        """Release untaken deliveries for other nodes and stop receiving more. Return the seconds until the next check."""
-        push = self.push
-        abandoned = [
-            queue
-            for queue, feed in list(push.feeds.items())
-            if (feed.ready or feed.consumer) and queue not in self.queues
-        ]
-        if abandoned:
-            # These were in flight when the node stopped listening to their queue.
-            self._settler.release_unwanted(push.take_surplus(abandoned))
-        idle_at = self._idle_at
-        if not idle_at or self.is_listening:
-            if self.is_listening and push.is_waiting:
-                self._connection.notify()
-            return _INTERVAL_S
-        left_s = idle_at + _UNWANTED_S - time.monotonic()
-        if left_s > 0:
-            return left_s
-        if not push.has_surplus:
-            return _BUSY_S
-        self._settler.release_unwanted(push.take_surplus(keep_recent=True))
-        # Deliveries in flight still arrive, so check again soon.
-        return _UNWANTED_S
+
+def _is_fetched_in_vain(delivery: UnackedDelivery) -> bool:
+    """Return whether an interrupted task from a front queue should be offered to the other nodes again."""
+    return delivery.is_fetched and time.monotonic() - delivery.received_at >= BACKLOG_WAIT_S

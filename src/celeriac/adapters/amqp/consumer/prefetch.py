@@ -1,58 +1,65 @@
-"""Pure functions that size a consumer's prefetch window.
+"""Pure functions that decide when a queue's prefetch window widens and narrows.
 
-The server pushes until the window is full of unacknowledged deliveries. Only a new consumer can change the size, and it
-starts counting at zero. The window starts at the worker's demand and doubles while it limits throughput.
+The server pushes until a consumer's window is full of unacknowledged deliveries, and that window cannot change. A
+queue's window is therefore the sum of those of its consumers. It widens by one more consumer, and narrows by losing all.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import NamedTuple
+
 WINDOW_MAX = 65_535
 """The largest prefetch count. The field has two bytes, and 0 means unlimited."""
-_UNTAKEN_MAX = 512
+WAIT_S = 1.0
+"""How long a delivery may wait for a slot while another worker may have one."""
+BACKLOG_WAIT_S = 3.0
+"""The same while messages wait on the server, which shows that no worker is free."""
 _FIXED_PER_SLOT = 4
 """Celery's default prefetch."""
+_EXACT_CONSUMERS_MAX = 16
+"""Each further consumer adds at least half of the window, so that they stay few."""
 
 
-def first_window(demand: int, consumers: int) -> int:
-    """Return a new consumer's window: its share of the demand. Earlier deliveries do not count against it."""
-    return _bounded(-(-max(1, demand) // max(1, consumers)))
+class QueueLoad(NamedTuple):
+    """What the server last reported of a queue. The defaults assume that another worker is free."""
+
+    ready_count: int = 0
+    has_other_consumers: bool = True
+
+
+def added_window(windows: Sequence[int], demand: int) -> int:
+    """Return the window of a consumer that joins those with `windows`, for `demand` more messages."""
+    if len(windows) < _EXACT_CONSUMERS_MAX:
+        return _bounded(demand)
+    return _bounded(max(demand, sum(windows) // 2))
 
 
 def fixed_window(slots: int, has_priorities: bool) -> int:
-    """Return the window of a consumer that is never replaced, in a worker that runs `slots` tasks at once."""
+    """Return the window of a single active consumer, in a worker that runs `slots` tasks at once."""
     return _bounded(slots if has_priorities else slots * _FIXED_PER_SLOT)
 
 
-def grown_window(window: int, unacked: int, held: int, demand: int, is_quick: bool) -> int | None:
-    """Return the window for the next consumer, or None if the current one is not full or there is no demand.
+def should_return(
+    load: QueueLoad, *, waited_s: float, waiting_count: int, running_count: int, keeps_place: bool
+) -> bool:
+    """Return whether the deliveries of a queue that wait for a slot go back to the server.
 
-    A window that filled quickly doubles, up to the worker's total capacity; the old consumer's deliveries briefly come
-    on top. Otherwise it equals the demand, since more would only be requeued.
-
-    Args:
-        window: The current consumer's window.
-        unacked: The current consumer's unsettled deliveries.
-        held: The unsettled deliveries of all consumers of the queue.
-        demand: How many more messages the worker wants.
-        is_quick: Whether the window filled quickly.
-    """
-    if demand <= 0 or unacked < window:
-        return None
-    return _bounded(max(demand, min(held + demand, 2 * window)) if is_quick else demand)
-
-
-def may_subscribe(untaken: int, pending_work: int, is_quick: bool) -> bool:
-    """Return whether a node with no ready deliveries may open another window.
-
-    The deliveries that fill the last window usually become ready soon. The node prefetches past them slowly and not
-    far, or it would take in the whole queue meanwhile.
+    A return costs a task its place on a quorum queue, and makes it a suspect on a classic one. So the tasks that are
+    next in line, one for each that runs, go back only if another worker may be free.
 
     Args:
-        untaken: Due deliveries of this queue that wait for a check or for their turn to run.
-        pending_work: All deliveries that wait for a server operation, including early ones.
-        is_quick: Whether the last window was opened a moment ago.
+        load: The queue's state on the server.
+        waited_s: How long the first of them has been in this worker.
+        waiting_count: Their number.
+        running_count: The number of tasks that the worker runs, from any queue.
+        keeps_place: Whether the server puts a returned message where it was.
     """
-    return max(untaken, pending_work) < _UNTAKEN_MAX and not (untaken and is_quick)
+    if waited_s < (BACKLOG_WAIT_S if load.ready_count else WAIT_S):
+        return False
+    if waiting_count <= max(1, running_count):
+        return load.has_other_consumers and not load.ready_count
+    return load.has_other_consumers or keeps_place or not load.ready_count
 
 
 def _bounded(window: int) -> int:

@@ -22,7 +22,6 @@ from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposi
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
 from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
-from celeriac.adapters.amqp.consumer.stranded import StrandedDeliveries
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
 from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.dedupe import Deduplicator
@@ -57,7 +56,6 @@ class HoldRelay:
         holds: HoldQueues,
     ) -> None:
         self.holds = holds
-        self.stranded = StrandedDeliveries(connection, dispatcher, copies)
         self._connection = connection
         self._table = table
         self._dispatcher = dispatcher
@@ -323,6 +321,11 @@ class HoldRelay:
                 one.copy = ""
 
     # ---------------------------------------------------------------- hold queues
+
+    def prepare(self, delivery: UnackedDelivery) -> bool:
+        """Create the hold queue for a delivery if necessary, and return whether there is one. Raises StoreUnavailable."""
+        with self._working:
+            return self.holds.ensure_queue(delivery)
 
     def resume(self) -> None:
         """Consume the hold queues again after a connection loss, to recover their messages. Raises a store error."""

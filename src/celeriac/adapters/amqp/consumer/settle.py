@@ -62,7 +62,7 @@ class AmqpSettler:
         stale: list[Receipt] = []
         acked: list[UnackedDelivery] = []
         others: list[tuple[UnackedDelivery, Verdict]] = []
-        back: list[UnackedDelivery] = []
+        back: dict[UnackedDelivery, Verdict] = {}
         is_node = self._dispatcher.is_node
         if any(one for one in settlements if one.follow_ups or one.records):
             raise StoreRejected(
@@ -74,7 +74,7 @@ class AmqpSettler:
                 if receipt is None:
                     continue
                 held = table.find(receipt)
-                if held is None:
+                if held is None or (back and held in back):
                     stale.append(receipt)
                     continue
                 verdict = settlement.verdict
@@ -82,19 +82,17 @@ class AmqpSettler:
                     table.remove(held)
                     acked.append(held)
                 elif is_node and _is_plain_release(verdict):
-                    held.is_handed_out = False
-                    held.is_start_recorded = False
-                    _count_start(held, verdict)
-                    back.append(held)
+                    back[held] = verdict
                 else:
                     table.remove(held)
                     others.append((held, verdict))
-            if back:
-                _requeue_locally(back)
-        if back:
-            self.wake_maintenance()
         if others:
             acked += self._release_or_bury(others, acked)
+        if back:
+            # After the copies, which may fail, because this ends the receipts.
+            with table.lock:
+                _requeue_locally(table, back)
+            self.wake_maintenance()
         if acked:
             self._acknowledge(acked)
         if self._dispatcher.isolated:
@@ -279,13 +277,18 @@ def _count_start(held: UnackedDelivery, verdict: Verdict) -> None:
         held.needs_copy = True
 
 
-def _requeue_locally(back: list[UnackedDelivery]) -> None:
+def _requeue_locally(table: UnackedTable, back: dict[UnackedDelivery, Verdict]) -> None:
     """Put released deliveries back in the local ready queues, so that the node takes them first.
 
     If the node does not take them, the maintenance thread returns them to the server. Doing that at once would only
     make the server push them here again while the consumers are active.
     """
-    for held in back:
+    for held, verdict in back.items():
+        if held.key not in table.held:  # its channel has closed
+            continue
+        held.is_handed_out = False
+        held.is_start_recorded = False
+        _count_start(held, verdict)
         held.attempt += 1
         held.redelivered = True
         held.consumer.feed.ready.append(held)

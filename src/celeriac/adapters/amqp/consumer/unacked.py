@@ -18,8 +18,9 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
-from celeriac.adapters.amqp.codec import methods
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent, PendingReply
+from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.consumer.prefetch import QueueLoad
 from celeriac.adapters.amqp.declare import DeadLetterExchange, KnownQueue
 from celeriac.adapters.amqp.messages.headers import normalize_header_order
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
@@ -104,7 +105,7 @@ class QueueFeed:
 
     __slots__ = (
         "arguments",
-        "consumer",
+        "consumers",
         "dead_letter_exchange",
         "epoch",
         "exchange",
@@ -114,6 +115,8 @@ class QueueFeed:
         "is_hold",
         "is_single_active",
         "kind",
+        "load",
+        "may_be_quorum",
         "needs_consumer",
         "queue",
         "ready",
@@ -134,7 +137,7 @@ class QueueFeed:
         """The queue that is actually consumed."""
         self.is_hold = False
         self.is_changing = False
-        """Whether a thread is about to start a consumer."""
+        """Whether a thread is starting or cancelling consumers."""
         self.needs_consumer = False
         """Whether the server deletes the queue and its messages when it has no consumer."""
         self.arguments: Mapping[str, Any] = {}
@@ -142,6 +145,9 @@ class QueueFeed:
         self.epoch = -1
         """The epoch of the connection on which the queue is known to exist."""
         self.kind = "classic"
+        self.may_be_quorum = False
+        """Also true if `kind` is only assumed, because this user may not declare the queue."""
+        self.load = QueueLoad()
         self.has_priorities = False
         self.exchange = ""
         """The exchange that the app binds the task queue to."""
@@ -152,8 +158,8 @@ class QueueFeed:
         """Deliveries that have not been taken yet. Shared by all feeds of a task queue."""
         self.unacked = 0
         """The number of unsettled deliveries."""
-        self.consumer: AmqpConsumer | None = None
-        """The active consumer, or None if there is no demand."""
+        self.consumers: tuple[AmqpConsumer, ...] = ()
+        """The active consumers, oldest first."""
         self.inbound: InboundChannel | None = None
         """The consumer's channel, if the feed has a dedicated one."""
         self.refusal = ""
@@ -168,6 +174,7 @@ class QueueFeed:
         self.task_queue = known.name
         self.source = known.name
         self.kind = known.kind
+        self.may_be_quorum = known.kind == "quorum" or known.is_kind_assumed
         self.has_priorities = known.max_priority > 0
         self.arguments = known.consumer_arguments
         self.needs_consumer = known.needs_consumer
@@ -175,29 +182,34 @@ class QueueFeed:
         self.dead_letter_exchange = known.dead_letter_exchange
         self.exchange = exchange
 
+    @property
+    def can_narrow(self) -> bool:
+        """Whether cancelling the consumers neither deletes the queue nor hands it to a standby."""
+        return not (self.needs_consumer or self.is_single_active)
+
+    def remove_consumer(self, consumer: AmqpConsumer) -> None:
+        """Note that a consumer is not active. The caller holds the table's lock."""
+        self.consumers = tuple(other for other in self.consumers if other is not consumer)
+
 
 class AmqpConsumer:
-    """One consumer of a feed. Its prefetch window counts only its own deliveries, so a replacement starts at zero."""
+    """One consumer of a feed. Its prefetch window counts only its own deliveries."""
 
-    __slots__ = ("began_at", "feed", "is_cancelled", "is_confirmed", "settled_before", "tag", "unacked", "window")
+    __slots__ = ("feed", "is_cancelled", "started", "tag", "unacked", "window")
 
-    def __init__(self, feed: QueueFeed, tag: str, window: int, began_at: float) -> None:
+    def __init__(self, feed: QueueFeed, tag: str, window: int) -> None:
         self.feed = feed
         self.tag = tag
         self.window = window
         self.unacked = 0
-        self.began_at = began_at
-        self.settled_before = 0
-        """The value of `UnackedTable.settled` when the consumer started."""
-        self.is_confirmed = False
-        """Whether consume-ok has arrived. Cancelling before that makes RabbitMQ close the connection."""
+        self.started = PendingReply(replies.BASIC_CONSUME_OK)
         self.is_cancelled = False
 
 
 class InboundChannel:
     """A channel that receives deliveries."""
 
-    __slots__ = ("_unsent", "channel", "consumers", "endpoint", "incoming", "is_closed", "lock", "tags")
+    __slots__ = ("_unsent", "channel", "consumers", "incoming", "is_closed", "lock", "tags")
 
     def __init__(self, connection: SharedAmqpConnection) -> None:
         """Open the channel. Raises StoreUnavailable, StoreMisconfigured."""
@@ -211,12 +223,34 @@ class InboundChannel:
         self.is_closed = False
         self._unsent: list[bytes] = []
         self.channel: AmqpChannel = connection.open_channel(self.incoming.append)
-        self.endpoint = connection.endpoint
 
     @property
     def is_open(self) -> bool:
         """Whether the channel can still be used. It closes before its last event is processed (`is_closed`)."""
         return not self.is_closed and self.channel.is_open
+
+    def consume(self, feed: QueueFeed, tag: str, window: int, table_lock: threading.Lock) -> AmqpConsumer:
+        """Add a consumer to a feed, without waiting for the server. Raises a store error."""
+        consumer = AmqpConsumer(feed, tag, window)
+        with table_lock:
+            self.consumers[tag] = consumer
+            feed.consumers += (consumer,)
+        qos = methods.basic_qos(self.channel.number, window)
+        consume = methods.basic_consume(self.channel.number, feed.source, tag, arguments=feed.arguments)
+        try:
+            # One write, because another thread's `sync` between the two would lift the window.
+            self.channel.send(qos + consume, answers=(PendingReply(replies.BASIC_QOS_OK), consumer.started))
+        except BaseException:
+            with table_lock:
+                feed.remove_consumer(consumer)
+            raise
+        return consumer
+
+    def forget_cancelled(self) -> None:
+        """Forget the cancelled consumers that hold nothing. The caller holds the table's lock."""
+        for consumer in list(self.consumers.values()):
+            if consumer.is_cancelled and not consumer.unacked:
+                del self.consumers[consumer.tag]
 
     def acknowledge(self, tags: list[int]) -> None:
         """Acknowledge delivery tags, or raise the error that closed the channel.
@@ -383,12 +417,8 @@ class UnackedTable:
         self.unconfirmed: dict[str, tuple[InboundChannel, int] | None] = {}
         """Ids of unconfirmed copies. If one has already arrived, its value is the original to acknowledge on confirm.
         """
-        self.stranded: dict[Fingerprint, UnackedDelivery] = {}
-        """Deliveries of closed channels that the server may not requeue (`celeriac.adapters.amqp.consumer.stranded`)."""
         self.backlogs: frozenset[str] = frozenset()
         """Task queues that have a backlog and a front queue."""
-        self.settled = 0
-        """The number of deliveries acknowledged so far."""
         self.keys = count(secrets.randbits(_KEY_BITS))
         """The unused delivery keys."""
         self._done: deque[tuple[float, Sequence[_Settled]]] = deque()
@@ -416,7 +446,6 @@ class UnackedTable:
     def restore(self, held: UnackedDelivery) -> None:
         """Put back a delivery that could not be settled, unless its channel has closed."""
         if held.inbound.is_closed:
-            self._note_if_stranded(held)
             return
         self.held[held.key] = held
         held.consumer.unacked += 1
@@ -434,23 +463,16 @@ class UnackedTable:
             if held.copy:
                 self.copies.pop(held.copy, None)
             held.consumer.feed.unacked -= 1
-            self._note_if_stranded(held)
         for ready in self.ready.values():
             if ready:
                 left = [held for held in ready if held.inbound is not inbound]
                 ready.clear()
                 ready.extend(left)
         for consumer in inbound.consumers.values():
-            if consumer.feed.consumer is consumer:
-                consumer.feed.consumer = None
+            consumer.feed.remove_consumer(consumer)
         inbound.consumers.clear()
         inbound.incoming.clear()
         self._expect_redeliveries(gone)
-
-    def _note_if_stranded(self, held: UnackedDelivery) -> None:
-        feed = held.consumer.feed
-        if held.consumer.is_cancelled and feed.kind == "quorum" and not feed.is_single_active:
-            self.stranded[held.fingerprint] = held
 
     def _expect_redeliveries(self, gone: Sequence[UnackedDelivery]) -> None:
         """Expect redeliveries of recently settled messages, whose acknowledgements may have been lost."""
@@ -477,7 +499,6 @@ class UnackedTable:
             done.append((held.consumer.feed.task_queue, held.message.id, kept, held.marks))
         self._done.append((time.monotonic(), done))
         self._done_count += len(done)
-        self.settled += len(done)
         while self._done_count > _DONE_MAX and len(self._done) > 1:
             _, oldest = self._done.popleft()
             self._done_count -= len(oldest)

@@ -48,7 +48,8 @@ class AmqpWakeups(Wakeups):
         with suppress(*STORE_ERRORS):  # `take` reports a lost connection
             self._connection.poll_events(0.0, is_reader=True)
         self.node.process_hold_queues()
-        return self.node.push.is_waiting or not self._connection.is_open
+        push = self.node.push
+        return push.is_waiting or push.needs_demand(push.wanted) or not self._connection.is_open
 
     def has_changed(self) -> bool:
         """Return whether `take` should be called even though the descriptor is not readable."""
@@ -75,10 +76,6 @@ class AmqpWakeups(Wakeups):
         """Wake the threads that wait on the broker object. Raises BrokerUnavailable if it is closed."""
         self._check_open()
         self.wake_waiters()
-
-    def suspend_queue(self, queue: str) -> None:
-        """Pause a queue for a purge, in this node alone."""
-        self.node.suspend_queue(queue)
 
     def wake_waiters(self) -> None:
         """Wake the waiting threads and the maintenance thread, whether or not the broker is open."""
