@@ -53,6 +53,7 @@ _ARGUMENTS: Mapping[str, Any] = {
     "publish": tuple[list[Message]],
     "settle": tuple[list[Settlement]],
     "extend": tuple[list[Receipt], float],
+    "record_start": tuple[list[Receipt]],
     "write": tuple[list[Record]],
     "register_chords": tuple[list[ChordHeader]],
     "timed_write": tuple[list[Record]],

@@ -6,17 +6,20 @@ import socket
 import struct
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 
-from celeriac.adapters.amqp.codec.methods import basic_cancel, connection_close
+from celeriac.adapters.amqp.codec.methods import connection_close
 
 _METHOD = 1
-_PUBLISH = struct.pack(">HH", 60, 40)
+PUBLISH = struct.pack(">HH", 60, 40)
+DELIVER = struct.pack(">HH", 60, 60)
+CANCEL = struct.pack(">HH", 60, 30)
 _CONSUME = struct.pack(">HH", 60, 20)
 _DECLARE = struct.pack(">HH", 50, 10)
 _DECLARE_OK = struct.pack(">HH", 50, 11)
-_NEED_A_MAJORITY = (struct.pack(">HH", 60, 80), struct.pack(">HH", 60, 60))
+_NEED_A_MAJORITY = (struct.pack(">HH", 60, 80), DELIVER)
 _HEAD = struct.Struct(">BHI")
 _SHUTDOWN = connection_close(320, "CONNECTION_FORCED - shutdown")
 
@@ -33,8 +36,8 @@ class NodeRelay:
         """A channel that declares a queue with this in its name stops for good."""
         self.declaration_s = 0.0
         """How much longer the declaration of each queue takes."""
-        self.keeps_deliveries = False
-        """When a client's connection ends, its consumers do too, but the server requeues nothing until `close`."""
+        self.counts: Counter[bytes] = Counter()
+        """How often each method was sent, in either direction, by its class and method ids."""
         self.accepted = 0
         self._server_port = server_port
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -77,38 +80,27 @@ class NodeRelay:
 
     def _requests(self, client: socket.socket, server: socket.socket) -> None:
         stopped: set[int] = set()
-        tags: dict[int, str] = {}
 
         def passes(channel: int, method: bytes) -> bool:
-            if method.startswith(_CONSUME):
-                tags[channel] = _consumer_tag(method)
-            if self.is_electing and method.startswith((_PUBLISH, _CONSUME, _DECLARE)):
+            self.counts[method[:4]] += 1
+            if self.is_electing and method.startswith((PUBLISH, _CONSUME, _DECLARE)):
                 stopped.add(channel)
             if self.endless_queue and method.startswith(_DECLARE) and self.endless_queue in method:
                 stopped.add(channel)
             return channel not in stopped
 
         _forward(client, server, passes, preamble_bytes=8)
-        if not self.keeps_deliveries:
-            _shut_down(server)
-        with suppress(OSError):
-            server.sendall(b"".join(basic_cancel(channel, tag, nowait=True) for channel, tag in tags.items()))
+        _shut_down(server)
 
     def _replies(self, server: socket.socket, client: socket.socket) -> None:
         def passes(_channel: int, method: bytes) -> bool:
+            self.counts[method[:4]] += 1
             if method.startswith(_DECLARE_OK):
                 time.sleep(self.declaration_s)
             return not (self.is_in_minority and method.startswith(_NEED_A_MAJORITY))
 
         _forward(server, client, passes)
         _shut_down(client)
-
-
-def _consumer_tag(consume: bytes) -> str:
-    """Return the tag in basic.consume, which follows two reserved bytes and the queue's name."""
-    queue_at = len(_CONSUME) + 2
-    tag_at = queue_at + 1 + consume[queue_at]
-    return consume[tag_at + 1 : tag_at + 1 + consume[tag_at]].decode()
 
 
 def _shut_down(sock: socket.socket) -> None:

@@ -48,6 +48,7 @@ from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.skew import SkewWatch
 from celeriac.worker.node.startup import (
     log_broker_notices,
+    log_shared_queues,
     log_store_notices,
     make_broker_for,
     open_stores,
@@ -119,6 +120,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         attempt(lambda: log_broker_notices(broker, config.queues))
         attempt(lambda: require_readable_queue(broker, config.queues))
         log_store_notices(app, broker, backend, tasks)
+        log_shared_queues(config.policy, broker.facts)
         with suppress(AccessDenied):  # the lease renewer tries again, and logs it
             attempt(lambda: revive_known(broker, tasks))
         context = _make_context(config, tasks, host, broker, backend, pool)

@@ -18,6 +18,8 @@ from celeriac.model.errors import (
     OperationalError,
     SchemaTooNew,
 )
+from celeriac.model.facts import BrokerFacts
+from celeriac.model.policy import EnginePolicy
 from celeriac.model.ports import (
     Backend,
     Broker,
@@ -102,6 +104,16 @@ def log_broker_notices(broker: Broker, queues: Collection[str]) -> None:
                 broker.topology.check_queue(queue)
             except BrokerRejected as exc:
                 log.warning("queue %s cannot be consumed: %s", queue, exc, extra={"action": "queue_unusable"})
+
+
+def log_shared_queues(policy: EnginePolicy, facts: BrokerFacts) -> None:
+    """Log that the tasks of one pool can hold up those of another, if that is so."""
+    if len(policy.pools) > 1 and not facts.is_searchable:
+        text = (
+            "On this broker, a task waits behind those of a full pool that are ahead of it in its queue. "
+            "If coroutines must pass waiting functions, give them a queue of their own."
+        )
+        log.info(text, extra={"action": "pools_share_queues"})
 
 
 def require_readable_queue(broker: Broker, queues: Collection[str]) -> None:

@@ -42,6 +42,7 @@ def taken(broker: AmqpBroker, queue: str = "q") -> Delivery:
     while time.monotonic() < deadline:
         deliveries = broker.take([queue], 1, 0.5)
         if deliveries:
+            broker.stop_consuming([queue])
             return deliveries[0]
     pytest.fail(f"nothing came of {queue!r}")
 
@@ -156,6 +157,7 @@ def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: O
     held: list[Delivery] = []
     while len(held) < len(names):
         held += broker.take(["q"], len(names) - len(held), 0.5)
+    broker.stop_consuming(["q"])
     broker.settle([Settlement(delivery.receipt, Bury("why")) for delivery in held])
     newest = [letter.message.id for letter in broker.admin.dead("q", 5)]
     assert len(set(newest)) == 5
@@ -331,14 +333,13 @@ def test_a_redelivered_original_and_its_copy_are_delivered_only_once(opened: Ope
     eventually(is_empty)
 
 
-def test_a_purge_deletes_the_tasks_that_a_worker_skips_for_its_full_pool(rabbit_vhost: Vhost, tmp_path: Path):
-    rabbit_vhost.declare("celery", x_queue_type="quorum")  # whose only consumer would keep them for good
+def test_a_purge_deletes_the_backlog_of_a_worker_with_a_full_pool(rabbit_vhost: Vhost, tmp_path: Path):
+    rabbit_vhost.declare("celery", x_queue_type="quorum")
     with running(tmp_path, "-c", "1", url=rabbit_vhost.url()) as (app, _):
         queues = app.operations.queues
         for _ in range(21):
             app.send_task("process_jobs.wait_for_file", ("runs",))
-        app.send_task("process_jobs.raises_async", ("behind", "ValueError"))
-        eventually(lambda: lines(tmp_path / "runs") and lines(tmp_path / "behind"))
+        eventually(lambda: lines(tmp_path / "runs"))
         counts = []
         eventually(lambda: counts.append(queues.purge("celery")) or sum(counts) >= 19)
         (tmp_path / "runs.go").touch()

@@ -149,7 +149,7 @@ def test_a_released_suspect_still_needs_a_start_record(opened: Opened) -> None:
 def test_released_surplus_messages_stay_on_the_node_only_while_the_queue_has_a_backlog(
     opened: Opened, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._KEPT_S", 600.0)
+    monkeypatch.setattr("celeriac.adapters.amqp.consumer.prefetch.BACKLOG_WAIT_S", 600.0)
     node, _ = busy_with_a_backlog(opened)
     surplus = taken(node, 5)
     node.settle([Settlement(delivery.receipt, Release()) for delivery in surplus])
@@ -165,10 +165,7 @@ def test_a_node_that_stays_busy_returns_its_surplus_messages_despite_a_backlog(o
     eventually(lambda: list(node._table.held) == [running.receipt.key], 15)
 
 
-def test_surplus_messages_of_a_priority_queue_are_requeued_immediately(
-    rabbit_vhost: Vhost, open_broker: Opened, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._KEPT_S", 600.0)
+def test_surplus_messages_of_a_priority_queue_are_requeued(rabbit_vhost: Vhost, open_broker: Opened) -> None:
     rabbit_vhost.declare("q", x_max_priority=10)
     node, running = busy_with_a_backlog(partial(open_broker, rabbit_vhost.url()))
     node.settle([Settlement(delivery.receipt, Release()) for delivery in taken(node, 5)])
@@ -187,16 +184,12 @@ def test_an_unusable_front_queue_is_logged_and_crashed_messages_are_still_redeli
     assert {delivery.message.id for delivery in taken(node, 21) if delivery.crashes} == {"first"}
 
 
-def test_a_node_that_settles_nothing_is_sent_little_more_than_it_asks_for(
-    opened: Opened, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A node does this when one pool is full and it looks for tasks for another."""
-    monkeypatch.setattr("celeriac.adapters.amqp.consumer.push._QUICK_S", 600.0)
+def test_a_node_that_settles_nothing_is_sent_little_more_than_it_asks_for(opened: Opened) -> None:
     node = opened(amqp_relay_s=600.0)
     send(node, BACKLOG)
     node.wakeups.listen(["q"])
     deliveries: list[Delivery] = []
-    while len(deliveries) < 200:
+    while len(deliveries) < 100:
         deliveries += node.take(["q"], 10, 0.01)
         assert len(node._table.held) <= len(deliveries) + 2 * 10
         time.sleep(0.02)

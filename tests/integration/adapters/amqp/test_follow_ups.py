@@ -68,8 +68,12 @@ def runs(broker):
     broker.publish([message("last", "next")])
     # Follow-ups wait for their claims, so the last message may overtake them.
     taken = take(broker, "next", lambda ids: "last" in ids)
-    while more := broker.take(["next"], 100, 0.0):
-        taken += more
+
+    def has_taken_all():
+        taken.extend(broker.take(["next"], 100, 0.0))
+        return all(delivery.is_handed_out for delivery in list(broker._table.held.values()))
+
+    eventually(has_taken_all, WAIT_S)
     return Counter(delivery.message.id for delivery in taken if delivery.message.id != "last")
 
 

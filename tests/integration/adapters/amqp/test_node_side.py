@@ -128,11 +128,11 @@ def test_a_node_that_stops_listening_loses_none_of_its_prefetched_messages(opene
 def test_only_the_running_message_of_a_dead_node_counts_a_crash(opened, owner, rabbit_vhost):
     broker = opened()
     broker.publish([message("ran"), message("waited")])
-    client = owner()
+    client = owner(amqp_relay_s=60.0)
     held = {}
     while len(held) < 2:
         held.update({delivery.message.id: delivery.receipt for delivery in client.call("take", ["q"], 2, 2.0)})
-    client.call("report_running", [held["ran"].key])
+    client.call("record_start", [held["ran"]])
     wait_until(lambda: rabbit_vhost.queue("q").get("messages") == 1, BOUND_S * scale(), "its copy alone is left")
     client.kill()
     back = {delivery.message.id: delivery.crashes for delivery in heard(broker, 2)}
@@ -172,10 +172,8 @@ def test_a_crashed_message_is_requeued_behind_a_short_backlog(opened, rabbit_vho
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
     (delivery,) = heard(broker, 1)
-    broker.wakeups.listen([])
     # An active consumer would prefetch the next messages, and a quorum queue would requeue them at the back.
-    wait_until(lambda: not broker._push.has_surplus, BOUND_S * scale(), "no consumer brings more")
-    broker.sync_acks()
+    broker.stop_consuming(["q"])
     broker.publish([message("b"), message("c")])
     broker.settle([Settlement(delivery.receipt, Release(crashed=True))])
     seen = []
@@ -347,7 +345,7 @@ def test_a_lost_connection_during_a_task_counts_no_crash(opened, rabbit_vhost):
     first = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=BOUND_S * scale())
     first.publish([message("a")])
     (delivery,) = heard(first, 1)
-    first.report_running([delivery.receipt.key])
+    first.record_start([delivery.receipt])
     table = first._table
     wait_until(
         lambda: (first.wakeups.drain_wakeups(), table.held[delivery.receipt.key].is_running)[1],
@@ -429,7 +427,7 @@ def test_burying_declares_a_deleted_dead_letter_queue_again(opened, rabbit_vhost
         rabbit_vhost.delete("q.dead")
 
 
-def test_a_node_that_listens_to_no_queue_cancels_its_consumer(opened):
+def test_a_node_that_stops_consuming_cancels_its_consumer(opened):
     """Otherwise prefetched messages would wait on this node while another has a free slot."""
     busy, other = opened(), opened()
 
@@ -438,7 +436,7 @@ def test_a_node_that_listens_to_no_queue_cancels_its_consumer(opened):
 
     busy.wakeups.listen(["q"])
     assert consumers() == 1
-    busy.wakeups.listen([])
+    busy.stop_consuming(["q"])
     wait_until(lambda: not consumers(), BOUND_S * scale(), "it consumes no more")
     other.publish([message("a")])
     assert [delivery.message.id for delivery in heard(busy, 1)] == ["a"]
@@ -471,7 +469,7 @@ def test_a_message_in_transit_goes_to_another_node_when_its_queue_is_no_longer_c
     broker, other = opened(amqp_relay_s=60.0), opened()
     broker.wakeups.listen(["p", "q"])
     other.publish([message("a")])
-    broker.wakeups.listen(["p"])
+    broker.stop_consuming(["q"])
     assert [delivery.message.id for delivery in other.take(["q"], 1, BOUND_S * scale())] == ["a"]
 
 
@@ -542,7 +540,7 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
         (delivery,) = heard(broker, 1, limit=1)
         proxy.stall("to_server")
         assert not broker.take(["q"], 5, 0.0)  # starts a new consumer
-        broker._push.take_surplus()
+        broker.stop_consuming(["q"])
         proxy.heal()
         broker.sync_acks()
         broker.wakeups.listen([])
@@ -560,7 +558,7 @@ def test_with_a_state_store_no_task_is_repeated_if_a_node_dies_during_a_bulk_rel
     dying.publish([message(name) for name in names])
     heard(dying, 20)
     dying._node.stop()
-    dying._push.take_surplus(["q"])
+    dying.stop_consuming(["q"])
     dying._settler._acknowledge = len  # the node dies before it acknowledges the originals
     dying._settler.release_unwanted(list(dying._table.held.values()))
     dying.close()

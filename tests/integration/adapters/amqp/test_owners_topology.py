@@ -128,6 +128,7 @@ def test_a_crashed_task_of_a_full_queue_runs_again_with_its_crash_counted(rabbit
     again = take_one(broker)
     assert (again.message.id, again.crashes) == ("a", 1)
     broker.settle([Settlement(again.receipt, Ack())])
+    broker.close()
     assert ids_in(rabbit_vhost, "orders") == ["filler"]
 
 

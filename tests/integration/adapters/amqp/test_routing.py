@@ -54,6 +54,7 @@ def taker(app: Celeriac) -> Iterator[AmqpBroker]:
     broker.open()
     for queue in app.router().queues:
         broker.take((queue,), 1, 0.0)
+        broker.stop_consuming([queue])
     yield broker
     broker.close()
 

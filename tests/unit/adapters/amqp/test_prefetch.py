@@ -1,51 +1,52 @@
-from hypothesis import given
-from hypothesis import strategies as st
+"""When a queue's prefetch window widens and narrows."""
 
-from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX, first_window, grown_window, may_subscribe
+import pytest
 
-counts = st.integers(0, 100_000)
-
-
-def test_the_first_prefetch_window_equals_the_demand():
-    assert first_window(4, 1) == 4
+from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX, QueueLoad, added_window, fixed_window, should_return
 
 
-def test_consumers_share_the_demand_and_each_gets_at_least_one():
-    assert [first_window(4, 3), first_window(1, 9), first_window(0, 1)] == [2, 1, 1]
+@pytest.mark.parametrize(
+    ("windows", "demand", "added"),
+    [([], 1, 1), ([1], 7, 7), ([1] * 15, 1, 1), ([1] * 16, 1, 8), ([1] * 16, 20, 20), ([], 10**6, WINDOW_MAX)],
+)
+def test_a_consumer_adds_the_demand_until_there_are_many(windows, demand, added):
+    assert added_window(windows, demand) == added
 
 
-def test_a_quickly_exhausted_window_doubles_up_to_the_demand():
-    window, seen = 4, []
-    while window < 512:
-        window = grown_window(window, window, window, 512 - window, is_quick=True)
-        seen.append(window)
-        if len(seen) > 10:
-            break
-    assert seen[-1] == 512
-    assert len(seen) <= 8
+def test_consumers_stay_few_if_the_demand_grows_by_one_at_a_time():
+    windows = []
+    while sum(windows) < WINDOW_MAX:
+        windows.append(added_window(windows, 1))
+    assert len(windows) < 40
 
 
-def test_a_slowly_exhausted_window_is_reset_to_the_demand():
-    assert grown_window(4, 4, 4, 1, is_quick=False) == 1
+@pytest.mark.parametrize(("has_priorities", "window"), [(False, 12), (True, 3)])
+def test_a_fixed_window_follows_the_slots(has_priorities, window):
+    assert fixed_window(3, has_priorities) == window
 
 
-def test_the_window_is_unchanged_while_it_has_room_or_there_is_no_demand():
-    assert grown_window(8, 7, 7, 100, is_quick=True) is None
-    assert grown_window(8, 8, 8, 0, is_quick=True) is None
+ALONE = QueueLoad(0, has_other_consumers=False)
+SHARED = QueueLoad(0, has_other_consumers=True)
+BACKLOG_ALONE = QueueLoad(50, has_other_consumers=False)
+BACKLOG_SHARED = QueueLoad(50, has_other_consumers=True)
 
 
-def test_subscribing_past_waiting_messages_is_slowed_and_bounded():
-    assert may_subscribe(0, 0, is_quick=True)
-    assert not may_subscribe(1, 0, is_quick=True)
-    assert may_subscribe(511, 511, is_quick=False)
-    assert not may_subscribe(512, 0, is_quick=False)
-    assert not may_subscribe(0, 512, is_quick=False)
-
-
-@given(counts, counts, counts, counts, st.booleans())
-def test_a_new_window_holds_the_demand_and_is_never_unbounded(window, out, held, demand, is_quick):
-    window = max(1, min(window, WINDOW_MAX))
-    grown = grown_window(window, out, held, demand, is_quick)
-    assert grown is None or min(demand, WINDOW_MAX) <= grown <= WINDOW_MAX
-    assert grown is None or grown <= max(demand, held + demand)
-    assert 1 <= first_window(demand, 1) <= WINDOW_MAX
+@pytest.mark.parametrize(
+    ("load", "waited_s", "waiting_count", "keeps_place", "is_returned"),
+    [
+        (SHARED, 0.9, 100, True, False),
+        (SHARED, 1.0, 1, False, True),
+        (ALONE, 600, 4, True, False),
+        (ALONE, 1.0, 5, False, True),
+        (BACKLOG_SHARED, 600, 4, True, False),
+        (BACKLOG_SHARED, 2.9, 5, False, False),
+        (BACKLOG_SHARED, 3.0, 5, False, True),
+        (BACKLOG_ALONE, 600, 100, False, False),
+        (BACKLOG_ALONE, 3.0, 5, True, True),
+    ],
+)
+def test_a_worker_with_four_running_tasks_returns_deliveries(load, waited_s, waiting_count, keeps_place, is_returned):
+    decision = should_return(
+        load, waited_s=waited_s, waiting_count=waiting_count, running_count=4, keeps_place=keeps_place
+    )
+    assert decision is is_returned

@@ -13,7 +13,7 @@ from celeriac.model.message import Message
 
 
 def delivery_of(headers: bytes) -> UnackedDelivery:
-    consumer = AmqpConsumer(QueueFeed("q", deque()), "c1", 1, 0.0)
+    consumer = AmqpConsumer(QueueFeed("q", deque()), "c1", 1)
     inbound: Any = None
     message = Message("a", "t", "q", headers, b"[]")
     return UnackedDelivery(1, message, None, NO_MARKS, b"", inbound, 1, consumer, False, 0.0)
