@@ -169,13 +169,16 @@ class Valkey:
 
 
 class RabbitMq:
-    """A cluster of three nodes. A node counts as down after it has been silent for about `net_ticktime_s`."""
+    """Three nodes and a state store. A node counts as down after it has been silent for about `net_ticktime_s`."""
 
     url = "amqp://shop:secret@mq1:5672//;amqp://shop:secret@mq2:5672//;amqp://shop:secret@mq3:5672//"
     backend_url = "rpc://"
 
     def __init__(self, network: Network, net_ticktime_s: int) -> None:
         prefix = install("rabbitmq-4.2", "rabbitmq-server=4.2")
+        state = network.add("state")
+        state_server = install("valkey-9.1", "valkey-server=9.1") / "bin" / "valkey-server"
+        state.start(state_server, "--bind", state.address, "--dir", state.disk, "--protected-mode", "no")
         self.hosts = [network.add(f"mq{number}") for number in (1, 2, 3)]
         settings = ["default_user = shop", "default_pass = secret", "log.console = true", "log.file = false"]
         settings.append(f"net_ticktime = {net_ticktime_s}")

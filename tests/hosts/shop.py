@@ -26,6 +26,11 @@ _newest = deque(maxlen=1)
 app = Celeriac("shop", broker=os.environ["SHOP_BROKER"], backend=os.environ["SHOP_BACKEND"])
 if app.conf.broker_url.startswith("amqp"):
     app.conf.task_default_queue_type = "quorum"
+    app.conf.state_backend = "redis://state:6379/0"
+    # The client and the two workers each begin on another node.
+    _nodes = deque(os.environ["SHOP_BROKER"].split(";"))
+    _nodes.rotate({"worker1": 1, "worker2": 2}.get(socket.gethostname(), 0))
+    app.conf.broker_url = ";".join(_nodes)
 
 
 def record(kind, task_id, began_at):
@@ -39,6 +44,11 @@ def work(self):
     record("ran", self.request.id, time.monotonic())
     if Path("slow").exists():
         time.sleep(_SLOW_TASK_S)
+
+
+@app.task
+async def unused():
+    """Gives the workers a second pool."""
 
 
 def read_results(results):

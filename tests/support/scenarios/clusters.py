@@ -22,17 +22,25 @@ _RESUME_S = 15.0
 def work_goes_on_without_each_server(
     stage: Stage, members: Sequence[Member], *, losses: int, kills: bool, delay_s: float | None
 ) -> None:
-    """Take the nodes down in turn, starting with the one that all clients use. Uses quorum queues and rpc results.
+    """Take the nodes down in turn, starting with the one that the client uses. Each worker begins on another.
+
+    Uses quorum queues, rpc results and a state store.
 
     Tasks, delayed tasks and control commands keep working. Every confirmed task runs, and no worker exits.
     """
     app, trace = stage.jobs.app, stage.jobs.trace
     url = ";".join(member.url() for member in members)
     options = {"amqp_relay_s": 1.0}
-    app.conf.update(broker_url=url, result_backend="rpc://", task_default_queue_type="quorum")
-    environment = {"CELERIAC_BROKER_URL": url, "CELERIAC_RESULT_BACKEND": "rpc://"}
-    settings = ["task_default_queue_type=quorum", f"broker_transport_options={json.dumps(options)}"]
-    for number in range(2):
+    state_url = f"sqlite:///{stage.folder}/state.db"
+    app.conf.update(broker_url=url, state_backend=state_url, result_backend="rpc://", task_default_queue_type="quorum")
+    settings = [
+        "task_default_queue_type=quorum",
+        f"state_backend={state_url}",
+        f"broker_transport_options={json.dumps(options)}",
+    ]
+    for number in (1, 2):
+        own_url = ";".join(member.url() for member in [*members[number:], *members[:number]])
+        environment = {"CELERIAC_BROKER_URL": own_url, "CELERIAC_RESULT_BACKEND": "rpc://"}
         stage.start("-c", "2", "-n", f"w{number}@here", settings=settings, environment=environment)
     confirmed: list[str] = []
     delayed: set[str] = set()

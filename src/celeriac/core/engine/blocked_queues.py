@@ -3,6 +3,9 @@
 While one pool is full and another has room, the node asks for one message at a time. A message for the full pool
 *blocks* its queue: the node releases it, and takes only from its other queues until that pool has room.
 
+A pool that has not started may never get a task. The node asks for its sake only after the others have been full for
+some seconds, or from other queues than the one that filled them.
+
 A pool whose tasks wait for results may need the very tasks behind that message, and a pool whose children cannot start
 may never have room. Their messages block nothing, and return with a delay.
 """
@@ -17,6 +20,7 @@ from celeriac.core.engine.state import EngineState, InFlightJob, PoolState, Queu
 _RECHECK_MIN_S = 2.0
 _RECHECK_MAX_S = 60.0
 """Bounds on the time after which a blocked queue is tried again, since another worker may have taken its message."""
+_UNUSED_POOL_WAIT_S = 5.0
 _STREAK_PER_MESSAGE = 16
 """For this many messages in a row that were for one pool, a request risks one more that may be for another."""
 _PASSING_BATCH = 32
@@ -29,6 +33,9 @@ _DELAY_STEP_S = 0.005
 
 def note_streak(state: EngineState, event: Delivered) -> None:
     """Count how many messages in a row were for one pool."""
+    if not event.arrivals:
+        return
+    state.last_queue = event.arrivals[-1].delivery.message.queue
     names = {arrival.head.task for arrival in event.arrivals if arrival.head is not None}
     pools = {state.pool_of(state.tasks[name]) for name in names if name in state.tasks}
     if pools == {state.streak_pool}:
@@ -45,6 +52,13 @@ def request_size(state: EngineState, least_capacity: int) -> int:
         return _PASSING_BATCH
     likely_to_fit = min(pool.capacity, state.streak_length // _STREAK_PER_MESSAGE)
     return max(1, least_capacity, likely_to_fit)
+
+
+def block_last_queue(state: EngineState, now: Now) -> None:
+    """Assume for a while that the queue which has filled the last pool in use has more for that pool."""
+    if state.last_queue is not None:
+        block = QueueBlock(state.streak_pool, now.monotonic, recheck_at=now.monotonic + _UNUSED_POOL_WAIT_S)
+        state.blocks.setdefault(state.last_queue, block)
 
 
 def update_blocks(state: EngineState, now: Now) -> frozenset[str]:

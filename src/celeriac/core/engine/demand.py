@@ -6,7 +6,7 @@ from math import inf
 
 from msgspec import Struct
 
-from celeriac.core.engine.blocked_queues import request_size, update_blocks
+from celeriac.core.engine.blocked_queues import block_last_queue, request_size, update_blocks
 from celeriac.core.engine.deferral import can_take_messages, expected_capacity, limit_request, postpone_search
 from celeriac.core.engine.effects import RequestMessages
 from celeriac.core.engine.events import Now
@@ -30,6 +30,9 @@ class _Room(Struct, frozen=True, gc=False):
 
 def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     """Emit a `RequestMessages` effect sized to the free prefetch capacity of all pools."""
+    if state.mixed and not state.policy.searches and not state.stopping:
+        _request_without_search(state, now, out)
+        return
     total_capacity = 0
     idle_slots = 0
     has_demand = False
@@ -54,9 +57,6 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         if room.idle_slots > 0:
             idle_slots += room.idle_slots
     wanted = total_capacity
-    if state.mixed and not state.policy.searches:
-        _request_without_search(state, now, out, total_capacity, least_capacity, has_demand=has_demand)
-        return
     if state.mixed:
         if 0 < least_refill < inf:
             postpone_search(state, now, least_refill)
@@ -71,13 +71,27 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         out.take = RequestMessages(limit)
 
 
-def _request_without_search(
-    state: EngineState, now: Now, out: StepOutput, total_capacity: int, least_capacity: int, *, has_demand: bool
-) -> None:
+def _request_without_search(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Request messages for several pools, as `celeriac.core.engine.blocked_queues` describes."""
+    rooms: list[_Room] = []
+    has_unused_pool = False
+    for pool in state.pools.values():
+        if pool.dormant and pool is not state.default_pool:
+            has_unused_pool |= not pool.policy.is_for_batches
+            continue
+        room = _room_in(state, pool, now)
+        pool.capacity = room.capacity
+        rooms.append(room)
+    if all(room.capacity <= 0 for room in rooms):
+        has_demand = has_unused_pool
+        if has_unused_pool:
+            block_last_queue(state, now)
+    else:
+        has_demand = any(room.capacity > 0 and room.needs_refill for room in rooms)
     blocked_queues = update_blocks(state, now)
     limit = 0
-    if total_capacity and (has_demand or state.asked) and can_take_messages(state):
-        wanted = request_size(state, least_capacity) + state.limits.paused_arrivals
+    if has_demand and can_take_messages(state):
+        wanted = request_size(state, min(room.capacity for room in rooms)) + state.limits.paused_arrivals
         limit = min(wanted, state.limits.claim_max)
     if limit != state.asked or (limit and blocked_queues != state.blocked_queues):
         state.asked = limit

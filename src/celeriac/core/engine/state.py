@@ -374,6 +374,7 @@ class EngineState:
         "is_grace_over",
         "is_overdue",
         "lane_search",
+        "last_queue",
         "limited",
         "limits",
         "mixed",
@@ -449,6 +450,8 @@ class EngineState:
         self.blocks: dict[str, QueueBlock] = {}
         self.blocked_queues: frozenset[str] = frozenset()
         """Those of the last `RequestMessages`."""
+        self.last_queue: str | None = None
+        """The queue of the latest message."""
         self.streak_pool = self.default_pool
         self.streak_length = 0
         """How many of the latest messages were all for `streak_pool`."""

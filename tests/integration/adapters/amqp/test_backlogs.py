@@ -158,7 +158,10 @@ def test_released_surplus_messages_stay_on_the_node_only_while_the_queue_has_a_b
     assert {delivery.message.id for delivery in taken(opened(), len(BACKLOG))} == set(BACKLOG)
 
 
-def test_a_node_that_stays_busy_returns_its_surplus_messages_despite_a_backlog(opened: Opened) -> None:
+def test_a_node_that_stays_busy_returns_its_surplus_messages_despite_a_backlog(
+    opened: Opened, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("celeriac.adapters.amqp.consumer.prefetch.LAST_PLACE_WAIT_S", 1.0)
     node, running = busy_with_a_backlog(opened)
     add_busy_consumer(opened())
     node.settle([Settlement(delivery.receipt, Release()) for delivery in taken(node, 5)])

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent
+from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
@@ -979,3 +979,25 @@ def test_opening_a_channel_reconnects_after_an_undetected_disconnect(
 
     assert declare(proxied.open_channel(ignore_event), "q").queue == "q"
     assert proxied.epoch == 2
+
+
+def test_a_reply_that_overtakes_another_reaches_its_caller(link: SharedAmqpConnection):
+    """A busy RabbitMQ 4.2 sends qos-ok before the consume-ok of an earlier request."""
+    channel = link.open_channel(ignore_event)
+    queue = declare(channel, "overtaken").queue
+    started = PendingReply(replies.BASIC_CONSUME_OK)
+    channel.send(methods.HEARTBEAT_FRAME, answers=[started])
+
+    channel.sync()
+
+    assert not started.done
+    channel.send(methods.basic_consume(channel.number, queue, "late"))
+    link.wait_for_reply(started, time.monotonic() + 10 * SCALE, 10 * SCALE)
+    assert not channel.awaited
+
+
+def test_a_reply_that_nobody_awaits_is_logged(link: SharedAmqpConnection, caplog: pytest.LogCaptureFixture):
+    channel = link.open_channel(ignore_event)
+    channel.send(methods.basic_qos(channel.number, 1))
+    declare(channel, "afterwards")
+    assert f"method 60.11 on channel {channel.number}, which answers no request" in caplog.text

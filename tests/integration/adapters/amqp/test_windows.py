@@ -37,6 +37,12 @@ def start_worker(site: Site, *options: str, **environment: str) -> None:
     site.start_worker("-c", "1", "-n", name, "--without-heartbeat", *options, environment=environment)
 
 
+def start_both_pools(site: Site, *options: str) -> None:
+    start_worker(site, *options)
+    site.send("coroutine", "first").get(timeout=WAIT_S)
+    (site.folder / "starts").unlink()
+
+
 def await_starts(site: Site, count: int) -> list[str]:
     eventually(lambda: len(site.lines("starts")) >= count, 60)
     return site.lines("starts")
@@ -62,7 +68,7 @@ def test_workers_on_a_backlog_receive_each_task_once_and_cancel_nothing(
     site: Site, node: NodeRelay, options: tuple[str, ...], queues: tuple[str, ...], environment: dict[str, str]
 ) -> None:
     for number in range(100):
-        # The first tasks outlast every time for which a worker lets a delivery wait.
+        # The first tasks last long enough for a worker to consider returning what waits.
         duration_s = BACKLOG_WAIT_S + 1 if number < 2 else 0.15
         site.send("function", number, duration_s, queue=queues[number % len(queues)])
     for _ in range(2):
@@ -90,7 +96,7 @@ def test_one_worker_starts_short_tasks_in_the_order_of_the_queue(site: Site, nod
 
 
 def test_a_full_pool_blocks_only_the_queue_whose_next_task_needs_it(site: Site) -> None:
-    start_worker(site, "-Q", ",".join(QUEUES))
+    start_both_pools(site, "-Q", ",".join(QUEUES))
     assert "a queue of their own" in site.worker.output()
     site.send("gated", "long")
     await_starts(site, 1)
@@ -121,7 +127,7 @@ def test_tasks_that_are_reserved_behind_a_long_one_go_to_a_free_worker(site: Sit
 
 
 def test_a_queue_is_unblocked_after_another_worker_has_run_its_next_task(site: Site) -> None:
-    start_worker(site)
+    start_both_pools(site)
     site.send("gated", "long")
     blocking = site.send("double", 1)
     await_starts(site, 1)
@@ -133,10 +139,10 @@ def test_a_queue_is_unblocked_after_another_worker_has_run_its_next_task(site: S
 
 
 def test_a_stopping_worker_returns_what_it_has_reserved_while_its_task_runs(site: Site) -> None:
+    start_both_pools(site)
     site.send("gated", "long")
     for number in range(5):
         site.send("function", number)
-    start_worker(site)
     await_starts(site, 1)
     eventually(lambda: ready_count(site) == 4)
     site.worker.process.terminate()
@@ -154,7 +160,7 @@ def test_coroutines_that_await_functions_of_their_own_queue_all_finish(site: Sit
 
 @pytest.mark.delays
 def test_paused_tasks_block_no_others_although_their_pool_is_full(site: Site) -> None:
-    start_worker(site)
+    start_both_pools(site)
     site.app.operations.queues.pause_task("window_jobs.function")
     site.send("gated", "long")
     for number in range(50):

@@ -57,10 +57,12 @@ class EngineDriver:
     def up(self, *children, slots=1):
         return self.step(*(ChildReady(child, slots) for child in children or (1,)))
 
-    def arrival(self, task="late", crashes=0, cancelled=False, decode_error=None, needs_start_record=False, **head):
+    def arrival(
+        self, task="late", crashes=0, cancelled=False, decode_error=None, needs_start_record=False, queue="q", **head
+    ):
         self.keys += 1
         name = f"id{self.keys}"
-        message = Message(name, task, "q", b"{}", b"", reply_to="me")
+        message = Message(name, task, queue, b"{}", b"", reply_to="me")
         delivery = Delivery(
             message, Receipt(self.keys, 1), crashes, cancelled=cancelled, needs_start_record=needs_start_record
         )

@@ -15,6 +15,8 @@ WAIT_S = 1.0
 """How long a delivery may wait for a slot while another worker may have one."""
 BACKLOG_WAIT_S = 3.0
 """The same while messages wait on the server, which shows that no worker is free."""
+LAST_PLACE_WAIT_S = 30.0
+"""The same if a return would put it behind those messages."""
 _FIXED_PER_SLOT = 4
 """Celery's default prefetch."""
 _EXACT_CONSUMERS_MAX = 16
@@ -55,11 +57,14 @@ def should_return(
         running_count: The number of tasks that the worker runs, from any queue.
         keeps_place: Whether the server puts a returned message where it was.
     """
-    if waited_s < (BACKLOG_WAIT_S if load.ready_count else WAIT_S):
+    is_next_in_line = waiting_count <= max(1, running_count)
+    if not load.ready_count:
+        return waited_s >= WAIT_S and (load.has_other_consumers or not is_next_in_line)
+    if is_next_in_line:
         return False
-    if waiting_count <= max(1, running_count):
-        return load.has_other_consumers and not load.ready_count
-    return load.has_other_consumers or keeps_place or not load.ready_count
+    if keeps_place:
+        return waited_s >= BACKLOG_WAIT_S
+    return waited_s >= LAST_PLACE_WAIT_S and load.has_other_consumers
 
 
 def _bounded(window: int) -> int:
