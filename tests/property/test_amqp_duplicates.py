@@ -11,6 +11,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
+from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.dedupe import (
     CopyId,
     Deduplicator,
@@ -65,7 +66,7 @@ class WeakKv(SqliteKv):
 def make_store() -> tuple[WeakKv, StateStore]:
     backend = MemoryBackend(f"memory://doubles-{next(_numbers)}", {})
     backend.kv = WeakKv(backend._handle)
-    return backend.kv, StateStore(backend, lambda: "here")
+    return backend.kv, StateStore(backend, AmqpBroker("amqp://", {}), "amqp", namespace="here")
 
 
 @dataclass(eq=False)

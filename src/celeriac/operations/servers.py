@@ -19,6 +19,7 @@ from celeriac.model.errors import ImproperlyConfigured, QueueNotFound
 from celeriac.model.facts import BackendFacts, BrokerFacts
 from celeriac.model.ports import Backend, Broker
 from celeriac.model.ports.broker import why_no_failures
+from celeriac.model.ports.markers import ForeignState
 from celeriac.model.requirements import BrokerUsage, Requirements
 from celeriac.operations.connections import Connections
 from celeriac.settings.adapters import broker_url, database_file
@@ -72,6 +73,14 @@ class ServerOperations:
         """Test the broker, and return its lack of room and the warnings that a starting worker would log about it."""
         refuse_marked(self._connections.broker())
         return _notices(self._connections.broker())
+
+    def foreign_state(self) -> Sequence[ForeignState]:
+        """Return the revocations, pauses and failures that the state store keeps for other brokers than the app's.
+
+        Raises:
+            NotImplementedError: The store cannot list its keys.
+        """
+        return self._connections.broker().foreign_state()
 
     def check_backend(self) -> Sequence[str]:
         """Like `check_broker`, for the result store."""

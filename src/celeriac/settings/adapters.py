@@ -208,6 +208,14 @@ def is_own_broker(conf: Settings, address: BrokerAddress) -> bool:
     return _identity(conf, address) == _identity(conf, own)
 
 
+def _has_own_queues(conf: Settings, address: BrokerAddress) -> bool:
+    """Return whether an address has the queues from which the app reads or to which it writes. Does not connect."""
+    own_addresses = [broker_address(conf), broker_address(conf, for_writing=True)]
+    if address in own_addresses:
+        return True
+    return any(_identity(conf, address)[0] == _identity(conf, own)[0] for own in own_addresses)
+
+
 def _identity(conf: Settings, address: BrokerAddress) -> tuple[str | None, ...]:
     """Return what all spellings of an address have in common."""
     class_path, url = _locate_broker(conf, address.url)
@@ -247,6 +255,8 @@ def make_broker_at(conf: Settings, address: BrokerAddress) -> Broker:
         options["entities"] = lambda: conf.derived(make_entities)
     if cls.needs_state:
         options["state"] = make_state(conf)
+        if conf["state_namespace"] and _has_own_queues(conf, address):
+            options["state_namespace"] = conf["state_namespace"]
     conf.warn_once(find_replaced_transport(url))
     return open_broker_class(url, options, class_path)
 

@@ -42,6 +42,7 @@ from celeriac.adapters.amqp.dead_letters import DeadLetterQueues
 from celeriac.adapters.amqp.dedupe import Deduplicator
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.delays import DueTimes
+from celeriac.adapters.amqp.markers import AmqpMarkers
 from celeriac.adapters.amqp.requirements import requirements_of
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied
@@ -61,6 +62,7 @@ from celeriac.model.message import (
     SettleResult,
 )
 from celeriac.model.ports import Broker
+from celeriac.model.ports.markers import ForeignState
 from celeriac.model.requirements import BrokerUsage, Requirements
 from celeriac.model.shield import shielded
 
@@ -95,6 +97,7 @@ class AmqpBroker(Broker):
             - ``confirm_publish``: the default of `Message.confirm_publish`.
             - ``entities``: the app's queues and exchanges.
             - ``state``: a `StateBackend` for cancellations, pauses, failures and deduplication.
+            - ``state_namespace``: the setting of that name.
 
     Raises:
         StoreMisconfigured: The URL or an option is invalid.
@@ -130,7 +133,7 @@ class AmqpBroker(Broker):
         self.consume_topology = AmqpTopology(self.consume_connection, entities)
         self.publish_topology = AmqpTopology(self.publish_connection, entities)
         kv = merged.get("state")
-        self._store = None if kv is None else StateStore(kv, self._cluster_id)
+        self._store = None if kv is None else StateStore(kv, self, "amqp", options.get("state_namespace"))
         self.state = BrokerState(self._store)
         self.failures = StateFailures.of(self, self._store)
         self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
@@ -217,9 +220,20 @@ class AmqpBroker(Broker):
         self._settler.wake_maintenance = node.wake_maintenance
         self._pid = os.getpid()
 
-    def _cluster_id(self) -> str:
+    # ---------------------------------------------------------------- identity
+
+    def default_identity(self) -> str:
+        """Return the cluster's name and the virtual host. Unless a name is configured, each node reports its own."""
         self.consume_connection.open()
         return f"{self.consume_connection.server.get('cluster_name', '')}/{self.address.vhost}"
+
+    def markers(self) -> AmqpMarkers:
+        """Return the markers in the virtual host."""
+        return AmqpMarkers(self.consume_connection)
+
+    def foreign_state(self) -> Sequence[ForeignState]:
+        """Return what the state store keeps under other identities."""
+        return () if self._store is None else self._store.foreign_state()
 
     # ---------------------------------------------------------------- lifecycle
 

@@ -68,6 +68,7 @@ def _shared(usage: BrokerUsage, bus: BusOptions) -> Iterator[Resource]:
     yield Resource("queue", f"{HOLD_PREFIX}*", _UNBOUND, "long tasks")
     yield Resource("queue", f"{FRONT_PREFIX}*", _UNBOUND, "interrupted tasks")
     yield Resource("queue", f"{SCRATCH_PREFIX}*", ("configure",), "creating queues safely")
+    yield Resource("exchange", f"{SCRATCH_PREFIX}*", ("configure",), "the broker's identity")
     yield Resource("queue", SENTINEL, ("configure",), "noticing expiry")
     yield Resource("queue", f"{LOCK_PREFIX}*", ("configure",), "listing dead letters")
     yield Resource("queue", f"{delays.PREFIX}*", _ALL, "delays")

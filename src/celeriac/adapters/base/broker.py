@@ -11,6 +11,7 @@ from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.registry import open_backend_class
 from celeriac.model.ports import Broker, StateBackend
+from celeriac.model.ports.markers import ForeignState
 
 _NO_STATE = (
     "no state_backend is set, and this broker cannot broadcast or store state: revoke, pause, remote control (inspect, "
@@ -27,7 +28,8 @@ class BaseBroker(BaseAdapter, Broker):
         options: ``state`` is an unopened `StateBackend`, its URL, or None. ``state_polling_interval`` is the time
             in seconds between polls for remote control messages and events.
         store_id: The identity of the queues, without secrets. It must be equal in all processes that share them.
-        state_namespace: The part of the state's keys that identifies the queues. Defaults to `store_id`.
+        state_namespace: The part of the state's keys that identifies the queues. Defaults to `store_id`. The option
+            of this name, which is the app's setting, takes precedence.
     """
 
     needs_state = True
@@ -38,14 +40,18 @@ class BaseBroker(BaseAdapter, Broker):
         if isinstance(kv, str):
             kv = cast("StateBackend", open_backend_class(kv, {"connect_timeout_s": self.timeout_s}, {}))
         self._namespace = state_namespace or store_id
-        self._store = None if kv is None else StateStore(kv, self._state_namespace, "broker")
+        self._store = None if kv is None else StateStore(kv, self, "broker", options.get("state_namespace"))
         self.state = BrokerState(self._store)
         if self._store is not None:
             self.bus = KvBus(self._store, parse_seconds_option(options, ("state_polling_interval",), 0.1))
 
-    def _state_namespace(self) -> str:
+    def default_identity(self) -> str:
         """Return the part of the state's keys that identifies the queues. Override it if the server has to be asked."""
         return self._namespace
+
+    def foreign_state(self) -> Sequence[ForeignState]:
+        """Return what the state store keeps under other identities."""
+        return () if self._store is None else self._store.foreign_state()
 
     def close(self) -> None:
         """Disconnect from the broker and the state store. Idempotent."""

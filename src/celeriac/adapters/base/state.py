@@ -1,20 +1,26 @@
 """Cancellations and queue pauses in a key-value store (``state_backend``), for brokers that can store neither.
 
-On RabbitMQ the keys contain the cluster's own name instead of a
-URL, because processes may reach the same cluster through different URLs.
+The keys contain the identity of the broker; see `celeriac.adapters.base.identity`.
 """
 
 from __future__ import annotations
 
+import logging
+import re
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.identity import BrokerIdentity
 from celeriac.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
 from celeriac.model.ports import AtomicKvStore, Broker, StateBackend
+from celeriac.model.ports.markers import ForeignState
+from celeriac.runtime.batches import batched
+
+log = logging.getLogger("celeriac.broker")
 
 CANCEL_KEEP_S = 366 * 86400.0
 """How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
@@ -39,6 +45,10 @@ class StateSnapshot(NamedTuple):
 
 
 _NOTHING = StateSnapshot(frozenset(), frozenset())
+_ADOPTION_BATCH = 1000
+_LASTING_KINDS = {"cancelled": "revocations", "paused": "pauses", "failures": "failures"}
+"""The kinds of keys that an operator would miss, with the words for them."""
+_LASTING_KEY = re.compile(rf"\w+:(?P<identity>.+?):(?P<kind>{'|'.join(_LASTING_KINDS)}):")
 
 
 class StateStore:
@@ -48,15 +58,15 @@ class StateStore:
 
     Args:
         backend: The unopened state backend.
-        namespace: Returns the part of each key that identifies the cluster and virtual host. Called on first use.
+        broker: The broker whose state it keeps.
         prefix: The start of each key.
+        namespace: The setting ``state_namespace``.
     """
 
-    def __init__(self, backend: StateBackend, namespace: Callable[[], str], prefix: str = "amqp") -> None:
-        self._prefix = prefix
+    def __init__(self, backend: StateBackend, broker: Broker, prefix: str, namespace: str | None = None) -> None:
+        self.prefix = prefix
         self._backend = backend
-        self._get_namespace = namespace
-        self._namespace = ""
+        self.identity = BrokerIdentity(broker, self, namespace)
         self._opening = threading.Lock()
         self._is_open = False
         self._broker: Broker | None = None
@@ -71,13 +81,56 @@ class StateStore:
             if self._broker is not None:
                 self._broker.close()
                 self._broker = None
-            self._namespace = ""
+            self.identity.forget()
 
     def key(self, kind: str, name: str) -> str:
-        """Return the key for one item. Raises StoreUnavailable if the namespace cannot be determined now."""
-        if not self._namespace:
-            self._namespace = self._get_namespace()
-        return f"{self._prefix}:{self._namespace}:{kind}:{name}"
+        """Return the key for one item. Raises StoreUnavailable if the identity cannot be determined now."""
+        return f"{self.prefix}:{self.identity.names()[0]}:{kind}:{name}"
+
+    def keys(self, kind: str, name: str) -> list[str]:
+        """Return `key`, and then the item's keys under the broker's other names. Raises as `key`."""
+        return [f"{self.prefix}:{identity}:{kind}:{name}" for identity in self.identity.names()]
+
+    def adopt(self, name: str, identity: str) -> None:
+        """Copy the revocations and pauses under another name of the broker to its identity. Raises as `session`.
+
+        The originals stay, for the workers of 0.1.0rc1 that still read them.
+        """
+        source = f"{self.prefix}:{name}:"
+        target = f"{self.prefix}:{identity}:"
+        try:
+            with self.session() as kv:
+                revocations = list(kv.scan(f"{source}cancelled:"))
+                pauses = list(kv.scan(f"{source}paused:"))
+        except StoreUnavailable:
+            raise
+        except (NotImplementedError, StoreRejected, StoreMisconfigured) as exc:
+            text = "If revocations or pauses were stored under %r, repeat them; they cannot be listed: %s"
+            log.warning(text, name, exc, extra={"action": "state_not_adopted"})
+            return
+        with self.session() as kv:
+            for keys in batched(revocations, _ADOPTION_BATCH):
+                entries = zip(keys, kv.get_many(keys), strict=True)
+                copies = [(target + key.removeprefix(source), value) for key, value in entries if value is not None]
+                kv.add_many(copies, CANCEL_KEEP_S)
+            for key in pauses:
+                if kv.add_if_absent(target + key.removeprefix(source), b"1", None):
+                    queue = key.removeprefix(f"{source}paused:")
+                    text = "Queue %s was paused through %r, and is now paused on every node"
+                    log.warning(text, queue, name, extra={"action": "pause_adopted"})
+
+    def foreign_state(self) -> list[ForeignState]:
+        """Return what is kept under other identities. Raises as `session`, or NotImplementedError as `KvStore.scan`."""
+        own_names = self.identity.names()
+        contents: dict[str, set[str]] = {}
+        with self.session() as kv:
+            for match in map(_LASTING_KEY.match, kv.scan(f"{self.prefix}:")):
+                if match and match["identity"] not in own_names:
+                    contents.setdefault(match["identity"], set()).add(_LASTING_KINDS[match["kind"]])
+        return [
+            ForeignState(name, f"{self.prefix}:{name}:", tuple(sorted(words)), self.identity.is_orphaned(name))
+            for name, words in sorted(contents.items())
+        ]
 
     @contextmanager
     def session(self) -> Iterator[AtomicKvStore]:

@@ -110,7 +110,7 @@ class KafkaBroker(SimpleBroker):
         self._cluster = KafkaCluster(self._config, self.timeout_s, self._store)
         self._cluster_id = self._cluster.metadata().cluster_id or self._config.servers
 
-    def _state_namespace(self) -> str:
+    def default_identity(self) -> str:
         """Name the cluster by its id, because the bootstrap servers differ between processes and over time."""
         if not self._cluster_id:
             raise StoreUnavailable("the Kafka broker has not connected yet")

@@ -23,6 +23,7 @@ from celeriac.model.ports.backlog import Backlog
 from celeriac.model.ports.bus import Bus
 from celeriac.model.ports.failures import FailureStore
 from celeriac.model.ports.lanes import Lanes
+from celeriac.model.ports.markers import ForeignState, KeyMarkers, Markers
 from celeriac.model.ports.topology import Topology
 from celeriac.model.ports.transactions import Transactions
 from celeriac.model.ports.transfer import BrokerTransfer
@@ -178,6 +179,23 @@ class Broker(StoreAdapter):
         A node prefetches for this time. It measures by itself how long `settle` and `take` wait for the server.
         """
         return 0.0
+
+    # ---------------------------------------------------------------- hooks for the identity in a state store
+
+    def default_identity(self) -> str:
+        """Return the identity that the open broker gets in a state store that does not know it yet.
+
+        Without `markers` it is always the identity, and must be equal in all processes that share the queues.
+        """
+        return self.facts.queues_id
+
+    def markers(self) -> Markers | None:
+        """Return the markers by which the open broker is recognized at any address, or None if it can keep none."""
+        return KeyMarkers(self.transfer()) if self.facts.is_movable else None
+
+    def foreign_state(self) -> Sequence[ForeignState]:
+        """Return what the broker's state store keeps under other identities. It lists the store's keys, which is slow."""
+        return ()
 
     # ---------------------------------------------------------------- hooks for lease owners that die
 

@@ -51,7 +51,7 @@ class KvStore(ABC):
     def scan(self, prefix: str) -> Iterator[str]:
         """Iterate over keys in batches, without blocking other users of the store.
 
-        Optional: a store that cannot list its keys raises NotImplementedError. Celeriac itself does not scan.
+        Optional: a store that cannot list its keys raises NotImplementedError. No task needs a scan.
 
         Args:
             prefix: The prefix to match. An empty prefix matches all keys.

@@ -143,6 +143,12 @@ def exchange_declare(
     return method_frame(channel, 40, 10, _TICKET + names + bits + _table(arguments))
 
 
+def exchange_declare_passive(channel: int, name: str) -> bytes:
+    """Encode a passive exchange.declare. If the exchange is missing, the server closes the channel (404)."""
+    names = encode_short_string("exchange", name) + encode_short_string("exchange type", "")
+    return method_frame(channel, 40, 10, _TICKET + names + _bits(True) + _NO_TABLE)
+
+
 def exchange_bind(
     channel: int,
     destination: str,

@@ -210,6 +210,7 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
                 del queues[queue]
         if operations.servers.can_administer() and queues:
             operations.queues.list(list(queues))  # needs the rights to read them
+        yield from _check_foreign_state(app)
         idle = operations.workers.unconsumed(queues, timeout_s=timeout_s)
     if idle is None:
         yield Finding("note", "queue", "queues were not checked: remote control is off, or a worker did not answer")
@@ -221,6 +222,22 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
         for queue in idle:
             text = f"no worker consumes the queue {queue}; start one with -Q {queue}"
             yield Finding("warning", "queue", text, queues[queue])
+
+
+def _check_foreign_state(app: Celeriac) -> Iterator[Finding]:
+    try:
+        states = app.operations.servers.foreign_state()
+    except (CeleriacError, NotImplementedError) as exc:
+        yield Finding("note", "state", f"the state of other brokers was not checked: {exc}")
+        return
+    for state in states:
+        subject = f"the state store has {' and '.join(state.contents)} under {state.identity!r}"
+        remedy = f"set state_namespace to that name to reach them, or delete the keys that contain {state.key_prefix!r}"
+        if state.is_orphaned:
+            advice = f"If that is a node of this cluster, run this command through it to adopt them. Otherwise {remedy}"
+            yield Finding("warning", "state", f"{subject}, which belongs to no known broker. {advice}")
+        else:
+            yield Finding("note", "state", f"{subject}, which is not this broker. If no app uses it any more, {remedy}")
 
 
 def _find_queues(

@@ -43,7 +43,18 @@ class Finding(Struct, frozen=True):
 
     level: Level
     check: Literal[
-        "install", "app", "name", "setting", "habit", "override", "serializer", "logging", "server", "queue", "release"
+        "install",
+        "app",
+        "name",
+        "setting",
+        "habit",
+        "override",
+        "serializer",
+        "logging",
+        "server",
+        "queue",
+        "release",
+        "state",
     ]
     message: str
     place: Place | None = None
