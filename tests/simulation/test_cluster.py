@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from celeriac.core.engine import plain
 from simulation.seeds import FAILED
 from simulation.simulator.cluster import simulate
-from simulation.simulator.plan import MIXED_FROM
+from simulation.simulator.plan import MIXED_FROM, plan_of
 from support.proof_size import sized
 
 CHUNK = 100
@@ -50,6 +51,15 @@ def test_ten_thousand_clusters_of_several_pools_lose_nothing(first):
 @pytest.mark.parametrize("first", range(10_000, 30_000, 500))
 def test_twenty_thousand_clusters_lose_nothing(first):
     assert_rules_hold(range(first, first + sized(500, 100)))
+
+
+@pytest.mark.parametrize("first", _mostly_in_full_form(range(MIXED_FROM, MIXED_FROM + 150, 15)))
+def test_a_cluster_that_does_not_search_gives_up_only_promptness(first):
+    costs = ("while a slot is idle", "was set aside for")
+    for seed in range(first, first + 15):
+        plan = plan_of(seed)
+        report = simulate(seed, replace(plan, policy=replace(plan.policy, searches=False)))
+        assert all(any(cost in violation for cost in costs) for violation in report.violations), report.text()
 
 
 def test_a_seed_always_gives_the_same_run():

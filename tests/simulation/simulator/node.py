@@ -189,8 +189,8 @@ class SimNode:
 
     def _take(self, effect: RequestMessages) -> None:
         self._tell("take", number=float(effect.limit))
-        self.demand = effect.limit
-        if effect.limit:
+        self.demand = 0 if effect.blocked_queues else effect.limit  # there is one queue
+        if self.demand:
             self.world.after(self.world.lag(_CLAIM_S), self.claim)
 
     def claim(self) -> None:
