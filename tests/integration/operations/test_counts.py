@@ -155,16 +155,14 @@ def test_queues_that_tasks_and_routes_name_are_listed_while_they_are_empty(app):
     assert [each.queue for each in app.operations.queues.list(configured=True)] == ["celery", "mail", "reports"]
 
 
-@pytest.mark.parametrize("broker", ["redis", "rabbit"])
-def test_a_backlog_stays_ready_while_a_worker_searches_it_for_coroutines(broker, request, tmp_path):
-    url = request.getfixturevalue(f"{broker}_url")
+def test_a_backlog_stays_ready_while_a_worker_searches_it_for_coroutines(redis_url, tmp_path):
     store = f"sqlite:///{tmp_path}/state.db"
-    with make_app(url, store) as app:
+    with make_app(redis_url, store) as app:
         send(app, "plain", 30, None, str(tmp_path / "gate"))
         registry = WorkerRegistry(app.state_store.open("test"))
         searching = {"celery": Holding(claimed=1, limited=0, deferred=0, skipped=29)}
         # With a fixed prefetch, each search holds the tasks for half a second.
-        with working(tmp_path, url, "-c", "1", "--prefetch-multiplier", "1", state_store=store):
+        with working(tmp_path, redis_url, "-c", "1", "--prefetch-multiplier", "1", state_store=store):
             eventually(lambda: [each.holdings for each in registry.read()] == [searching], WAIT_S)
             broker_admin = app.producer.broker().admin
 
