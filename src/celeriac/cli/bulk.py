@@ -16,6 +16,7 @@ from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, Comm
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
 from celeriac.operations import BulkAction, BulkReport
+from celeriac.system.signals import collect_stop_signals
 
 F = TypeVar("F", bound=Struct)
 
@@ -116,18 +117,17 @@ def run_bulk(action: BulkAction, words: BulkWords, params: Mapping[str, Any], *,
 
 
 def _run(action: BulkAction, preview: BulkReport, words: BulkWords) -> BulkReport:
-    changed = 0
+    """Run the action. A signal ends it only between steps, because half a step may leave tasks both sent and listed."""
     shown_at = time.monotonic()
 
-    def show(count: int) -> None:
-        nonlocal changed, shown_at
-        changed = count
+    def after_step(count: int) -> None:
+        nonlocal shown_at
+        if stop_signals:
+            text = f"Interrupted after {count:,} of {counted(preview.count, words.noun)}."
+            raise CommandError(text, "Run the command again for the rest.", EXIT_INTERRUPTED)
         if time.monotonic() - shown_at >= _PROGRESS_S:
             shown_at = time.monotonic()
             click.echo(f"{words.done} {count:,} of {preview.count:,}...", err=True)
 
-    try:
-        return action.run(preview, show)
-    except KeyboardInterrupt:
-        text = f"Interrupted after at least {changed:,} of {counted(preview.count, words.noun)}."
-        raise CommandError(text, "Run the command again for the rest.", EXIT_INTERRUPTED) from None
+    with collect_stop_signals() as stop_signals:
+        return action.run(preview, after_step)

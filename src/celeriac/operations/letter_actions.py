@@ -18,6 +18,7 @@ from celeriac.client.journals.store import journals_of
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.ids import random_id
 from celeriac.model.message import DeadLetter
+from celeriac.model.ports import AtomicKvStore
 from celeriac.model.ticks import read_tick_headers
 from celeriac.operations.bulk import (
     STEP_SIZE,
@@ -34,6 +35,7 @@ from celeriac.operations.letters import DeadLetterFilter, LetterQuery, find_lett
 from celeriac.operations.messages import head_of
 from celeriac.operations.not_kept import why_not_kept
 from celeriac.operations.resume import Resumption, prepare_resume, preview_resume
+from celeriac.operations.retry_marks import MAY_BE_SENT, RetryMarks
 from celeriac.operations.tasks import TaskOperations
 from celeriac.operations.uncommitted import await_commits, await_results
 from celeriac.runtime.backoff import Backoff
@@ -179,6 +181,7 @@ class RetryLetters(LetterAction):
         warnings = Counter(refused.values() if self._query is not None else ())
         letters = [letter for letter in letters if letter.message.id not in refused]
         warnings.update(_MAY_BE_SUPERSEDED for letter in letters if self._may_be_superseded(letter))
+        warnings.update(MAY_BE_SENT for _ in self._marks().find(letters))
         own = set(_ids_of(letters))
         named = set(self._ids)
         called = self._called_by(letters)
@@ -195,6 +198,10 @@ class RetryLetters(LetterAction):
                 warnings.update(_warnings(some, preview_resume(self._connections, some), chords))
             count += len(some) if dry_run else self._retry(some, until_at, warnings, chords)
         return BulkReport(count, None, dict(warnings), refused)
+
+    def _marks(self) -> RetryMarks:
+        is_atomic = not self._connections.broker().needs_state
+        return RetryMarks(None if is_atomic else _state_store(self._connections))
 
     def _may_be_superseded(self, letter: DeadLetter) -> bool:
         app = self._connections.app
@@ -251,7 +258,8 @@ class RetryLetters(LetterAction):
             warnings.update(_warnings(letters, prepare_resume(self._connections, letters, renew), chords))
             self._mark_as_started(letters)
             renew()
-            return self._connections.admin().revive(_ids_of(letters), until_at=until_at)
+            with self._marks().sending(letters):
+                return self._connections.admin().revive(_ids_of(letters), until_at=until_at)
 
     def _before_requeue(self, letters: Sequence[DeadLetter]) -> None:
         """Change the tasks that are about to be requeued, while no other process can retry them."""
@@ -300,17 +308,23 @@ def _ids_of(letters: Sequence[DeadLetter]) -> list[str]:
     return list(dict.fromkeys(letter.message.id for letter in letters))
 
 
+def _state_store(connections: Connections) -> AtomicKvStore | None:
+    try:
+        return connections.app.state_store.open("retries")
+    except BackendUnavailable:
+        raise
+    except ImproperlyConfigured:
+        return None
+
+
 @contextmanager
 def _exclusively(connections: Connections) -> Iterator[Callable[[], None]]:
     """Hold the lock that lets one process at a time retry, if there is a state store. Yield a function that renews it.
 
     Without it, a process could delete the result, or reopen the chord, of a task that another has just retried.
     """
-    try:
-        store = connections.app.state_store.open("retries")
-    except BackendUnavailable:
-        raise
-    except ImproperlyConfigured:
+    store = _state_store(connections)
+    if store is None:
         yield lambda: None
         return
     token = random_id().encode()

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import signal
 import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 
 if sys.platform == "win32":
     from celeriac.system.windows import signals as _side
@@ -39,3 +43,17 @@ def signal_number(name: str | int) -> int:
         if text in {str(int(known)), known_name, known_name.removeprefix("SIG")} - {""}:
             return int(known)
     raise ValueError(f"{name!r} is not a signal of this system; give a name such as SIGTERM, or its number")
+
+
+@contextmanager
+def collect_stop_signals() -> Iterator[list[int]]:
+    """Yield a list that receives SIGINT, SIGTERM and SIGHUP, in place of their handlers. Only the main thread can."""
+    received: list[int] = []
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    with ExitStack() as handlers:
+        for signum in signal.Signals:
+            is_wanted = is_main_thread and signum.name in {"SIGINT", "SIGTERM", "SIGHUP"}
+            if is_wanted and signal.getsignal(signum) != signal.SIG_IGN:  # nohup ignores SIGHUP
+                previous = signal.signal(signum, lambda number, _frame: received.append(number))
+                handlers.callback(signal.signal, signum, previous)
+        yield received

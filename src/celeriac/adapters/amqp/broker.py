@@ -53,6 +53,7 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
     Claim,
+    DeadLetter,
     Delivery,
     Message,
     PeekedMessage,
@@ -444,10 +445,10 @@ class AmqpBroker(Broker):
         return None if held is None else replace(held.message, queue=held.consumer.feed.task_queue)
 
     @shielded
-    def publish_again(self, messages: list[Message]) -> None:
-        """Return messages to their queues and empty the list. After an error, it keeps those that may not be stored."""
+    def publish_again(self, letters: list[DeadLetter]) -> None:
+        """Return failures to their queues and empty the list. After an error, it keeps those that may not be stored."""
         self._check_open()
-        self._copies.publish_again(messages)
+        self._copies.publish_again(letters)
 
     # ---------------------------------------------------------------- used by AmqpAdmin
 

@@ -138,6 +138,11 @@ def follow_copies(lineage: str, messages: Sequence[Message]) -> list[str]:
     return [follow_copy(next(ordinals[message.id]), lineage) for message in messages]
 
 
+def retry_copy(failed_at: float) -> str:
+    """Return the name for the retry of a kept failure. All retries of one failure share a root, so only one runs."""
+    return CopyId(root=f"r{round(failed_at * 1e6)}", nonce=_nonce()).text()
+
+
 def unclaimed_copy(text: str) -> str:
     """Return the id for a copy made without a claim, such as a revived one. If a crash leaves both, both run."""
     return _next_copy_id(parse_copy_id(text), "")

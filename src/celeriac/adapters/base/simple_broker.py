@@ -39,6 +39,7 @@ from celeriac.model.message import (
     Ack,
     Bury,
     Claim,
+    DeadLetter,
     Delivery,
     Message,
     Receipt,
@@ -585,18 +586,18 @@ class SimpleBroker(QueueHooks):
         claim = None if self.stale_receipts([receipt]) else self._claim_of(receipt)
         return None if claim is None else claim.envelope.message
 
-    def publish_again(self, messages: list[Message]) -> None:
-        """Return messages to their queues and empty the list. After an error, it keeps those that may not be stored."""
+    def publish_again(self, letters: list[DeadLetter]) -> None:
+        """Return failures to their queues and empty the list. After an error, it keeps those that may not be stored."""
         with self._calling():
             # Not as new messages, which a system may discard as duplicates of the first ones.
             outgoing = [
-                self._outgoing(Envelope(message, attempts=0, crashes=0, history=0, exchange="", routing_key=""))
-                for message in messages
+                self._outgoing(Envelope(letter.message, attempts=0, crashes=0, history=0, exchange="", routing_key=""))
+                for letter in letters
             ]
             for target, run in itertools.groupby(outgoing, key=lambda each: each[0]):
                 items = [item for _, item in run]
                 self._send(target, items)
-                del messages[: len(items)]
+                del letters[: len(items)]
 
     # ---------------------------------------------------------------- used by SimpleAdmin
 

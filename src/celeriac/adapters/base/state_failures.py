@@ -43,8 +43,8 @@ class FailureSource(Protocol):
         """Return the message of a delivery, or None if it is no longer held."""
         ...
 
-    def publish_again(self, messages: list[Message]) -> None:
-        """Return messages to their queues and empty the list. After an error, it keeps those that may not be stored."""
+    def publish_again(self, letters: list[DeadLetter]) -> None:
+        """Return failures to their queues and empty the list. After an error, it keeps those that may not be stored."""
         ...
 
 
@@ -168,12 +168,12 @@ class StateFailures(BaseFailureStore):
     def revive(self, ids: Sequence[str], until_at: float | None) -> Removed:
         """Publish failures, the oldest first, and then remove those that the broker has accepted."""
         letters, other_ids = self._select(ids, until_at)
-        unsent = [each.message for each in reversed(letters)]
+        unsent = letters[::-1]
         try:
             if unsent:
                 self._broker.publish_again(unsent)
         finally:
-            unsent_ids = {message.id for message in unsent}
+            unsent_ids = {letter.message.id for letter in unsent}
             self._remove([each for each in letters if each.message.id not in unsent_ids])
         return Removed(len(letters), other_ids)
 

@@ -20,7 +20,7 @@ from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
 from celeriac.adapters.amqp.consumer.dispatch import EARLY_S, front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo, DeadLetterQueues, dead_copy
-from celeriac.adapters.amqp.dedupe import Deduplicator, Parent, follow_copies, original_copy
+from celeriac.adapters.amqp.dedupe import Deduplicator, Parent, follow_copies, original_copy, retry_copy
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.header_limit import CONTENT_HEAD, fit_headers
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
@@ -29,7 +29,7 @@ from celeriac.adapters.amqp.topology import AmqpTopology, Route
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.attempts import Cause, after, attempt_of, cause_of
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
-from celeriac.model.message import Message
+from celeriac.model.message import DeadLetter, Message
 from celeriac.model.tolerance import get_converter, refuse_or_warn
 
 _PRIORITY_MAX = 9
@@ -111,18 +111,18 @@ class Republisher:
             items, refusal, lambda: [Route("", entities.queue(messages[at].queue).name) for at in refusal.unsent]
         )
 
-    def publish_again(self, messages: list[Message]) -> None:
-        """Publish messages that were acknowledged, and remove from the list what is stored. Raises as `publish`."""
+    def publish_again(self, letters: list[DeadLetter]) -> None:
+        """Publish kept failures, and remove from the list what is stored. Raises as `publish`."""
         now = time.time()
         # Without priorities, whose mistakes were for the sender to report.
-        addressed = [replace(message, priority=None, eta_at=None) for message in messages]
+        addressed = [replace(letter.message, priority=None, eta_at=None) for letter in letters]
         routes = self._topology.routes(addressed, now)
         try:
-            self._send(list(map(_encode_again, messages, routes)), addressed, now)
+            self._send(list(map(_encode_again, letters, routes)), addressed, now)
         except (Unroutable, Nacked) as exc:
-            messages[:] = [messages[at] for at in exc.unsent]
+            letters[:] = [letters[at] for at in exc.unsent]
             raise
-        messages.clear()
+        letters.clear()
 
     def publish_unconfirmed(self, messages: Sequence[Message], publisher: UnconfirmedPublisher) -> None:
         """Write new messages without waiting for the server. Raises as `publish`, for what is known by then."""
@@ -325,9 +325,10 @@ def _addressed_to_task_queue(held: UnackedDelivery) -> Message:
     return replace(held.message, queue=held.consumer.feed.task_queue, exchange="", routing_key="", priority=None)
 
 
-def _encode_again(message: Message, route: Route) -> Outgoing:
-    """Encode a message as a copy, which any user may publish, under a new root, so that it is not taken for a duplicate."""
-    marks = DeliveryMarks(copy=original_copy())
+def _encode_again(letter: DeadLetter, route: Route) -> Outgoing:
+    """Encode a failure's message as a copy, which any user may publish."""
+    message = letter.message
+    marks = DeliveryMarks(copy=retry_copy(letter.buried_at))
     priority = amqp_priority(message.priority, 0 if route.queue is None else route.queue.max_priority)
     properties, body = encode_message(message, marks, priority=priority)
     return Outgoing(route.exchange, route.routing_key, copy_properties(CONTENT_HEAD + properties, marks), body)
