@@ -12,12 +12,14 @@ from celeriac.client.hidden import hide_in_answer
 from celeriac.client.other_brokers import producer_for
 from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
 from celeriac.control.messages import Reply, Request
+from celeriac.control.revocation import warn_of_unstored_revocation
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
 TIMEOUT_S = 1.0
 """Celery's default reply timeout in seconds. The full time is spent only if a subscribed node does not reply."""
+_REVOCATIONS = frozenset({"revoke", "terminate", "revoke_by_stamped_headers"})
 
 Matcher = str | Callable[[str, str], bool]
 
@@ -153,7 +155,7 @@ class Control:
         """Revoke tasks so that they do not run on any worker.
 
         The revocation is stored, so it also applies to nodes that start later. Without a store for it (RabbitMQ without
-        `state_backend`), only the notified nodes remember it, until they exit.
+        `state_backend`), only the notified nodes remember it, until they exit, and the first call logs a warning.
 
         Args:
             task_id: One task id or a sequence of ids.
@@ -365,6 +367,8 @@ class Control:
     ) -> Request:
         if destination is not None and not isinstance(destination, (str, list, tuple, set, frozenset)):
             raise ValueError(f"destination must be a list of node names, not {destination!r}")
+        if command in _REVOCATIONS and not producer_for(self.app, {"connection": connection}).facts().cancels:
+            warn_of_unstored_revocation()
         names = (destination,) if isinstance(destination, str) else destination
         if pattern is None or names is not None:
             return Request(command, arguments or {}, None if names is None else tuple(names))

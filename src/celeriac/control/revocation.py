@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Sequence
+from functools import cache
 from typing import Literal
 
 from msgspec.structs import replace
@@ -12,6 +14,8 @@ from celeriac.model.message import Message, Record
 from celeriac.model.ports import Backend, Broker, BrokerAdmin
 from celeriac.model.ports.backlog import Change, ScannedMessage
 from celeriac.model.states import READY_STATES
+
+log = logging.getLogger("celeriac.operations")
 
 _STEP_SIZE = 500
 _STEPS_MAX = 10
@@ -62,3 +66,13 @@ def unclaimed_unfinished_ids(admin: BrokerAdmin, backend: Backend, ids: Sequence
         for task_id, record in zip(left, records, strict=True)
         if record is None or record.state not in READY_STATES
     ]
+
+
+@cache
+def warn_of_unstored_revocation() -> None:
+    """Tell the caller, once in a process, what a revocation does on a broker without `facts.cancels`."""
+    log.warning(
+        "Without a state store, a revocation reaches only running workers: a worker that starts later runs the task. "
+        "To store revoked ids, set state_backend to a Redis or SQL database URL.",
+        extra={"action": "revocation_not_stored"},
+    )

@@ -21,7 +21,12 @@ from celeriac.client.journals.views import JournalView, find_journal
 from celeriac.client.producer import MessageProducer
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
-from celeriac.control.revocation import can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
+from celeriac.control.revocation import (
+    can_revoke_waiting,
+    free_lanes,
+    unclaimed_unfinished_ids,
+    warn_of_unstored_revocation,
+)
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
 from celeriac.model.attempts import attempt_of, cause_of
@@ -418,6 +423,8 @@ class TaskOperations:
             raise NotImplementedError(
                 f"the {broker.facts.name} broker supports neither cancellations nor broadcast; set state_backend"
             )
+        if not broker.facts.cancels:
+            warn_of_unstored_revocation()
         begun = self._revoke_durable(ids, terminate=terminate)
         _cancel(broker.admin, ids)
         if broker.bus is not None:

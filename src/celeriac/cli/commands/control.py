@@ -48,7 +48,7 @@ Examples:
 
 \b
 Exit code: 0 success, 1 a node reported an error or a task to terminate is not running, 69 no nodes replied.
-A revocation is stored and applies even if no node replied.
+A revocation is stored and applies even if no node replied. On RabbitMQ, that needs a state store.
 """
 
 
@@ -76,7 +76,7 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
             click.echo(f"{click.style(node, bold=True)}: {text}")
     warn_missing_replies(invocation, received, remote)
     if missed:
-        effect = "It is not revoked." if keeps else "The revocation is stored, so it will not start."
+        effect = "It is not revoked." if keeps else _effect_of_revocation(app)
         raise CommandError(
             f"No worker has terminated {', '.join(missed)}: "
             + ("none that has answered is running it." if received.replies else "none has answered in time."),
@@ -93,6 +93,12 @@ def _reply_text(answer: Any) -> Any:
     """Return the text of a successful reply, or "done" if the reply is empty."""
     found = answer.get("ok", answer) if isinstance(answer, dict) else answer
     return "done" if found is None else found
+
+
+def _effect_of_revocation(app: Celeriac) -> str:
+    if app.producer.facts().cancels:
+        return "The revocation is stored, so the task will not start."
+    return "The revocation is not stored, so the task may still run."
 
 
 def _revoke(
@@ -116,7 +122,7 @@ def _revoke(
     except NotImplementedError as exc:
         raise CommandError(f"{exc}.", NO_REMOTE_CONTROL_HINT, EXIT_CONFIG) from exc
     if not (replies or terminate or remote.wants_json):
-        click.echo("Marked as revoked. No nodes replied; workers that start later will see the revocation.", err=True)
+        click.echo(f"No nodes replied. {_effect_of_revocation(app)}", err=True)
     found = {node: answer for reply in replies or () for node, answer in reply.items()}
     answers = [answer for reply in replies or () for answer in reply.values()]  # two nodes may have one name
     missed = not_terminated(arguments["task_id"], answers) if terminate else ()

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+
 import pytest
 
+from celeriac import Celeriac
+from celeriac.control.revocation import warn_of_unstored_revocation
 from celeriac.exceptions import TaskRevokedError
 from support.reruns import never_rerun
 from support.scenarios.stage import Stage, empty_stage, inspector
 from support.waiting import SCALE, eventually
-from support.workers import folder, jobs, lines
+from support.workers import Site, folder, jobs, lines
 
 __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
@@ -53,6 +57,36 @@ def test_terminate_ends_a_running_task_and_a_new_worker_learns_revocations_by_mi
     doomed = jobs.trace.apply_async(task_id="not-sent-yet")
     with pytest.raises(TaskRevokedError):
         doomed.get(timeout=20 * SCALE)
+
+
+WAYS_TO_REVOKE = {
+    "result": lambda app: app.AsyncResult("a").revoke(),
+    "group": lambda app: app.GroupResult("g", [app.AsyncResult("a")]).revoke(),
+    "control": lambda app: app.control.revoke("a"),
+    "terminate": lambda app: app.operations.tasks.terminate("a", timeout_s=0.01),
+    "stamps": lambda app: app.control.revoke_by_stamped_headers({"customer": "acme"}, timeout=0.01),
+    "broadcast": lambda app: app.control.broadcast("revoke", {"task_id": "a"}),
+}
+WARNING = "a revocation reaches only running workers"
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+def test_the_caller_is_warned_once_if_a_revocation_is_not_stored(rabbit_url, tmp_path, caplog, has_store):
+    backend = f"sqlite:///{tmp_path}/results.db" if has_store else "rpc://"
+    with Celeriac(broker=rabbit_url, backend=backend, set_as_current=False) as app:
+        for way, revoke in WAYS_TO_REVOKE.items():
+            warn_of_unstored_revocation.cache_clear()
+            caplog.clear()
+            revoke(app)
+            revoke(app)
+            assert caplog.text.count(WARNING) == (0 if has_store else 1), way
+
+
+def test_the_command_says_that_a_revocation_is_not_stored(rabbit_url, folder):
+    with closing(Site(folder, broker=rabbit_url)) as site:
+        stderr = site.cli("control", "revoke", "a", "--timeout", "0.1").stderr
+    assert WARNING in stderr
+    assert "the task may still run" in stderr
 
 
 def known_as_revoked(stage: Stage) -> set[str]:
