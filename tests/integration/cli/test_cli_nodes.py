@@ -193,7 +193,7 @@ def test_a_revocation_is_stored_even_if_no_node_replies(celeriac: Program):
     task_id = celeriac("call", "proj.add", "-a", "[1, 1]").stdout.strip()
     done = celeriac("control", "revoke", task_id)
     assert done.returncode == 0
-    assert "Marked as revoked" in done.stderr
+    assert "The revocation is stored" in done.stderr
     assert "revoked" in celeriac("result", task_id).stderr
     bad = celeriac("control", "revoke", task_id, "--signal", "SIGNONSENSE")
     assert bad.returncode == 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from pathlib import Path
 
 from celeriac import Celeriac
 
@@ -12,7 +13,7 @@ app = Celeriac("interrupted")
 
 @app.task(ignore_result=True)
 def charge(order):
-    with open("runs", "a") as runs:
+    with Path("runs").open("a") as runs:
         runs.write(f"{order}\n")
 
 
