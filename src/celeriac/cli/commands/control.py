@@ -96,7 +96,7 @@ def _reply_text(answer: Any) -> Any:
 
 
 def _effect_of_revocation(app: Celeriac) -> str:
-    if app.producer.facts().cancels:
+    if app.operations.servers.broker_facts().cancels:
         return "The revocation is stored, so the task will not start."
     return "The revocation is not stored, so the task may still run."
 
