@@ -332,6 +332,21 @@ def read_ordinal(text: str) -> int:
     return int(parse_copy_id(text).root[1:])
 
 
+@pytest.mark.parametrize("order", [1, -1])
+def test_only_one_of_two_duplicates_runs_however_often_they_are_copied_during_an_outage(order: int) -> None:
+    _, store = make_store()
+    node = Deduplicator(store)
+    store.breaker.is_down = True
+    names = [follow_copy(0, "parent")]
+    for _ in range(3):
+        (name,) = node.copies([(MESSAGE, names[-1])])
+        assert name is not None
+        assert name not in names
+        names.append(name)
+    store.breaker.is_down = False
+    assert node.claim([(MESSAGE, names[-1]), (MESSAGE, follow_copy(0, "parent"))][::order]) == [True, False]
+
+
 def test_without_a_store_every_copy_is_run() -> None:
     deduplicator = Deduplicator(None)
     (copy,) = deduplicator.copies([(MESSAGE, "")])

@@ -30,7 +30,15 @@ from celeriac.control.revocation import (
 from celeriac.history import TaskRun
 from celeriac.history.runs import CAUSE_TEXTS
 from celeriac.model.attempts import attempt_of, cause_of
-from celeriac.model.errors import CeleriacError, DecodeError, InvalidArgument, NotFound, SecurityError, TaskRevokedError
+from celeriac.model.errors import (
+    BrokerUnavailable,
+    CeleriacError,
+    DecodeError,
+    InvalidArgument,
+    NotFound,
+    SecurityError,
+    TaskRevokedError,
+)
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.ids import created_at, is_cut_off, is_derived, one_or_many
 from celeriac.model.inspection import TaskStack
@@ -406,6 +414,7 @@ class TaskOperations:
 
         Raises:
             ValueError: `signal` is not a signal.
+            BrokerUnavailable: The revocation may not be stored. Running workers may have received it.
         """
         app = self._connections.app
         ids = one_or_many(task_id)
@@ -426,17 +435,27 @@ class TaskOperations:
         if not broker.facts.cancels:
             warn_of_unstored_revocation()
         begun = self._revoke_durable(ids, terminate=terminate)
-        _cancel(broker.admin, ids)
-        if broker.bus is not None:
-            send = send or partial(send_request, make_control_channel(app, broker.bus))
-            options: dict[str, object] = {"terminate": terminate, "stored": broker.facts.cancels}
-            if signal is not None:
-                options["signal"] = str(signal)
-            for start in range(0, len(ids), _IDS_PER_REQUEST):
-                send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
+        options: dict[str, object] = {"terminate": terminate, "stored": broker.facts.cancels}
+        if signal is not None:
+            options["signal"] = str(signal)
+        try:
+            _cancel(broker.admin, ids)
+        except BrokerUnavailable:
+            if broker.optional_state is not None:  # the workers go on without the store
+                self._broadcast_revocation(broker, ids, {**options, "stored": False}, send)
+            raise
+        self._broadcast_revocation(broker, ids, options, send)
         if can_revoke_waiting(broker):
             free_lanes(broker, ids)
             self._write_revoked(broker.admin, [task_id for task_id in ids if task_id not in begun])
+
+    def _broadcast_revocation(
+        self, broker: Broker, ids: Sequence[str], options: dict[str, object], send: Callable[[Request], object] | None
+    ) -> None:
+        if broker.bus is not None:
+            send = send or partial(send_request, make_control_channel(self._connections.app, broker.bus))
+            for start in range(0, len(ids), _IDS_PER_REQUEST):
+                send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
 
     def _revoke_durable(self, ids: Sequence[str], *, terminate: bool) -> set[str]:
         """Tell the durable tasks among `ids`, and return those that have begun.

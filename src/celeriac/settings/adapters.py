@@ -247,6 +247,7 @@ def make_broker_at(conf: Settings, address: BrokerAddress) -> Broker:
         options["entities"] = lambda: conf.derived(make_entities)
     if cls.needs_state:
         options["state"] = make_state(conf)
+        options["is_state_optional"] = options["state"] is not None and conf["state_backend"] is None
     conf.warn_once(find_replaced_transport(url))
     return open_broker_class(url, options, class_path)
 

@@ -133,6 +133,7 @@ class AmqpBroker(Broker):
         kv = merged.get("state")
         self._store = None if kv is None else StateStore(kv, self._cluster_id)
         self.state = BrokerState(self._store)
+        self.optional_state = self.state if options.get("is_state_optional") else None
         self.failures = StateFailures.of(self, self._store)
         self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
         self._due_times = DueTimes()
@@ -351,7 +352,9 @@ class AmqpBroker(Broker):
         cancelled: frozenset[str] = frozenset()
         if self.state.has_store:
             try:
-                cancelled = self.state.cancelled([one.message.id for one in held])
+                cancelled = self.state.known_cancelled(
+                    [one.message.id for one in held], (one.message.queue for one in held)
+                )
             except BaseException:
                 with self._table.lock:
                     for one in reversed(held):
@@ -382,7 +385,7 @@ class AmqpBroker(Broker):
         while True:
             asked = queues
             if self.state.has_store:
-                paused = self.state.paused(queues)
+                paused = self.state.known_paused(queues)
                 asked = [queue for queue in queues if queue not in paused]
             held = self._pull.poll(asked, limit) if asked else []
             self._run_pending_work()

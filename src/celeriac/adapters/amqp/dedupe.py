@@ -20,6 +20,9 @@ with the same id and content cannot be told from a leftover of the first.
 Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent that
 runs again publishes them again. Their root derives from the parent (`Deduplicator.lineages`) and is the same each time, which
 makes them copies of one generation: the first that is claimed is run.
+
+While a worker goes on without its store, it can claim nothing. The copies that it makes then keep the identity of what they
+replace (`_alias_of`), so these rules still hold when the store is back. If a crash leaves both, both run.
 """
 
 from __future__ import annotations
@@ -48,6 +51,7 @@ _TRIES_MAX = 8
 """The limit on compare-and-set attempts. Each failure means that another process succeeded."""
 _NONCE_CHARS = 12
 _LINEAGE_CHARS = 16
+_ROOT_CHARS_MAX = 32
 _TEXT = re.compile(r"([A-Za-z0-9._-]{0,32}):([0-9]{1,9}):([A-Za-z0-9._-]{0,32}):([A-Za-z0-9._-]{0,40})")
 
 
@@ -99,7 +103,7 @@ def parse_copy_id(text: str) -> CopyId:
     if found is None:
         return _FIRST
     root, generation, nonce, base = found.groups()
-    return CopyId(root, int(generation), nonce, base)
+    return CopyId(root.partition(".")[0], int(generation), nonce, base)
 
 
 def should_run(recorded: CopyClaim | None, copy: CopyId) -> bool:
@@ -175,6 +179,11 @@ class Deduplicator:
         """Whether duplicates are detected."""
         return self._store is not None
 
+    @property
+    def is_store_down(self) -> bool:
+        """Whether the worker goes on without its store, so that `claim` and `lineages` fail."""
+        return self._store is not None and self._store.breaker.is_down
+
     def claim(self, pairs: Sequence[tuple[Message, str]]) -> list[bool]:
         """Claim (message, copy id) pairs and return whether each one should run. Acknowledge those that should not."""
         store = self._store
@@ -195,6 +204,8 @@ class Deduplicator:
         store = self._store
         if store is None:
             return [_next_copy_id(copy, "") for _, copy in _parse_pairs(pairs)]
+        if self.is_store_down:
+            return [_alias_of(copy) for _, copy in _parse_pairs(pairs)]
         with store.session() as kv:
             return [self._claim_for_copy(kv, _key(store, message, copy), copy) for message, copy in _parse_pairs(pairs)]
 
@@ -264,6 +275,13 @@ def _contention_error(key: str) -> StoreUnavailable:
 
 def _next_copy_id(copy: CopyId, base: str) -> str:
     return CopyId(copy.root, copy.generation + 1, _nonce(), base).text()
+
+
+def _alias_of(copy: CopyId) -> str:
+    """Return a unique name that has the same claim as `copy`, and does not pass for a newly sent message."""
+    root = f"{copy.root}.{_nonce()}"[:_ROOT_CHARS_MAX]
+    base = copy.base if copy.generation else "-"  # `should_run` does not read the base of the first generation
+    return copy._replace(root=root, base=base).text()
 
 
 def _key(store: StateStore, message: Message, copy: CopyId) -> str:

@@ -40,6 +40,7 @@ class BaseBroker(BaseAdapter, Broker):
         self._namespace = state_namespace or store_id
         self._store = None if kv is None else StateStore(kv, self._state_namespace, "broker")
         self.state = BrokerState(self._store)
+        self.optional_state = self.state if options.get("is_state_optional") else None
         if self._store is not None:
             self.bus = KvBus(self._store, parse_seconds_option(options, ("state_polling_interval",), 0.1))
 

@@ -385,13 +385,13 @@ class SimpleBroker(QueueHooks):
         return is_due
 
     def _deliver(self, queues: Sequence[str], limit: int) -> list[Delivery]:
-        """Deliver due messages. While the state store is unavailable, they stay undelivered."""
+        """Deliver due messages. If the state store raises, they stay undelivered."""
         due = self._due(queues, limit)
         if not due:
             return []
-        cancelled = self.state.cancelled([claim.envelope.message.id for claim in due])
+        cancelled = self.state.known_cancelled([claim.envelope.message.id for claim in due], queues)
         redelivered = [claim for claim in due if claim.received.deliveries > 1]
-        if redelivered and self._store is not None:
+        if redelivered and self._store is not None and not self.state.is_down:
             with self._store.session() as kv:
                 counts = kv.get_many([self._runs_key(claim) for claim in redelivered])
             for claim, count in zip(redelivered, counts, strict=True):

@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from celeriac.adapters.base.circuit_breaker import CircuitBreaker
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
-from celeriac.model.ports import AtomicKvStore, Broker, StateBackend
+from celeriac.model.ports import AtomicKvStore, Broker, OptionalState, StateBackend
+from celeriac.runtime.recent import RecentSet
 
 CANCEL_KEEP_S = 366 * 86400.0
 """How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
@@ -22,6 +24,8 @@ _SEEN_KEEP_S = 86400.0
 """The minimum time to keep a cancellation after a delivery, since the message returns whenever its consumer crashes."""
 _PAUSE_CACHE_S = 1.0
 """Seconds for which the set of paused queues is cached."""
+_REVOKED_MAX = 50_000
+"""The number of broadcast revocations that a worker remembers for an outage."""
 _AMQP_NOTICE = (
     "no state_backend is set: as with Celery, a revocation reaches only running workers and is lost when they exit; "
     "queues cannot be paused; failed tasks are not kept; "
@@ -61,9 +65,11 @@ class StateStore:
         self._is_open = False
         self._broker: Broker | None = None
         self.can_keep_failures = backend.make_broker is not None
+        self.breaker = CircuitBreaker(self._probe)
 
     def close(self) -> None:
         """Close the store; the next use reopens it. Idempotent."""
+        self.breaker.close()
         with self._opening:
             if self._is_open:
                 self._is_open = False
@@ -83,11 +89,8 @@ class StateStore:
     def session(self) -> Iterator[AtomicKvStore]:
         """Yield the opened store. Raises StoreUnavailable, StoreRejected or StoreMisconfigured."""
         try:
-            with self._opening:
-                if not self._is_open:
-                    self._backend.open()
-                    self._is_open = True
-            yield self._backend.kv
+            self.breaker.check()
+            yield self._open_kv()
         except STORE_ERRORS as exc:
             raise _wrap_error(exc, type(exc)) from exc
         except BackendUnavailable as exc:
@@ -96,6 +99,16 @@ class StateStore:
             raise _wrap_error(exc, StoreRejected) from exc
         except BackendMisconfigured as exc:
             raise _wrap_error(exc, StoreMisconfigured) from exc
+
+    def _open_kv(self) -> AtomicKvStore:
+        with self._opening:
+            if not self._is_open:
+                self._backend.open()
+                self._is_open = True
+        return self._backend.kv
+
+    def _probe(self) -> None:
+        self._open_kv().get_many([f"{self._prefix}:probe"])
 
     @contextmanager
     def as_broker(self) -> Iterator[Broker]:
@@ -123,7 +136,7 @@ def _wrap_error(exc: Exception, kind: type[Exception]) -> Exception:
     return kind(f"the state store (state_backend): {exc}")
 
 
-class BrokerState:
+class BrokerState(OptionalState):
     """Access to cancellations and pauses. Thread-safe.
 
     Args:
@@ -134,6 +147,9 @@ class BrokerState:
         self._store = store
         self._paused: dict[str, tuple[float, bool]] = {}
         """Per queue, the monotonic expiry of the cached pause state, and that state."""
+        self._revoked_ids = RecentSet[str](_REVOKED_MAX)
+        self._unstored_ids: set[str] = set()
+        """Cancellations that an outage has kept from the store."""
 
     @property
     def has_store(self) -> bool:
@@ -149,6 +165,55 @@ class BrokerState:
     def notices(self) -> list[str]:
         """Return the notices to show when a worker on RabbitMQ starts."""
         return [] if self.has_store else [_AMQP_NOTICE]
+
+    # ---------------------------------------------------------------- outages
+
+    @property
+    def is_down(self) -> bool:
+        """See `OptionalState.is_down`."""
+        return self._store is not None and self._store.breaker.is_down
+
+    def tolerate_outages(self) -> None:
+        """See `OptionalState.tolerate_outages`."""
+        if self._store is not None:
+            self._store.breaker.is_enabled = True
+
+    def confirm_outage(self) -> bool:
+        """See `OptionalState.confirm_outage`."""
+        return self._store is not None and self._store.breaker.confirm_outage()
+
+    def note_revoked(self, ids: Sequence[str]) -> None:
+        """See `OptionalState.note_revoked`."""
+        self._revoked_ids.update(ids)
+
+    def known_cancelled(self, ids: Sequence[str], queues: Iterable[str]) -> frozenset[str]:
+        """Return the cancelled ids among deliveries from `queues`. During an outage, those are the broadcast ones.
+
+        Raises StoreUnavailable if the outage is not tolerated, or it was never read whether the queues are paused.
+        """
+        try:
+            if self._unstored_ids and not self.is_down:
+                unstored_ids = list(self._unstored_ids)
+                self.cancel(unstored_ids, _SEEN_KEEP_S)
+                self._unstored_ids.difference_update(unstored_ids)
+            return self.seen(ids).cancelled
+        except StoreUnavailable:
+            if not self.confirm_outage() or any(queue not in self._paused for queue in queues):
+                raise
+        return frozenset(task_id for task_id in ids if task_id in self._revoked_ids)
+
+    def known_paused(self, queues: Sequence[str]) -> frozenset[str]:
+        """Return the queues not to take from. During an outage, those were last read as paused, or never read.
+
+        Raises StoreUnavailable if the outage is not tolerated.
+        """
+        try:
+            return self.paused(queues)
+        except StoreUnavailable:
+            if not self.confirm_outage():
+                raise
+        active = {queue for queue, (_, is_paused) in self._paused.copy().items() if not is_paused}
+        return frozenset(queues) - active
 
     # ---------------------------------------------------------------- lookups
 
@@ -184,7 +249,7 @@ class BrokerState:
     def is_paused(self, queue: str) -> bool:
         """Return whether a queue is paused, from a cache up to a second old, or older while the store is unavailable.
 
-        Raises StoreUnavailable if the store is unavailable and nothing is cached.
+        Raises as `known_paused` if nothing is cached.
         """
         if self._store is None:
             return False
@@ -192,7 +257,7 @@ class BrokerState:
         if was is not None and time.monotonic() < until:
             return was
         try:
-            return queue in self.paused((queue,))
+            return queue in self.known_paused((queue,))
         except StoreUnavailable:
             if was is None:
                 raise
@@ -209,16 +274,22 @@ class BrokerState:
     def cancel(self, ids: Sequence[str], keep_s: float) -> None:
         """Mark tasks as cancelled for a year, or for `keep_s` seconds (at least a day) after their delivery.
 
-        Does nothing without a store. After StoreUnavailable, some of the tasks may be marked.
+        Does nothing without a store. After StoreUnavailable, some of the tasks may be marked. A worker that tolerates
+        the outage marks them all at its first claim afterwards.
         """
         store = self._store
         if store is None:
             return
         names = [store.key("cancelled", each) for each in ids]
         value = repr(float(keep_s)).encode("ascii")
-        with store.session() as kv:
-            for name in names:
-                kv.set(name, value, max(keep_s, CANCEL_KEEP_S))
+        try:
+            with store.session() as kv:
+                for name in names:
+                    kv.set(name, value, max(keep_s, CANCEL_KEEP_S))
+        except StoreUnavailable:
+            if self.confirm_outage():
+                self._unstored_ids.update(ids)
+            raise
 
     def pause(self, queue: str, paused: bool) -> None:
         """Pause or resume a queue. Raises StoreUnavailable, or StoreRejected for a pause without a store."""

@@ -26,6 +26,7 @@ from celeriac.model.ports.bus import Bus, Subscription
 from celeriac.model.ports.chords import ChordStore
 from celeriac.model.ports.failures import FailureStore
 from celeriac.model.ports.lanes import Lanes
+from celeriac.model.ports.optional_state import OptionalState
 from celeriac.model.ports.serializer import Serializer
 from celeriac.model.ports.stores import AtomicKvStore, BlobStore, KeyRange, KvStore, SortedStore
 from celeriac.model.ports.topology import Topology
@@ -47,6 +48,7 @@ __all__ = [
     "KeyRange",
     "KvStore",
     "Lanes",
+    "OptionalState",
     "ResultWaits",
     "ResultWatch",
     "Serializer",

@@ -23,6 +23,7 @@ from celeriac.model.ports.backlog import Backlog
 from celeriac.model.ports.bus import Bus
 from celeriac.model.ports.failures import FailureStore
 from celeriac.model.ports.lanes import Lanes
+from celeriac.model.ports.optional_state import OptionalState
 from celeriac.model.ports.topology import Topology
 from celeriac.model.ports.transactions import Transactions
 from celeriac.model.ports.transfer import BrokerTransfer
@@ -71,6 +72,8 @@ class Broker(StoreAdapter):
     """Keeps failed tasks. A broker without it never receives `Bury.failed`, `Bury.error` or `Bury.message`."""
     lanes: Lanes | None = None
     """Keeps each message in its `Message.lane`. Present exactly if ``facts.lanes`` is ``ordered``."""
+    optional_state: OptionalState | None = None
+    """Lets a worker go on without the state store. Present only with the option ``is_state_optional``."""
     topology: Topology | None = None
     """Declares queues, and binds them to exchanges."""
     transactions: Transactions | None = None

@@ -289,8 +289,10 @@ class CommandHandlers:
         signal_number(arguments["signal"])
         begun = self._revoke_durable(() if arguments["stored"] else ids, set(ids), arguments["terminate"], snapshot)
         if not arguments["stored"]:
-            self._cancel_in_store(ids, begun, snapshot)
-            self._post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
+            try:
+                self._cancel_in_store(ids, begun, snapshot)
+            finally:  # this node obeys also while the store is down
+                self._post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
         self._note_revoked(ids)
         if not arguments["terminate"]:
             return {"ok": f"tasks {set(ids)} flagged as revoked"}

@@ -14,6 +14,7 @@ from celeriac.core.engine.events import TasksCancelled
 from celeriac.core.engine.state import EngineState
 from celeriac.model.errors import CeleriacError
 from celeriac.model.message import Message
+from celeriac.model.ports import OptionalState
 from celeriac.runtime.recent import RecentSet
 from celeriac.wire.protocol2 import decode_stamps
 
@@ -61,9 +62,11 @@ class RevokedTasks:
 
     Args:
         keeps_ids: Whether to remember ids as well as stamps, because no store does.
+        store: The store that keeps the ids, if the node goes on during its outages.
     """
 
-    def __init__(self, keeps_ids: bool) -> None:
+    def __init__(self, keeps_ids: bool, store: OptionalState | None = None) -> None:
+        self._store = store
         self._stamps = RevokedStamps()
         self._keeps_ids = keeps_ids
         self._ids = RecentSet[str](IDS_MAX)
@@ -80,6 +83,8 @@ class RevokedTasks:
         if self._keeps_ids:
             self.any = True
             self._ids.update(event.ids)
+        elif self._store is not None:
+            self._store.note_revoked(event.ids)
         return event
 
     def covers(self, message: Message) -> bool:

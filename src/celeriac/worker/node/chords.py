@@ -35,6 +35,10 @@ class PendingHeaderResults:
         self._uncounted.setdefault(part.group_id, []).append((receipt, part))
         self.is_due = True
 
+    def uncounted(self) -> set[Receipt | None]:
+        """Return the receipts whose settlements need `before_commit`."""
+        return self._refused.union(receipt for queued in self._uncounted.values() for receipt, _ in queued)
+
     def try_count(self) -> None:
         """Count the queued results now. If the store is unavailable, the next commit counts them."""
         with suppress(BackendUnavailable):

@@ -8,7 +8,7 @@ The node calls `BrokerConsumer.step` once `BrokerConsumer.due_at` has come. The 
    A lone acknowledgement leaves that to a listener that claims by itself.
 
 While the broker is unavailable, settlements are kept, and steps are retried with backoff. Stale settlements are dropped
-and logged.
+and logged. While a broker's `optional_state` is down, only the settlements that need it wait (`DeferredOutcomes`).
 """
 
 from __future__ import annotations
@@ -43,11 +43,13 @@ from celeriac.model.message import (
 from celeriac.model.ports import (
     Broker,
     Clock,
+    OptionalState,
     Wakeups,
 )
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Commit, Committer, ErrorReporter, log_dropped
+from celeriac.worker.node.deferred import DeferredOutcomes
 
 log = logging.getLogger("celeriac.worker")
 
@@ -91,6 +93,8 @@ _LAST_COMMIT_S = 4.0  # less than the main process waits beyond the grace period
 _LAST_COMMIT_PAUSE_S = 0.05
 _REJECTED_RETRY_S = 1.0
 """Seconds between retries of settlements that the store rejects while accepting others."""
+_DEFERRED_CHECK_S = 0.25
+"""Seconds between looks at whether the result store is back."""
 _LOGGED_REJECTIONS_MAX = 100
 _WAITING_MAX = 1000
 """With this many settlements waiting for room in full queues, the node takes only messages that make room there."""
@@ -145,6 +149,10 @@ class BrokerConsumer:
         self._rejected: Sequence[Settlement] = ()
         """Settlements that the store rejects, or whose follow-ups wait for room in a queue. Their messages stay leased."""
         self._rejected_retry_at = inf
+        self._optional_state = broker.optional_state
+        self._deferred = DeferredOutcomes(broker.facts, report)
+        self._is_deferring = False
+        """Whether the result store was down when the current step began."""
         self._logged_rejections: deque[str] = deque(maxlen=_LOGGED_REJECTIONS_MAX)
         self._confirm: set[Receipt] = set()
         """Receipts of at-most-once tasks, which start only after their acknowledgement is committed."""
@@ -189,7 +197,12 @@ class BrokerConsumer:
     @property
     def pending(self) -> int:
         """The number of settlements not yet committed."""
-        return len(self._pending) + len(self._rejected)
+        return len(self._pending) + len(self._rejected) + len(self._deferred.settlements)
+
+    @property
+    def is_store_down(self) -> bool:
+        """Whether the node goes on without its result store, and must not wait for a request to it."""
+        return self._optional_state is not None and self._optional_state.is_down
 
     @property
     def has_outcomes(self) -> bool:
@@ -198,9 +211,8 @@ class BrokerConsumer:
 
     def status(self) -> ConsumerStatus:
         """Return what the consumer is doing. This may be called from any thread."""
-        return ConsumerStatus(
-            self._all_queues, self._open_request > 0, self._delivered_at, is_connected=not self._retry_at
-        )
+        is_connected = not (self._retry_at or self._deferred.settlements)
+        return ConsumerStatus(self._all_queues, self._open_request > 0, self._delivered_at, is_connected=is_connected)
 
     # ---------------------------------------------------------------- what the node asks for
 
@@ -250,6 +262,11 @@ class BrokerConsumer:
         stale = tuple(self._broker.record_start(asked))
         return Committed(done=tuple(receipt for receipt in asked if receipt not in stale), stale=stale)
 
+    def count_chords(self) -> None:
+        """Count the header results that children have left to the node now, if the store is available."""
+        if self.chords is not None and not self.is_store_down:
+            self.chords.try_count()
+
     def drop_confirmable(self) -> None:
         """Clear the demand and drop uncommitted settlements that await confirmation.
 
@@ -268,7 +285,8 @@ class BrokerConsumer:
         while self.pending and self._clock.monotonic() < deadline:
             time.sleep(_LAST_COMMIT_PAUSE_S)
             self.step()
-        log_dropped([*self._rejected, *self._pending], "the worker stopped before the outcome could be stored")
+        uncommitted = [*self._rejected, *self._deferred.settlements, *self._pending]
+        log_dropped(uncommitted, "the worker stopped before the outcome could be stored")
 
     def on_wakeup(self) -> None:
         """Handle a readable wakeup descriptor."""
@@ -298,6 +316,8 @@ class BrokerConsumer:
             return events
         if now >= self._rejected_retry_at:
             self._retry_rejected()
+        if self._optional_state is not None:
+            self._defer_or_resume(self._optional_state)
         try:
             if self._state is not QueueState.BUSY and now >= self._poll_at:
                 self._poll(now)
@@ -305,8 +325,11 @@ class BrokerConsumer:
             if self._pending or claim is not None:
                 self._commit_and_claim(claim, now, events)
         except UNAVAILABLE_ERRORS as exc:
-            self._back_off(now, exc)
-        if self._rejected or self._queues is not self._all_queues:
+            if self._has_store_gone_down():
+                self._state = QueueState.BUSY  # the next step goes on without it
+            else:
+                self._back_off(now, exc)
+        if self._rejected or self._is_deferring or self._queues is not self._all_queues:
             usable = self._usable_queues()
             if usable != self._queues:
                 self._switch_queues(usable)
@@ -343,6 +366,9 @@ class BrokerConsumer:
             due_at = self._poll_at
         else:
             due_at = 0.0
+        if self._deferred.settlements:
+            pause_s = _DEFERRED_CHECK_S if self._is_deferring else 0.0
+            due_at = min(due_at, self._clock.monotonic() + pause_s)
         self.due_at = max(self._retry_at, min(due_at, self._rejected_retry_at))
 
     def _step_soon(self) -> None:
@@ -353,7 +379,7 @@ class BrokerConsumer:
 
     def _commit(self, claim: Claim | None, events: list[ConsumerEvent]) -> Sequence[Delivery]:
         """Commit the pending settlements and return what `claim` has delivered. Raises one of `UNAVAILABLE_ERRORS`."""
-        if self.chords is not None and self.chords.is_due:
+        if self.chords is not None and self.chords.is_due and not self._is_deferring:
             self.chords.before_commit(self._pending)
         commit = self._committer.commit(self._pending, claim)
         if self._confirm or commit.settled.stale:
@@ -396,6 +422,8 @@ class BrokerConsumer:
 
     def _usable_queues(self) -> tuple[str, ...]:
         """Return the queues to claim from, so that the node does not collect outcomes without limit."""
+        if self._deferred.is_full:
+            return ()
         if len(self._rejected) < _WAITING_MAX:
             return self._all_queues
         full = self._committer.full_queues(self._rejected)
@@ -512,6 +540,19 @@ class BrokerConsumer:
             self.wakeups.listen(())
 
     # ---------------------------------------------------------------- outages
+
+    def _defer_or_resume(self, store: OptionalState) -> None:
+        """Set aside the pending settlements that need the store while it is down, and bring some back once it is up."""
+        self._is_deferring = store.is_down
+        if self._is_deferring and self._pending:
+            uncounted = () if self.chords is None else self.chords.uncounted()
+            self._pending = self._deferred.set_aside(self._pending, uncounted)
+        elif not self._is_deferring and self._deferred.settlements:
+            self._pending[:0] = self._deferred.pop_batch()
+
+    def _has_store_gone_down(self) -> bool:
+        """Return whether a new outage of the result store explains the error of this step."""
+        return self._optional_state is not None and not self._is_deferring and self._optional_state.confirm_outage()
 
     def _back_off(self, now: float, exc: Exception) -> None:
         if isinstance(exc, SchemaTooNew):

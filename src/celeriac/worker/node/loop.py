@@ -122,7 +122,7 @@ class Node:
             lambda: LogThrottle(1, _MEMORY_WARNING_INTERVAL_S)
         )
         self._control_requests: list[ControlRequest] = []
-        self._revoked = RevokedTasks(keeps_ids=not context.broker.facts.cancels)
+        self._revoked = RevokedTasks(keeps_ids=not context.broker.facts.cancels, store=context.broker.optional_state)
 
     def status(self) -> NodeStatus | None:
         """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
@@ -377,8 +377,7 @@ class Node:
             events.append(self._finished(child, in_flight.get(frame.seq), frame))
         elif isinstance(frame, ReturnedFrame):
             self._observers.returned(frame.seqs)
-            if self._consumer.chords is not None:
-                self._consumer.chords.try_count()  # before a returned job can be counted by another child
+            self._consumer.count_chords()  # before a returned job can be counted by another child
             events.append(ev.JobsReturned(child, frame.seqs))
         elif isinstance(frame, RecordFrame):
             self._records.append(frame.record)
@@ -454,8 +453,7 @@ class Node:
                     events,
                 )
                 self._observers.child_lost(gone, finished={outcome.seq for outcome in _outcomes_in(events)})
-                if self._consumer.chords is not None:
-                    self._consumer.chords.try_count()  # before its other jobs can be counted by another child
+                self._consumer.count_chords()  # before its other jobs can be counted by another child
                 events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
                 events += self._start_failures.on_died(self._state, gone.child, gone.status)
             else:
@@ -620,7 +618,7 @@ class Node:
         ended = {record.id for outcome in _outcomes_in(events) for record in outcome.records}
         records = [record for record in self._records if record.id not in ended or record.state != STARTED]
         self._records = []
-        if self._context.backend is None or not records:
+        if self._context.backend is None or not records or self._consumer.is_store_down:
             return
         try:
             self._context.backend.write(records)

@@ -14,7 +14,7 @@ from math import inf
 from celeriac.control.limit_table import LimitTable
 from celeriac.core.engine.events import PausesChanged
 from celeriac.logs.errors import log_server_error
-from celeriac.model.ports import StateBackend
+from celeriac.model.ports import OptionalState, StateBackend
 from celeriac.runtime.throttle import LogOnce
 
 _CHECK_S = 5.0
@@ -22,9 +22,15 @@ _FRESH_S = 1.0
 
 
 class PauseWatch:
-    """The paused tasks in `store`, which need not be open. `post` passes an event to the node. Thread-safe."""
+    """The paused tasks in `store`, which need not be open. `post` passes an event to the node. Thread-safe.
 
-    def __init__(self, store: StateBackend, post: Callable[[PausesChanged], object]) -> None:
+    The node goes on during an outage of the broker's `optional_state` only once the pauses have been read.
+    """
+
+    def __init__(
+        self, store: StateBackend, post: Callable[[PausesChanged], object], optional_state: OptionalState | None
+    ) -> None:
+        self._optional_state = optional_state
         self._store = store
         self._post = post
         self._lock = threading.Lock()
@@ -49,6 +55,8 @@ class PauseWatch:
             if paused != self._paused:
                 self._paused = paused
                 self._post(PausesChanged(paused))
+            if self._optional_state is not None:
+                self._optional_state.tolerate_outages()
             return True
 
     def read_if_stale(self) -> bool:

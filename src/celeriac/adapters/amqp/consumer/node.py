@@ -418,7 +418,7 @@ class NodeConsumer:
         self._pauses_at = time.monotonic() + _INTERVAL_S
         before = self.push.paused
         suspended = {queue for queue in self.queues if time.monotonic() < self._suspended_until.get(queue, 0.0)}
-        self.push.paused = self._state.paused(self.queues) | suspended
+        self.push.paused = self._state.known_paused(self.queues) | suspended
         if self.push.paused:
             self._settler.release_unwanted(self.push.take_surplus(sorted(self.push.paused)))
         if before - self.push.paused:

@@ -69,6 +69,8 @@ class HoldRelay:
         self._declarer = Declarer(connection)
         self.missing: list[UnackedDelivery] = []
         """Deliveries whose previous owners are not consuming their hold queues at present."""
+        self._unclaimed: list[tuple[Disposition, UnackedDelivery]] = []
+        """Pending work that waits for the state store to come back."""
 
     # ---------------------------------------------------------------- pending server operations
 
@@ -79,10 +81,17 @@ class HoldRelay:
         items stay pending.
         """
         pending_work = self._dispatcher.pending_work
+        if self._unclaimed and not self._deduplicator.is_store_down:
+            with self._table.lock:
+                pending_work.extendleft(reversed(self._unclaimed))
+                self._unclaimed = []
         while pending_work:
             with self._working, self._table.lock:
                 batch = [pending_work.popleft() for _ in range(min(len(pending_work), self._batch))]
                 batch = [(disposition, held) for disposition, held in batch if self._table.held.get(held.key) is held]
+                if self._deduplicator.is_store_down:
+                    self._unclaimed += [(disposition, held) for disposition, held in batch if held.needs_claim]
+                    batch = [(disposition, held) for disposition, held in batch if not held.needs_claim]
             try:
                 self._work(batch)
             except BaseException as exc:

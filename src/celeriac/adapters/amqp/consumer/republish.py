@@ -20,7 +20,14 @@ from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
 from celeriac.adapters.amqp.consumer.dispatch import EARLY_S, front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo, DeadLetterQueues, dead_copy
-from celeriac.adapters.amqp.dedupe import Deduplicator, Parent, follow_copies, original_copy, retry_copy
+from celeriac.adapters.amqp.dedupe import (
+    Deduplicator,
+    Parent,
+    follow_copies,
+    is_original_copy,
+    original_copy,
+    retry_copy,
+)
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.header_limit import CONTENT_HEAD, fit_headers
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
@@ -30,6 +37,7 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.attempts import Cause, after, attempt_of, cause_of
 from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac.model.message import DeadLetter, Message
+from celeriac.model.ticks import read_tick_headers
 from celeriac.model.tolerance import get_converter, refuse_or_warn
 
 _PRIORITY_MAX = 9
@@ -226,6 +234,9 @@ class Republisher:
 
     def _move(self, moves: Sequence[CopyRequest]) -> list[CopyResult]:
         names = self.copy_ids(moves)
+        for at, move in enumerate(moves):
+            if not (move.cause or move.crashes) and self.returns_as_new(move.held):
+                names[at] = original_copy()
         results = [CopyResult.SUPERSEDED if name is None else CopyResult.STORED for name in names]
         try:
             self.send(moves, names)
@@ -240,6 +251,14 @@ class Republisher:
         # The sender of an early message may be Celery, which records nothing.
         self._delayed_ids.add([move.held.message for move in moves if move.only_delays])
         return results
+
+    def returns_as_new(self, delivery: UnackedDelivery) -> bool:
+        """Return whether an unstarted delivery goes back as a new message, because any other would wait for the store."""
+        if not self._deduplicator.is_store_down or delivery.consumer.feed.is_single_active:
+            return False
+        is_original = not delivery.marks.copy or is_original_copy(delivery.marks.copy)
+        is_periodic = read_tick_headers(delivery.message.headers).mark is not None  # its run needs the store
+        return is_original and not (delivery.history or delivery.needs_claim or is_periodic)
 
     def copy_ids(self, moves: Sequence[CopyRequest]) -> list[str | None]:
         """Return the id of each copy, or None for a copy that must not be made. Raises StoreUnavailable."""
@@ -279,7 +298,7 @@ class Republisher:
             return dead_copy(task_queue, held.header, message.body, move.death_info, self._dead_keep_s, message.routing)
         history = after(held.history, move.cause)
         marks = DeliveryMarks(
-            attempts=held.attempt,
+            attempts=0 if is_original_copy(name) else held.attempt,
             crashes=move.crashes,
             running=move.running,
             copy=name,

@@ -185,7 +185,7 @@ class AmqpSettler:
                 self._rejections.forward(held)
             if held in rejected and not self._rejections.needs_dead_letter(held):
                 done.append(held)
-            elif _is_unchanged(held, verdict) and _keeps_place(held):
+            elif _is_unchanged(held, verdict) and _keeps_place(held) and not self._copies.returns_as_new(held):
                 back.append(held)
             else:
                 has_backlog = held.consumer.feed.task_queue in self._table.backlogs

@@ -1,0 +1,65 @@
+"""The outcomes that wait for the result store, while the node goes on with tasks that need nothing from it."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+
+from celeriac.model.facts import BrokerFacts
+from celeriac.model.message import Bury, Receipt, Settlement
+from celeriac.worker.node.committer import ErrorReporter
+
+_COUNT_MAX = 10_000
+_RENEWED_COUNT_MAX = 1000
+"""The limit on a broker where the lease of each message costs requests."""
+_BYTES_MAX = 64 << 20
+_BATCH_SIZE = 500
+
+
+class DeferredOutcomes:
+    """Settlements that are set aside during an outage. Their messages stay leased."""
+
+    def __init__(self, facts: BrokerFacts, report: ErrorReporter) -> None:
+        self.settlements: list[Settlement] = []
+        self._report = report
+        self._count_max = _COUNT_MAX if facts.lease == "connection" else _RENEWED_COUNT_MAX
+        self._size_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the node has to stop taking messages."""
+        return len(self.settlements) >= self._count_max or self._size_bytes >= _BYTES_MAX
+
+    def set_aside(self, settlements: Sequence[Settlement], uncounted: Container[Receipt | None]) -> list[Settlement]:
+        """Keep the settlements that need the store, as do the `uncounted` members of chords. Return the others."""
+        was_full = self.is_full
+        others: list[Settlement] = []
+        for settlement in settlements:
+            if _needs_store(settlement) or settlement.receipt in uncounted:
+                self.settlements.append(settlement)
+                self._size_bytes += _size_bytes(settlement)
+            else:
+                others.append(settlement)
+        if self.is_full and not was_full:
+            text = f"{len(self.settlements):,} outcomes wait for the result store; taking no tasks until it answers"
+            self._report("too_many_outcomes", text)
+        return others
+
+    def pop_batch(self) -> list[Settlement]:
+        """Remove and return the oldest settlements, for one commit."""
+        batch = self.settlements[:_BATCH_SIZE]
+        del self.settlements[:_BATCH_SIZE]
+        self._size_bytes -= sum(map(_size_bytes, batch))
+        return batch
+
+
+def _needs_store(settlement: Settlement) -> bool:
+    verdict = settlement.verdict
+    if settlement.records or (isinstance(verdict, Bury) and verdict.failed):
+        return True
+    # Without a receipt, follow-ups are published as new messages, and the broker has nothing to recover them from.
+    return bool(settlement.follow_ups) and settlement.receipt is not None
+
+
+def _size_bytes(settlement: Settlement) -> int:
+    records_bytes = sum(len(record.payload) for record in settlement.records)
+    return records_bytes + sum(len(message.body) for message in settlement.follow_ups)

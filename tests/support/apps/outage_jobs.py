@@ -1,0 +1,38 @@
+"""Tasks that note each run in the file `runs`, with and without a need for the result store."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from pathlib import Path
+
+from celeriac import Celeriac
+
+app = Celeriac("outage")
+app.conf.update(json.loads(os.environ["OUTAGE_SETTINGS"]))
+
+
+@app.task(ignore_result=True)
+def note(name):
+    with Path("runs").open("a") as runs:
+        runs.write(f"{name}\n")
+
+
+@app.task(track_started=True)
+def answer(name, size=1):
+    note(name)
+    return name * size
+
+
+@app.task(ignore_result=True)
+def fail(name):
+    note(name)
+    raise KeyError(name)
+
+
+@app.task(ignore_result=True)
+def hold(name):
+    note(name)
+    while not Path(f"{name}.go").exists():
+        time.sleep(0.02)
