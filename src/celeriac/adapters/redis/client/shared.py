@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -125,7 +126,8 @@ class SharedRedisConnection:
     @shielded
     def close(self) -> None:
         """Close the connection; the next use opens it again. Idempotent."""
-        self._lock.run(self.address.timeout_s, self.conn.close)
+        with suppress(StoreUnavailable):  # another thread waits for a silent server, and disconnects at its timeout
+            self._lock.run(self.address.timeout_s, self.conn.close)
 
     def reset_after_fork(self) -> None:
         """Drop the parent's lock and socket in a forked child. Runs automatically after a fork."""
