@@ -8,7 +8,6 @@ from collections import Counter
 from contextlib import ExitStack, closing
 
 import pytest
-import redis
 
 from celeriac import Celeriac, chord
 from celeriac.model.errors import BrokerUnavailable
@@ -68,13 +67,7 @@ def run(site, name, task="note"):
 
 
 def start(site, *options):
-    """Start a worker, and wait until it has read the pauses and run a task."""
-    with (
-        redis.from_url(site.app.conf.result_backend, socket_timeout=WAIT_S, encoding_errors="replace") as client,
-        client.monitor() as monitor,
-    ):
-        site.start_worker(*options)
-        next(request for request in monitor.listen() if ":paused:celery" in request["command"])
+    site.start_worker(*options)
     assert call(site, "answer", "first").delay().get(WAIT_S) == "first"
 
 

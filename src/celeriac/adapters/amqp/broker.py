@@ -339,9 +339,7 @@ class AmqpBroker(Broker):
         cancelled: frozenset[str] = frozenset()
         if self.state.has_store:
             try:
-                cancelled = self.state.known_cancelled(
-                    [one.message.id for one in held], (one.message.queue for one in held)
-                )
+                cancelled = self.state.known_cancelled([one.message.id for one in held])
             except BaseException:
                 with self._table.lock:
                     for one in reversed(held):

@@ -389,7 +389,7 @@ class SimpleBroker(QueueHooks):
         due = self._due(queues, limit)
         if not due:
             return []
-        cancelled = self.state.known_cancelled([claim.envelope.message.id for claim in due], queues)
+        cancelled = self.state.known_cancelled([claim.envelope.message.id for claim in due])
         redelivered = [claim for claim in due if claim.received.deliveries > 1]
         if redelivered and self._store is not None and not self.state.is_down:
             with self._store.session() as kv:

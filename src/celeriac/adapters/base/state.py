@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -186,10 +186,10 @@ class BrokerState(OptionalState):
         """See `OptionalState.note_revoked`."""
         self._revoked_ids.update(ids)
 
-    def known_cancelled(self, ids: Sequence[str], queues: Iterable[str]) -> frozenset[str]:
-        """Return the cancelled ids among deliveries from `queues`. During an outage, those are the broadcast ones.
+    def known_cancelled(self, ids: Sequence[str]) -> frozenset[str]:
+        """Return the cancelled ids among `ids`. During an outage, those are the broadcast ones.
 
-        Raises StoreUnavailable if the outage is not tolerated, or it was never read whether the queues are paused.
+        Raises StoreUnavailable if the outage is not tolerated.
         """
         try:
             if self._unstored_ids and not self.is_down:
@@ -198,7 +198,7 @@ class BrokerState(OptionalState):
                 self._unstored_ids.difference_update(unstored_ids)
             return self.seen(ids).cancelled
         except StoreUnavailable:
-            if not self.confirm_outage() or any(queue not in self._paused for queue in queues):
+            if not self.confirm_outage():
                 raise
         return frozenset(task_id for task_id in ids if task_id in self._revoked_ids)
 
