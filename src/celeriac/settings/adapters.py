@@ -257,6 +257,7 @@ def make_broker_at(conf: Settings, address: BrokerAddress) -> Broker:
         options["state"] = make_state(conf)
         if conf["state_namespace"] and _has_own_queues(conf, address):
             options["state_namespace"] = conf["state_namespace"]
+        options["is_state_optional"] = options["state"] is not None and conf["state_backend"] is None
     conf.warn_once(find_replaced_transport(url))
     return open_broker_class(url, options, class_path)
 

@@ -51,6 +51,7 @@ from celeriac.model.errors import BrokerUnavailable
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import (
     Claim,
+    DeadLetter,
     Delivery,
     Message,
     PeekedMessage,
@@ -128,6 +129,7 @@ class AmqpBroker(Broker):
         kv = merged.get("state")
         self._store = None if kv is None else StateStore(kv, self, "amqp", options.get("state_namespace"))
         self.state = BrokerState(self._store)
+        self.optional_state = self.state if options.get("is_state_optional") else None
         self.failures = StateFailures.of(self, self._store)
         self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
         self._due_times = DueTimes()
@@ -351,7 +353,7 @@ class AmqpBroker(Broker):
         cancelled: frozenset[str] = frozenset()
         if self.state.has_store:
             try:
-                cancelled = self.state.cancelled([one.message.id for one in held])
+                cancelled = self.state.known_cancelled([one.message.id for one in held])
             except BaseException:
                 with self._table.lock:
                     for one in reversed(held):
@@ -412,10 +414,10 @@ class AmqpBroker(Broker):
         return None if held is None else replace(held.message, queue=held.consumer.feed.task_queue)
 
     @shielded
-    def publish_again(self, messages: list[Message]) -> None:
-        """Return messages to their queues and empty the list. After an error, it keeps those that may not be stored."""
+    def publish_again(self, letters: list[DeadLetter]) -> None:
+        """Return failures to their queues and empty the list. After an error, it keeps those that may not be stored."""
         self._check_open()
-        self._copies.publish_again(messages)
+        self._copies.publish_again(letters)
 
     # ---------------------------------------------------------------- used by AmqpAdmin
 

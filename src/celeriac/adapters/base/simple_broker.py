@@ -39,6 +39,7 @@ from celeriac.model.message import (
     Ack,
     Bury,
     Claim,
+    DeadLetter,
     Delivery,
     Message,
     Receipt,
@@ -384,13 +385,13 @@ class SimpleBroker(QueueHooks):
         return is_due
 
     def _deliver(self, queues: Sequence[str], limit: int) -> list[Delivery]:
-        """Deliver due messages. While the state store is unavailable, they stay undelivered."""
+        """Deliver due messages. If the state store raises, they stay undelivered."""
         due = self._due(queues, limit)
         if not due:
             return []
-        cancelled = self.state.cancelled([claim.envelope.message.id for claim in due])
+        cancelled = self.state.known_cancelled([claim.envelope.message.id for claim in due])
         redelivered = [claim for claim in due if claim.received.deliveries > 1]
-        if redelivered and self._store is not None:
+        if redelivered and self._store is not None and not self.state.is_down:
             with self._store.session() as kv:
                 counts = kv.get_many([self._runs_key(claim) for claim in redelivered])
             for claim, count in zip(redelivered, counts, strict=True):
@@ -585,18 +586,18 @@ class SimpleBroker(QueueHooks):
         claim = None if self.stale_receipts([receipt]) else self._claim_of(receipt)
         return None if claim is None else claim.envelope.message
 
-    def publish_again(self, messages: list[Message]) -> None:
-        """Return messages to their queues and empty the list. After an error, it keeps those that may not be stored."""
+    def publish_again(self, letters: list[DeadLetter]) -> None:
+        """Return failures to their queues and empty the list. After an error, it keeps those that may not be stored."""
         with self._calling():
             # Not as new messages, which a system may discard as duplicates of the first ones.
             outgoing = [
-                self._outgoing(Envelope(message, attempts=0, crashes=0, history=0, exchange="", routing_key=""))
-                for message in messages
+                self._outgoing(Envelope(letter.message, attempts=0, crashes=0, history=0, exchange="", routing_key=""))
+                for letter in letters
             ]
             for target, run in itertools.groupby(outgoing, key=lambda each: each[0]):
                 items = [item for _, item in run]
                 self._send(target, items)
-                del messages[: len(items)]
+                del letters[: len(items)]
 
     # ---------------------------------------------------------------- used by SimpleAdmin
 

@@ -395,7 +395,7 @@ class NodeConsumer:
         """Learn which queues are paused. Raises a store error."""
         self._pauses_at = time.monotonic() + _INTERVAL_S
         queues = self.queues
-        paused = self._state.paused(sorted(queues))
+        paused = self._state.known_paused(sorted(queues))
         with self._starting:
             if queues is self.queues:  # otherwise the answer may leave out a paused queue
                 self.push.paused = paused
