@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, DeclareQueue, queue_declarations
-from celeriac.adapters.amqp.delays import (
+from celeriac.adapters.amqp.celery_delays import (
     DELAY_S_MAX,
     PREFIX,
     celery_bindings,
@@ -14,6 +13,7 @@ from celeriac.adapters.amqp.delays import (
     level_declarations,
     queue_bindings,
 )
+from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, DeclareQueue, queue_declarations
 from celeriac.model.entities import Entities, Exchange, Queue
 from support.vectors import load
 

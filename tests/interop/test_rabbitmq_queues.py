@@ -201,6 +201,35 @@ def test_a_retry_with_a_countdown_is_kept_by_the_server(make_stage: Callable[...
     assert client.play("result", task_id=task_id) == "at last"
 
 
+@pytest.mark.parametrize(
+    ("settings", "has_policy"),
+    [
+        ({}, False),
+        pytest.param({}, True, marks=pytest.mark.proof),
+        pytest.param(QUORUM, False, marks=pytest.mark.proof),
+    ],
+    ids=["classic", "classic under a policy", "quorum"],
+)
+def test_celery_retries_a_task_that_came_through_our_delay_queues(
+    make_stage: Callable[..., MixedFleet], request: pytest.FixtureRequest, settings: dict[str, str], has_policy: bool
+) -> None:
+    """Celery sends the retry to the exchange of the last delay level, with the headers unless the task replaces them."""
+    stage = make_stage(**settings)
+    vhost = _vhost(stage)
+    if has_policy:
+        path = f"policies/{vhost.quoted}/owner"
+        definition = {"dead-letter-exchange": "amq.direct", "dead-letter-routing-key": "dead"}
+        vhost.server.http("PUT", path, {"pattern": ".*", "definition": definition, "apply-to": "queues"})
+        request.addfinalizer(lambda: vhost.server.http("DELETE", path))
+    client = stage.client(OURS, "tasks")
+    options = [{}] if has_policy else [{}, {"headers": {"own": 1}}]
+    ids = [
+        client.send("retries_late", 1, "", option, countdown=delay_s) for option in options for delay_s in (1.9, 2.9)
+    ]
+    stage.start(THEIRS, "-c", "1", name="worker", queues="tasks").ready()
+    assert [client.play("result", task_id=task_id) for task_id in ids] == ["at last"] * len(ids)
+
+
 ROUTED = [
     {"name": "europe", "exchange": ["regions", "topic"], "routing_key": "eu.#"},
     {"name": "all", "exchange": ["regions", "topic"], "routing_key": "#"},

@@ -139,9 +139,9 @@ def _of_the_request(app):
         raise self.retry(countdown=0.05)
 
     @app.task(name="jobs.retries_late", bind=True, max_retries=5)
-    def retries_late(self, countdown, gate=""):
+    def retries_late(self, countdown, gate="", options=None):
         if self.request.retries < 1:
-            raise self.retry(exc=KeyError("later"), countdown=countdown)
+            raise self.retry(exc=KeyError("later"), countdown=countdown, **(options or {}))
         begin(gate)
         return "at last"
 

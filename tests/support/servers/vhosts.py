@@ -11,8 +11,9 @@ from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.fields import encode_short_string
+from celeriac.adapters.amqp.consumer.keep_alive import DELAY_GROUPS
 from celeriac.adapters.amqp.declare import Declarer, queue_names
-from celeriac.adapters.amqp.delays import LEVELS, level_declarations
+from celeriac.adapters.amqp.delays import TIERS, tier_declarations
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from support.servers.rabbit import PATIENT, Rabbit, RabbitError, Vhost
 
@@ -67,8 +68,8 @@ def vhosts_of(server: Rabbit) -> Vhosts:
 
 
 def declare_delays(vhost: Vhost) -> None:
-    """Create the delay queues. A send would do without them if a busy server is slow to create them."""
-    declarations = level_declarations("quorum")
+    """Create the queues for delays of up to three days. A send would do without them if a busy server is slow."""
+    declarations = [declaration for levels in TIERS[:2] for declaration in tier_declarations(levels, "quorum")]
     address = AmqpAddress.parse(vhost.url(), PATIENT | {"timeout_s": _DECLARE_TIMEOUT_S})
     with closing(SharedAmqpConnection(address, "declares the delay queues")) as link:
         declarer = Declarer(link)
@@ -92,7 +93,9 @@ def _cleared(vhost: Vhost) -> bool | None:
         # Purge from the highest level down, as messages move, so that one that moves meanwhile is purged too.
         delays.sort(key=lambda name: (len(name), name), reverse=True)
         kinds = {queue["arguments"].get("x-queue-type") for queue in queues if queue["name"] in delays}
-        if len(delays) not in (0, LEVELS) or kinds - {"quorum"}:
+        if any(0 < len(group.intersection(delays)) < len(group) for group in map(set, DELAY_GROUPS)) or kinds - {
+            "quorum"
+        }:
             return None
         with closing(SharedAmqpConnection(AmqpAddress.parse(vhost.url(), PATIENT), "clears a virtual host")) as link:
             channel = link.open_channel(lambda _: None)

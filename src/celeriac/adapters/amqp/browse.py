@@ -14,13 +14,14 @@ from hashlib import sha256
 
 from msgspec import structs
 
-from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.client.channel import AmqpChannel
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import GetOk
+from celeriac.adapters.amqp.codec.properties import decode_properties
 from celeriac.adapters.amqp.codec.replies import DeclareOk
 from celeriac.adapters.amqp.consumer.dispatch import DELIVERY_COUNT_LIMIT
 from celeriac.adapters.amqp.dead_letters import StoredDeadLetter, moved_copy, parse_dead_letter, revived_message
@@ -28,7 +29,7 @@ from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.dedupe import unclaimed_copy
 from celeriac.adapters.amqp.header_limit import fit_headers
 from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, copy_properties, decode_message
-from celeriac.adapters.amqp.topology import AmqpTopology
+from celeriac.adapters.amqp.topology import AmqpTopology, Route
 from celeriac.model.errors import DecodeError, EncodeError
 
 _BATCH = 256
@@ -173,9 +174,7 @@ class QueueBrowser:
             for got in _get_messages(channel, queue_name, 1):
                 message, marks, _, _ = decode_message(got.header, got.body, queue_name)
                 if message.eta_at is not None:
-                    left_s = message.eta_at - time.time()
-                    key = delays.with_delay(got.routing_key, left_s)
-                    copy = Outgoing(delays.entry_exchange(left_s), key, copy_properties(got.header, marks), got.body)
+                    copy = _delayed_copy(got, copy_properties(got.header, marks), message.eta_at - time.time())
                     self._send([(got.delivery_tag, copy)], channel)
 
     def _revive(self, chosen: Sequence[tuple[int, StoredDeadLetter]], channel: AmqpChannel) -> int:
@@ -255,6 +254,16 @@ def _requeued_copy(got: GetOk, arrival: DecodedDelivery, queue: str) -> Outgoing
     """Build a copy of a waiting message for the end of its queue."""
     marks = structs.replace(arrival.marks, copy=unclaimed_copy(arrival.marks.copy))
     return Outgoing("", queue, copy_properties(got.header, marks), got.body)
+
+
+def _delayed_copy(delivery: GetOk, properties: bytes, left_s: float) -> Outgoing:
+    """Build a copy that waits for `left_s` in the same delay queues, Celeriac's or Celery's."""
+    _, sent = decode_properties(delivery.header)
+    queue = sent.table().get(delays.QUEUE_HEADER)
+    if delivery.exchange.startswith(delays.PREFIX) and isinstance(queue, str):
+        return Route("", queue, delay_s=max(0, int(left_s))).address(properties, delivery.body)
+    routing_key = celery_delays.with_delay(delivery.routing_key, left_s)
+    return Outgoing(celery_delays.entry_exchange(left_s), routing_key, properties, delivery.body)
 
 
 def _requeue_all(channel: AmqpChannel) -> None:

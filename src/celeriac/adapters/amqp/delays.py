@@ -1,130 +1,110 @@
-"""Server-side delayed delivery, using the same exchanges and queues as Celery.
+"""Server-side delayed delivery, routed by headers, because a policy can replace the routing key (ADR 81).
 
-A delay is a 28-bit number of seconds, encoded in the routing key as one segment per bit, highest first. Level n
-consists of an exchange and a queue with a time to live of 2**n seconds. A message whose bit n is set goes through that
-queue; otherwise it passes straight to the next level. After level 0, a final exchange delivers it to the task queue.
+A delay is a number of seconds, with one header for each bit that is set. Level n consists of a queue with a time to live
+of 2**n seconds and an exchange. The exchange puts a message with the header of bit n into that queue, and passes any
+other to its alternate exchange, the next level. After level 0, a further header selects the task queue.
 
 The server does not report when delayed messages are due, so `DueTimes` tracks those that this process published.
 """
 
 from __future__ import annotations
 
-import hashlib
 import threading
 import time
 from bisect import insort
 from collections.abc import Mapping, Sequence
-from typing import Any
 
-from celeriac.adapters.amqp.declare import BindExchange, BindQueue, Declaration, DeclareExchange, DeclareQueue
-from celeriac.model.entities import NAME_BYTES_MAX, Queue
+from msgspec.structs import replace
 
-LEVELS = 28
-DELAY_S_MAX = 2**LEVELS - 1
-"""The longest delay, about 8.5 years. A message due later reaches a worker then, which delays it again."""
-PREFIX = "celery_delayed_"
-"""The name prefix of all delay exchanges and queues."""
-QUEUES = tuple(f"{PREFIX}{level}" for level in reversed(range(LEVELS)))
-"""The names of the delay queues, in the order in which they are declared."""
-DELIVERY = "celery_delayed_delivery"
+from celeriac.adapters.amqp import celery_delays
+from celeriac.adapters.amqp.celery_delays import DELAY_S_MAX, LEVELS
+from celeriac.adapters.amqp.client.publisher import Outgoing
+from celeriac.adapters.amqp.codec.fields import encode_table
+from celeriac.adapters.amqp.codec.properties import decode_properties, encode_properties
+from celeriac.adapters.amqp.declare import BindQueue, Declaration, DeclareExchange, DeclareQueue
+from celeriac.adapters.amqp.header_limit import CONTENT_HEAD
+
+PREFIX = celery_delays.PREFIX + "celeriac_"
+"""Begins like Celery's names, so that the same permissions and policies apply."""
+QUEUES = tuple(f"{PREFIX}{level}" for level in range(LEVELS))
+"""The name of each level's queue and exchange."""
+TIERS = (range(8), range(8, 18), range(18, LEVELS))
+"""The levels that are declared together, when a delay first needs them: up to four minutes, three days, and beyond."""
+ENTRY = PREFIX + "entry"
+"""The exchange to publish to. It has no alternate, so the server returns a message whose first queue was deleted."""
+DELIVERY = PREFIX + "delivery"
 """The final exchange, which routes due messages to their task queues."""
 
-_PREFIX_BYTES = 2 * LEVELS
-_ANY_DELAY = "*." * LEVELS
+_HEADER_PREFIX = "x-celeriac-delay-"
+_FIRST_LEVEL_HEADER = _HEADER_PREFIX + "first"
+QUEUE_HEADER = _HEADER_PREFIX + "queue"
+_LENGTH_BYTES = 4
 
 
-def delay_key(queue: str, delay_s: float) -> str:
-    """Return the routing key that delivers a message to `queue` after `delay_s`, rounded down to whole seconds."""
-    return _bits(delay_s) + _key_suffix(queue)
+def first_level(delay_s: float) -> int:
+    """Return the highest level at which a message waits."""
+    return _whole_seconds(delay_s).bit_length() - 1
 
 
-def with_delay(routing_key: str, delay_s: float) -> str:
-    """Return the routing key of a delayed message with another delay."""
-    return _bits(delay_s) + routing_key[_PREFIX_BYTES:]
+def delayed(queue: str, delay_s: float, properties: bytes, body: bytes) -> Outgoing:
+    """Address an encoded message so that it reaches `queue` after `delay_s`, rounded down to at least one second."""
+    seconds = _whole_seconds(delay_s)
+    highest_level = first_level(delay_s)
+    bits = {_bit_header(level): "1" for level in range(highest_level) if seconds & 2**level}
+    headers = {**bits, _FIRST_LEVEL_HEADER: str(highest_level), QUEUE_HEADER: queue}
+    # A Celery worker sends a retry to the exchange and the key that it has received. If it leaves out the headers, the
+    # retry passes all alternate exchanges, and Celery's final exchange routes it by this key.
+    routing_key = celery_delays.delay_key(queue, 0)
+    return Outgoing(ENTRY, routing_key, _replace_delay_headers(properties, headers), body)
 
 
-def _bits(delay_s: float) -> str:
-    seconds = min(max(int(delay_s), 0), DELAY_S_MAX)
-    return ".".join(f"{seconds:0{LEVELS}b}") + "."
-
-
-def key_before_delay(routing_key: str, queue: str) -> str | None:
-    """Return the key with which a Celery client has sent a delayed message, or None if it was addressed to `queue`."""
-    key = routing_key[_PREFIX_BYTES:]
-    return None if key == _key_suffix(queue) else key
-
-
-def entry_exchange(delay_s: float) -> str:
-    """Return the exchange to publish to: that of the first level at which the message waits.
-
-    Celery's clients start at the top level, but the levels that only forward a message cause most of a delay's server
-    load.
-    """
-    return _level(min(max(int(delay_s), 1), DELAY_S_MAX).bit_length() - 1)
-
-
-def level_declarations(kind: str) -> list[Declaration]:
-    """Return the declarations of all levels, with queues of type `kind`."""
-    declarations: list[Declaration] = []
-    for level in range(LEVELS - 1, -1, -1):
-        name = _level(level)
-        stars = "*." * (LEVELS - 1 - level)
+def tier_declarations(levels: range, kind: str) -> list[Declaration]:
+    """Return the declarations of one of `TIERS`, with queues of type `kind`. They need those of the lower tiers."""
+    declarations: list[Declaration] = [
+        DeclareExchange(celery_delays.DELIVERY, "topic"),
+        DeclareExchange(DELIVERY, "headers", arguments={"alternate-exchange": celery_delays.DELIVERY}),
+        DeclareExchange(ENTRY, "headers"),
+    ]
+    for level in levels:
+        name = QUEUES[level]
+        onward = QUEUES[level - 1] if level else DELIVERY
         declarations += [
-            DeclareExchange(name, "topic"),
-            DeclareQueue(name, arguments=_arguments(level, kind)),
-            BindQueue(name, name, f"{stars}1.#"),
+            DeclareExchange(name, "headers", arguments={"alternate-exchange": onward}),
+            DeclareQueue(name, arguments=celery_delays.queue_arguments(level, kind, onward)),
+            _binding(name, name, _bit_header(level), "1"),
+            _binding(name, ENTRY, _FIRST_LEVEL_HEADER, str(level)),
         ]
-    for level in range(LEVELS - 1, 0, -1):
-        declarations.append(BindExchange(_level(level - 1), _level(level), "*." * (LEVELS - 1 - level) + "0.#"))
-    declarations.append(DeclareExchange(DELIVERY, "topic"))
-    declarations.append(BindExchange(DELIVERY, _level(0), "*." * (LEVELS - 1) + "0.#"))
     return declarations
 
 
 def queue_bindings(queue: str) -> list[Declaration]:
     """Return the bindings that route delayed messages to `queue` alone, independently of its other bindings."""
-    # A killed server may forget the last binding that it confirmed (one time in seven on 3.10), so the last one is a
-    # dummy that matches no message.
-    return [
-        BindQueue(queue, DELIVERY, _ANY_DELAY + _key_suffix(queue)),
-        BindQueue(queue, DELIVERY, "celeriac-placeholder"),
-    ]
+    return [_binding(queue, DELIVERY, QUEUE_HEADER, queue), *celery_delays.queue_bindings(queue)]
 
 
-def celery_bindings(queue: Queue) -> list[Declaration]:
-    """Return the bindings that Celery's clients need to delay messages for a queue on a topic exchange."""
-    declarations: list[Declaration] = []
-    for exchange, key, _ in queue.all_bindings:
-        if exchange.type == "topic":
-            pattern = key if key.startswith("#") else f"#.{key}"
-            declarations += [
-                BindExchange(exchange.name, DELIVERY, pattern),
-                BindQueue(queue.name, exchange.name, pattern),
-            ]
-    return declarations
+def _binding(queue: str, exchange: str, header: str, value: str) -> BindQueue:
+    # With "all", the server would ignore a header that begins with "x-".
+    return BindQueue(queue, exchange, "", {"x-match": "all-with-x", header: value})
 
 
-def _arguments(level: int, kind: str) -> Mapping[str, Any]:
-    arguments: dict[str, Any] = {
-        "x-queue-type": kind,
-        "x-overflow": "reject-publish",
-        "x-message-ttl": 2**level * 1000,
-        "x-dead-letter-exchange": _level(level - 1) if level else DELIVERY,
-    }
-    if kind == "quorum":
-        arguments["x-dead-letter-strategy"] = "at-least-once"
-    return arguments
+def _bit_header(level: int) -> str:
+    return f"{_HEADER_PREFIX}{level}"
 
 
-def _level(level: int) -> str:
-    return f"{PREFIX}{level}"
+def _whole_seconds(delay_s: float) -> int:
+    return min(max(int(delay_s), 1), DELAY_S_MAX)
 
 
-def _key_suffix(queue: str) -> str:
-    """Return the part of the routing key after the bits: the queue name, or its digest if too long or wildcard-like."""
-    if len(queue.encode()) + _PREFIX_BYTES <= NAME_BYTES_MAX and not {"*", "#"} & set(queue.split(".")):
-        return queue
-    return "celeriac-" + hashlib.sha256(queue.encode()).hexdigest()[:40]
+def _replace_delay_headers(properties: bytes, headers: Mapping[str, str]) -> bytes:
+    """Add `headers` to encoded properties, and remove those of an earlier delay. Only that needs the table decoded."""
+    _, sent = decode_properties(CONTENT_HEAD + properties)
+    table = sent.headers
+    if _HEADER_PREFIX.encode() in table:
+        table = encode_table(
+            {name: value for name, value in sent.table().items() if not name.startswith(_HEADER_PREFIX)}
+        )
+    entries = table[_LENGTH_BYTES:] + encode_table(headers)[_LENGTH_BYTES:]
+    return encode_properties(replace(sent, headers=len(entries).to_bytes(_LENGTH_BYTES, "big") + entries))
 
 
 _KEPT_MAX = 100

@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp import celery_delays
 from celeriac.adapters.amqp.browse import LOCK_PREFIX
 from celeriac.adapters.amqp.bus import BusOptions
 from celeriac.adapters.amqp.client.probe import PROBE_QUEUE
@@ -70,8 +70,8 @@ def _shared(usage: BrokerUsage, bus: BusOptions) -> Iterator[Resource]:
     yield Resource("queue", f"{SCRATCH_PREFIX}*", ("configure",), "creating queues safely")
     yield Resource("queue", SENTINEL, ("configure",), "noticing expiry")
     yield Resource("queue", f"{LOCK_PREFIX}*", ("configure",), "listing dead letters")
-    yield Resource("queue", f"{delays.PREFIX}*", _ALL, "delays")
-    yield Resource("exchange", f"{delays.PREFIX}*", _ALL, "delays")
+    yield Resource("queue", f"{celery_delays.PREFIX}*", _ALL, "delays")
+    yield Resource("exchange", f"{celery_delays.PREFIX}*", _ALL, "delays")
     yield Resource("exchange", bus.event_exchanges[0], _ALL, "events")
     yield Resource("queue", f"{bus.event_prefix}.*", _ALL, "events")
     if usage.control_topic:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 import time
 import warnings
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
-from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted, is_queue_limit
+from celeriac.adapters.amqp.client.publisher import Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.declare import (
     REFUSED_S,
@@ -20,6 +21,7 @@ from celeriac.adapters.amqp.declare import (
     KnownQueue,
     exchange_declarations,
     queue_declarations,
+    queue_names,
 )
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.model.entities import Entities, Exchange, Queue
@@ -30,10 +32,8 @@ from celeriac.system.fork import after_fork_each
 
 log = logging.getLogger("celeriac.amqp")
 
-_NO_DELAYS = (
-    "delayed tasks of queue %s wait in a worker instead of on the server, because RabbitMQ refuses "
-    "the queues and exchanges celery_delayed_*: %s"
-)
+_REFUSED = "RabbitMQ refuses the queues and exchanges celery_delayed_*"
+_NO_DELAYS = f"delayed tasks of queue %s wait in a worker instead of on the server, because {_REFUSED}: %s"
 _SLOW_DELAYS = "delayed tasks go directly to their queues for a minute, and workers move them to the delay queues: %s"
 _SLOW_S = 60.0
 """How long sends do without the delay queues after their declaration has timed out."""
@@ -60,6 +60,14 @@ class Route(NamedTuple):
     routing_key: str
     queue: KnownQueue | None = None
     """The destination queue, if the message is addressed to one."""
+    delay_s: float = 0.0
+    """If not 0, how long the message waits in the delay queues on its way to the queue `routing_key`."""
+
+    def address(self, properties: bytes, body: bytes) -> Outgoing:
+        """Return an encoded message that takes this route."""
+        if self.delay_s:
+            return delays.delayed(self.routing_key, self.delay_s, properties, body)
+        return Outgoing(self.exchange, self.routing_key, properties, body)
 
 
 class _DeclarationCache:
@@ -75,7 +83,9 @@ class _DeclarationCache:
         self.exchanges: set[str] = set()
         self.receivers: dict[tuple[str, str], KnownQueue | None] = {}
         """The results of `AmqpTopology._declare_receivers`, by its arguments."""
-        self.has_delays = False
+        self.delay_levels = 0
+        """How many levels of the delay queues are declared, from the lowest."""
+        self.has_celery_delays = False
 
 
 class AmqpTopology(Topology):
@@ -90,8 +100,8 @@ class AmqpTopology(Topology):
         self._given = entities
         self._connection = connection
         self._warned: set[str] = set()
-        self._undelayed_until: dict[str, float] = {}
-        """Per queue that could not be bound to the delay queues, the monotonic time of the next attempt."""
+        self._undelayed_until: dict[tuple[str, str], float] = {}
+        """Per task queue and group of delay queues that was refused, the monotonic time of the next attempt."""
         self._slow_until = 0.0
         """The monotonic time until which no send waits for the declaration of the delay queues."""
         self._reset_state()
@@ -130,7 +140,7 @@ class AmqpTopology(Topology):
             queue = route.queue
             if queue is not None:
                 delay_s = 0.0 if message.eta_at is None or message.exchange else message.eta_at - now
-                if delay_s >= _DELAY_S_MIN and (must_delay or self._try_binding_to_delays(queue)):
+                if delay_s >= _DELAY_S_MIN and (must_delay or self._try_binding_to_delays(queue, delay_s)):
                     route = self.delay_route(queue.name, delay_s)
                 if message.priority and message.priority != "normal" and not queue.max_priority:
                     self._warn_of_priority(queue)
@@ -150,9 +160,9 @@ class AmqpTopology(Topology):
         route = cache.routes.get(queue) or self._declare_queues([queue]).routes[queue]
         known = route.queue
         assert known is not None, queue
-        if not self._is_bound_to_delays(known):
-            self._lock.run(self._bind_to_delays_if_permitted, known)
-        return Route(delays.entry_exchange(delay_s), delays.delay_key(known.name, delay_s), known)
+        if not self._is_bound_to_delays(known, delay_s):
+            self._lock.run(self._bind_to_delays, known, delay_s)
+        return Route("", known.name, known, delay_s)
 
     # consuming
 
@@ -163,15 +173,18 @@ class AmqpTopology(Topology):
         if known.kind == "quorum" and known.name not in self._current_cache().consumed:
             # Celery's clients delay messages for quorum queues on topic exchanges, and rely on workers for the
             # bindings.
-            shared = delays.celery_bindings(self.entities.queue(queue))
+            shared = celery_delays.celery_bindings(self.entities.queue(queue))
             if shared:
                 self._lock.run(self._bind_for_celery, known, shared)
         return known
 
     def _bind_for_celery(self, known: KnownQueue, bindings: Sequence[Declaration]) -> None:
-        with suppress(DelaysRefused):  # the queue is usable without delays
-            self._bind_to_delays_if_permitted(known)
-            self._declarer.declare_all(bindings)
+        # The queue is usable without delays.
+        with suppress(DelaysRefused), self._remembering_refusal(known, celery_delays.QUEUES[0]):
+            if not self._current_cache().has_celery_delays:
+                self._declare_delay_queues(celery_delays.level_declarations(self.entities.delay_kind))
+                self._writable_cache().has_celery_delays = True
+            self._declarer.declare_all([*bindings, *celery_delays.queue_bindings(known.name)])
             self._cache.consumed.add(known.name)
 
     def check_queue(self, queue: str) -> None:
@@ -214,7 +227,8 @@ class AmqpTopology(Topology):
             cache.consumed.clear()
             cache.exchanges.clear()
             cache.receivers.clear()
-            cache.has_delays = False
+            cache.delay_levels = 0
+            cache.has_celery_delays = False
 
         self._lock.run(clear)
 
@@ -255,20 +269,22 @@ class AmqpTopology(Topology):
             self._cache = cache
         return cache
 
-    def _is_bound_to_delays(self, known: KnownQueue) -> bool:
-        return time.monotonic() < self._current_cache().delayed.get(known.name, 0.0)
+    def _is_bound_to_delays(self, known: KnownQueue, delay_s: float) -> bool:
+        cache = self._current_cache()
+        has_levels = delays.first_level(delay_s) < cache.delay_levels
+        return has_levels and time.monotonic() < cache.delayed.get(known.name, 0.0)
 
-    def _try_binding_to_delays(self, known: KnownQueue) -> bool:
+    def _try_binding_to_delays(self, known: KnownQueue, delay_s: float) -> bool:
         """Return whether the delay queues lead to a queue, after at most one timeout.
 
-        A busy server, or a cluster with a silent node, needs much longer for 28 quorum queues. It goes on with them.
+        A busy server, or a cluster with a silent node, needs much longer for new quorum queues. It goes on with them.
         """
-        if self._is_bound_to_delays(known):
+        if self._is_bound_to_delays(known, delay_s):
             return True
         if time.monotonic() < self._slow_until:
             return False
         try:
-            self._lock.run_briefly(self._bind_to_delays_if_permitted, known)
+            self._lock.run_briefly(self._bind_to_delays, known, delay_s)
         except DelaysRefused:
             return False
         except StoreUnavailable as exc:
@@ -279,40 +295,46 @@ class AmqpTopology(Topology):
             return False
         return True
 
-    def _bind_to_delays_if_permitted(self, known: KnownQueue) -> None:
-        if time.monotonic() >= self._undelayed_until.get(known.name, 0.0):
-            try:
-                self._bind_to_delays(known)
-            except (ChannelRefused, StoreMisconfigured) as exc:
-                if not (is_not_permitted(exc) or is_queue_limit(exc)):
-                    raise
-                if known.name not in self._undelayed_until:
-                    log.warning(_NO_DELAYS, known.name, exc, extra={"action": "amqp_no_delays", "queue": known.name})
-                pause_s = _NO_ROOM_S if is_queue_limit(exc) else REFUSED_S
-                self._undelayed_until[known.name] = time.monotonic() + pause_s
-            else:
-                return
-        raise DelaysRefused("RabbitMQ refuses the queues and exchanges celery_delayed_*")
-
-    def _bind_to_delays(self, known: KnownQueue) -> None:
-        if not self._current_cache().has_delays:
-            self._declare_delays()
-            self._writable_cache().has_delays = True
-        self._declarer.declare_all(delays.queue_bindings(known.name))
+    def _bind_to_delays(self, known: KnownQueue, delay_s: float) -> None:
+        """Declare the delay queues that `delay_s` needs, and bind a queue to them. Raises DelaysRefused."""
+        for levels in delays.TIERS:
+            if self._current_cache().delay_levels <= levels.start <= delays.first_level(delay_s):
+                with self._remembering_refusal(known, delays.QUEUES[levels.start]):
+                    self._declare_delay_queues(delays.tier_declarations(levels, self.entities.delay_kind))
+                self._writable_cache().delay_levels = levels.stop
+        with self._remembering_refusal(known, delays.DELIVERY):
+            self._declarer.declare_all(delays.queue_bindings(known.name))
         self._writable_cache().delayed[known.name] = time.monotonic() + _BOUND_S
 
-    def _declare_delays(self) -> None:
-        """Declare all delay levels in one write. Existing queues of another type are used as they are."""
-        declarations = delays.level_declarations(self.entities.delay_kind)
-        are_new = self._declarer.is_missing(delays.QUEUES[-1])
-        if are_new and self._declarer.is_missing(delays.QUEUES[0]):
-            self._declarer.check_room(delays.LEVELS + _SPARE_QUEUES)
+    @contextmanager
+    def _remembering_refusal(self, known: KnownQueue, group: str) -> Iterator[None]:
+        """Enclose a group of declarations. If permission or room is lacking, or just was, raise DelaysRefused."""
+        key = (known.name, group)
+        if time.monotonic() < self._undelayed_until.get(key, 0.0):
+            raise DelaysRefused(_REFUSED)
+        try:
+            yield
+        except (ChannelRefused, StoreMisconfigured) as exc:
+            if not (is_not_permitted(exc) or is_queue_limit(exc)):
+                raise
+            if key not in self._undelayed_until:
+                log.warning(_NO_DELAYS, known.name, exc, extra={"action": "amqp_no_delays", "queue": known.name})
+            pause_s = _NO_ROOM_S if is_queue_limit(exc) else REFUSED_S
+            self._undelayed_until[key] = time.monotonic() + pause_s
+            raise DelaysRefused(_REFUSED) from None
+
+    def _declare_delay_queues(self, declarations: Sequence[Declaration]) -> None:
+        """Declare delay levels in one write. Existing queues of another type are used as they are."""
+        queues = queue_names(declarations)
+        are_new = self._declarer.is_missing(queues[-1])
+        if are_new and self._declarer.is_missing(queues[0]):
+            self._declarer.check_room(len(queues) + _SPARE_QUEUES)
         try:
             self._declarer.declare_all(declarations)
         except (ChannelRefused, StoreMisconfigured) as exc:
             if is_not_permitted(exc) and are_new:
                 raise
-            # A binding of two exchanges needs the permission to write, without which each delayed send would fail.
+            # The last one is a binding. It needs the permission to write, as each delayed send does.
             if is_not_permitted(exc):
                 self._declarer.declare_all(declarations[-1:])
             self._declarer.declare_each(declarations)

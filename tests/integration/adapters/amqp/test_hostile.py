@@ -16,6 +16,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.adapters.amqp.broker import AmqpBroker
+from celeriac.adapters.amqp.celery_delays import level_declarations
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
@@ -23,7 +24,6 @@ from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.methods import method_frame
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.declare import Declarer
-from celeriac.adapters.amqp.delays import level_declarations
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Message, Release, Settlement
 from celeriac_conformance.clients import scale, wait_until

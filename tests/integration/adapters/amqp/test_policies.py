@@ -42,6 +42,8 @@ def note(self, name, not_before=0.0, retries=0, until=""):
         time.sleep(0.05)
     if self.request.retries < retries:
         raise self.retry(countdown=3)
+    assert not any(header.startswith("x-") for header in self.request.headers or ())
+    assert self.request.delivery_info["routing_key"] == "celery"
     with Path("noted").open("a") as file:
         file.write(f"{{name}}\\n" if time.time() >= not_before else "early\\n")
 
@@ -141,7 +143,7 @@ def test_a_worker_uses_the_queues_that_have_no_consumer_and_reports_a_deleted_on
     def was_used(queue: str) -> bool:
         return queue in vhost.names() and vhost.queue(queue).get("message_stats", {}).get("get", 0) > 0
 
-    eventually(lambda: was_used("celery_delayed_11") and was_used("celery.dead"), 40)
+    eventually(lambda: was_used("celery_delayed_celeriac_11") and was_used("celery.dead"), 40)
     assert "`expires`" not in shop.worker.output()
     vhost.delete(SENTINEL)
     shop.await_log("the policy `expires` seems to apply")
@@ -160,7 +162,7 @@ def test_a_worker_uses_the_queues_that_have_no_consumer_and_reports_a_deleted_on
 )
 def test_delayed_and_long_tasks_run_once_under_a_policy(vhost, start, tmp_path, definition):
     # Only the highest level in use is limited: the server needs minutes to repeat a move to a full one.
-    set_policy(vhost, definition, r"^celery_delayed_2$|^celeriac\.")
+    set_policy(vhost, definition, r"^celery_delayed_celeriac_2$|^celeriac\.")
     declare_delays(vhost)
     shop = start()
     shop.send(retries=1)
@@ -170,6 +172,24 @@ def test_delayed_and_long_tasks_run_once_under_a_policy(vhost, start, tmp_path, 
     eventually(lambda: any(name.startswith("celeriac.hold.") for name in vhost.names()), 20)
     (tmp_path / "go").touch()
 
+    shop.assert_all_run()
+
+
+@pytest.mark.parametrize("kind", ["quorum", pytest.param("classic", marks=pytest.mark.proof)])
+def test_delayed_and_held_tasks_arrive_under_a_policy_that_replaces_the_routing_key(vhost, start, tmp_path, kind):
+    set_policy(vhost, {"dead-letter-exchange": "amq.direct", "dead-letter-routing-key": "dead"})
+    settings = {"task_default_queue_type": kind, "broker_native_delayed_delivery_queue_type": kind}
+    shop = start(**settings)
+    shop.send(until="go")
+    eventually(lambda: vhost.queue("celery").get("message_stats", {}).get("ack"), 20, "the task is in a hold queue")
+    assert "celeriac.front.celery" in vhost.names()
+    shop.worker.kill_all()
+    (tmp_path / "go").touch()
+    for countdown in (5.5, 3.5, 2.5, 1.5):
+        shop.send(countdown)
+    shop.send(retries=1)
+
+    start(**settings)
     shop.assert_all_run()
 
 
@@ -225,7 +245,7 @@ def test_a_held_task_of_a_killed_worker_runs_again_under_a_policy(vhost, start, 
 @pytest.mark.proof
 @pytest.mark.timeout(900)
 def test_a_task_that_meets_a_full_delay_queue_arrives_within_minutes(vhost, open_broker):
-    set_policy(vhost, {"max-length": 1}, "^celery_delayed_2$")
+    set_policy(vhost, {"max-length": 1}, "^celery_delayed_celeriac_2$")
     declare_delays(vhost)
     broker = open_broker(vhost.url())
     due_at = time.time() + 14  # through the levels of eight and of four seconds
@@ -269,7 +289,7 @@ def test_a_full_parked_queue_neither_drops_nor_doubles_a_task(vhost: Vhost, open
     ids=["classic", "quorum on a topic exchange"],
 )
 def test_countdowns_and_ping_work_under_a_limit_on_queues(vhost, start, settings):
-    limit_queues(vhost, delays.LEVELS + 2)
+    limit_queues(vhost, len(delays.TIERS[0]) + 6)
     shop = start(**settings)
     shop.send(countdown=3)
     shop.send(retries=1)
@@ -345,7 +365,7 @@ def test_the_exemption_in_the_guide_replaces_the_owners_policy(vhost):
     (command,) = re.findall(r"rabbitmqctl (set_policy .*)", (ROOT / "docs/guides/rabbitmq.md").read_text())
     vhost.server.ctl(*shlex.split(command.replace("-p shop", f"-p {vhost.name}")))
     set_policy(vhost, {"expires": 500})
-    exempt = {"celery_delayed_3": "quorum", "celeriac.front.q": "quorum", "q.dead": "classic", PARKED: "classic"}
+    exempt = {delays.QUEUES[3]: "quorum", "celeriac.front.q": "quorum", "q.dead": "classic", PARKED: "classic"}
     for queue, kind in exempt.items():
         vhost.declare(queue, x_queue_type=kind)
 

@@ -12,18 +12,19 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from celeriac import Binding, Broadcast, Exchange, Queue
+from celeriac.adapters.amqp.celery_delays import DELAY_S_MAX, delay_key, level_declarations, queue_bindings
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.declare import DeadLetterExchange, KnownQueue
-from celeriac.adapters.amqp.delays import DELAY_S_MAX, DELIVERY, delay_key
+from celeriac.adapters.amqp.declare import DeadLetterExchange, Declarer, KnownQueue
+from celeriac.adapters.amqp.delays import DELIVERY, ENTRY, QUEUES
 from celeriac.adapters.amqp.messages.tasks import encode_message
 from celeriac.adapters.amqp.topology import AmqpTopology, Route
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, CeleriacWarning
 from celeriac.model.entities import Entities
 from celeriac.model.message import Message
 from support.servers.rabbit import PATIENT, Vhost
-from support.waiting import SCALE, WAIT_S
+from support.waiting import SCALE, WAIT_S, eventually
 
 TASKS = Exchange("tasks", "topic")
 QUORUM = {"x-queue-type": "quorum"}
@@ -41,10 +42,7 @@ class Client:
     def send(self, *messages: Message) -> list[Route]:
         routes = self.topology.routes(messages, time.time())
         self.publisher.publish(
-            [
-                Outgoing(route.exchange, route.routing_key, *encode_message(message))
-                for route, message in zip(routes, messages, strict=True)
-            ]
+            [route.address(*encode_message(message)) for route, message in zip(routes, messages, strict=True)]
         )
         return routes
 
@@ -352,10 +350,7 @@ def test_a_delayed_message_comes_to_its_queue_when_it_is_due_and_to_no_other(
     wait_s = round(2 * SCALE)
     due_at = time.time() + wait_s + 0.8
     (route,) = client.send(message("orders", eta_at=due_at))
-    assert (route.exchange, route.routing_key) == (
-        f"celery_delayed_{wait_s.bit_length() - 1}",
-        delay_key("orders", wait_s),
-    )
+    assert int(route.delay_s) == wait_s
     assert ids(rabbit_vhost, "orders") == []
     assert soon(rabbit_vhost, "orders", 1) == ["id"]
     # The server delays by whole seconds, and the worker waits for the remainder.
@@ -374,22 +369,50 @@ def test_a_delayed_message_arrives_with_its_body_and_the_routing_of_the_delay_qu
     while not messages and time.monotonic() < deadline:
         time.sleep(0.02)
         messages = rabbit_vhost.take("orders")
-    assert (messages[0].exchange, messages[0].routing_key) == (DELIVERY, delay_key("orders", 1))
+    assert (messages[0].exchange, messages[0].routing_key) == (DELIVERY, delay_key("orders", 0))
     assert messages[0].body == sent.body
-    assert messages[0].properties["headers"]["x-death"][0]["queue"] == "celery_delayed_0"
+    assert messages[0].properties["headers"]["x-death"][0]["queue"] == QUEUES[0]
 
 
 def test_a_delay_below_one_second_bypasses_the_delay_queues(connect: Callable[..., Client], rabbit_vhost: Vhost):
     (route,) = connect().send(message("q", eta_at=time.time() + 0.5))
-    assert (route.exchange, route.routing_key) == ("", "q")
+    assert (route.exchange, route.routing_key, route.delay_s) == ("", "q", 0)
     assert ids(rabbit_vhost, "q") == ["id"]
+
+
+def test_a_delay_declares_only_the_levels_that_it_needs(connect: Callable[..., Client], rabbit_vhost: Vhost):
+    client = connect()
+    for delay_s, first_level, queue_count in ((255, 7, 8), (256, 8, 18), (2**18, 18, 28), (1e12, 27, 28)):
+        route = client.topology.delay_route("q", delay_s)
+        client.publisher.publish([route.address(*encode_message(message("q")))])
+        assert ids(rabbit_vhost, QUEUES[first_level]) == ["id"]
+        assert {name for name in rabbit_vhost.names() if "delayed" in name} == set(QUEUES[:queue_count])
+
+
+def test_the_headers_of_an_earlier_delay_do_not_route_a_message(connect: Callable[..., Client], rabbit_vhost: Vhost):
+    client = connect()
+    earlier = client.topology.delay_route("other", 255).address(*encode_message(message("q")))
+    client.publisher.publish([client.topology.delay_route("q", 2).address(earlier.properties, earlier.body)])
+    eventually(lambda: rabbit_vhost.look("q"))
+    (arrival,) = rabbit_vhost.take("q")
+    assert [death["queue"] for death in arrival.properties["headers"]["x-death"]] == [QUEUES[1]]
+    assert ids(rabbit_vhost, "other") == []
+
+
+def test_a_delay_of_the_first_release_arrives_beside_a_new_one(connect: Callable[..., Client], rabbit_vhost: Vhost):
+    client = connect()
+    client.topology.declare_for_publishing(["q"])
+    Declarer(client.connection).declare_all([*level_declarations("classic"), *queue_bindings("q")])
+    client.publisher.publish([Outgoing("celery_delayed_0", delay_key("q", 1), *encode_message(message("q", "old")))])
+    client.send(message("q", "new", eta_at=time.time() + 1.5))
+    assert sorted(soon(rabbit_vhost, "q", 2)) == ["new", "old"]
 
 
 def test_existing_delay_queues_of_another_type_are_used(connect: Callable[..., Client], rabbit_vhost: Vhost):
     connect(Entities(delay_kind="classic")).topology.delay_route("q", 1)
     connect(Entities(delay_kind="quorum")).send(message("q", eta_at=time.time() + 1.5))
     assert soon(rabbit_vhost, "q", 1) == ["id"]
-    assert rabbit_vhost.queue("celery_delayed_0")["type"] == "classic"
+    assert rabbit_vhost.queue(QUEUES[0])["type"] == "classic"
 
 
 def test_deleted_delay_queues_and_exchanges_are_declared_again_after_an_error(
@@ -397,8 +420,8 @@ def test_deleted_delay_queues_and_exchanges_are_declared_again_after_an_error(
 ):
     client = connect()
     client.topology.delay_route("q", 1)
-    rabbit_vhost.delete("celery_delayed_0")
-    rabbit_vhost.server.http("DELETE", f"exchanges/{rabbit_vhost.quoted}/celery_delayed_5")
+    rabbit_vhost.delete(QUEUES[0])
+    rabbit_vhost.server.http("DELETE", f"exchanges/{rabbit_vhost.quoted}/{ENTRY}")
     with pytest.raises(BrokerRejected):
         client.send(message("q", eta_at=time.time() + 60.0))
     client.topology.forget(["q"])

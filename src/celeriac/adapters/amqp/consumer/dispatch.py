@@ -55,6 +55,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp.celery_delays import PREFIX, key_before_delay
 from celeriac.adapters.amqp.client.channel import ChannelEnded
 from celeriac.adapters.amqp.client.errors import AmqpError
 from celeriac.adapters.amqp.codec.errors import ProtocolError
@@ -74,7 +76,6 @@ from celeriac.adapters.amqp.consumer.unacked import (
     UnackedTable,
 )
 from celeriac.adapters.amqp.dedupe import is_original_copy
-from celeriac.adapters.amqp.delays import PREFIX, key_before_delay
 from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import DeathRecord, decode_message
@@ -528,6 +529,8 @@ def _update_consumer(inbound: InboundChannel, reply: object) -> None:
 
 def _with_routing(message: Message, frame: Deliver | GetOk, feed: QueueFeed) -> Message:
     """Return the message with the exchange and routing key that its sender used."""
+    if frame.exchange.startswith(delays.PREFIX):
+        return message
     if not frame.exchange.startswith(PREFIX):
         return replace(message, routing=Routing(frame.exchange, frame.routing_key))
     key = key_before_delay(frame.routing_key, feed.task_queue)

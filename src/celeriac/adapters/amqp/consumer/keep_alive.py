@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
+from functools import partial
 
-from celeriac.adapters.amqp import delays
+from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.browse import QueueBrowser
 from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
@@ -37,6 +38,8 @@ _PAUSE_MAX_S = 600.0
 """Limits the pause, because a policy that is added later deletes at once what has been unused for longer."""
 _RETRIES = 4
 """How often a failed round is repeated within one pause."""
+DELAY_GROUPS = (*(delays.QUEUES[levels.start : levels.stop] for levels in delays.TIERS), celery_delays.QUEUES)
+"""The delay queues that are declared together, in order. No task waits in a group unless its last queue exists."""
 _HAS_POLICY = (
     "RabbitMQ has deleted the unused queue %s, so the policy `expires` seems to apply. Delayed tasks and dead letters "
     "are kept only while a worker runs, unless their queues are exempt as the guide RabbitMQ describes"
@@ -116,8 +119,10 @@ class QueueKeepAlive:
 
     def _uses(self, feeds: Iterable[QueueFeed]) -> dict[str, Callable[[str], object]]:
         """Return the queues to keep, each with the function that uses it."""
-        # The lowest level is declared last, so no task waits in the others unless it exists.
-        uses: dict[str, Callable[[str], object]] = {delays.QUEUES[-1]: self._use_delays, PARKED: self._count}
+        uses: dict[str, Callable[[str], object]] = {
+            queues[-1]: partial(self._use_delays, queues) for queues in DELAY_GROUPS
+        }
+        uses[PARKED] = self._count
         for feed in feeds:
             queue = feed.task_queue
             uses[front_queue_name(queue)] = self._get_and_return
@@ -151,11 +156,11 @@ class QueueKeepAlive:
     def _count(self, name: str) -> replies.DeclareOk:
         return self._declarer.counts([name])[0]
 
-    def _use_delays(self, lowest: str) -> None:
-        self._count(lowest)
+    def _use_delays(self, queues: Sequence[str], last_queue: str) -> None:
+        self._count(last_queue)
         # On RabbitMQ 4, a task that was returned would reach its queue as a redelivery.
         use = self._get_and_return if server_version(self._connection.server) < (4,) else self._browser.rotate_delayed
-        failed = [name for name in reversed(delays.QUEUES) if not self._try_use(name, use)]
+        failed = [name for name in reversed(queues) if not self._try_use(name, use)]
         if failed:
             raise StoreUnavailable(f"queue {failed[0]} does not answer")
 

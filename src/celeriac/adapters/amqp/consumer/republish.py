@@ -104,7 +104,7 @@ class Republisher:
 
     def _send_undelayed(self, items: Sequence[Outgoing], messages: Sequence[Message], refusal: Nacked) -> None:
         """Send what a full delay queue has refused to its task queue, to wait in a worker. Raise any other refusal."""
-        if not all(items[at].exchange.startswith(delays.PREFIX) for at in refusal.unsent):
+        if not all(items[at].exchange == delays.ENTRY for at in refusal.unsent):
             raise refusal
         entities = self._topology.entities
         self._resend(
@@ -202,7 +202,7 @@ class Republisher:
         """Publish the items that `first` left unsent by new routes. An error has their positions in `items`."""
         try:
             again = [
-                replace(items[at], exchange=route.exchange, routing_key=route.routing_key)
+                route.address(items[at].properties, items[at].body)
                 for at, route in zip(first.unsent, routes(), strict=True)
             ]
             self._publisher.publish(again)
@@ -301,7 +301,7 @@ class Republisher:
         except (EncodeError, DecodeError):
             # The original properties are unusable, so encode them from the decoded message.
             properties, _ = encode_message(replace(message, eta_at=eta_at), marks)
-        return Outgoing(route.exchange, route.routing_key, properties, message.body)
+        return route.address(properties, message.body)
 
 
 def _original_marks(message: Message) -> DeliveryMarks | None:
@@ -330,7 +330,7 @@ def _encode_again(message: Message, route: Route) -> Outgoing:
     marks = DeliveryMarks(copy=original_copy())
     priority = amqp_priority(message.priority, 0 if route.queue is None else route.queue.max_priority)
     properties, body = encode_message(message, marks, priority=priority)
-    return Outgoing(route.exchange, route.routing_key, copy_properties(CONTENT_HEAD + properties, marks), body)
+    return route.address(copy_properties(CONTENT_HEAD + properties, marks), body)
 
 
 def _encode_outgoing(message: Message, route: Route, marks: DeliveryMarks | None) -> Outgoing:
@@ -346,4 +346,4 @@ def _encode_outgoing(message: Message, route: Route, marks: DeliveryMarks | None
             text = f"priority is {priority}; queue {message.queue!r} supports priorities from 0 to {highest}"
             refuse_or_warn(BrokerRejected(text), "it counts as the queue's highest")
     properties, body = encode_message(message, marks, priority=number)
-    return Outgoing(route.exchange, route.routing_key, properties, body)
+    return route.address(properties, body)

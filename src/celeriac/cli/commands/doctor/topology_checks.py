@@ -59,7 +59,7 @@ _REVOKED_LATE = (
 _POLICIES = (
     "RabbitMQ's policies cannot be read over AMQP: check `rabbitmqctl list_policies` and `list_operator_policies`. "
     "`expires` deletes delayed tasks and dead letters while no worker runs, `message-ttl` and `max-length` drop dead "
-    "letters and parked tasks, and `dead-letter-routing-key` misroutes delayed tasks. Exempt the queues "
+    "letters and parked tasks, and `dead-letter-routing-key` misroutes Celery's delayed tasks. Exempt the queues "
     "celery_delayed_*, celeriac.* and *.dead as the guide RabbitMQ describes"
 )
 _USE_INSTEAD = (
