@@ -191,23 +191,31 @@ class QueueOperations:
             raise NotFound("queue", f"there is no queue named {queue[:100]!r}")
         return self.list(queue)[0]
 
-    def peek(self, queue: str, *, state: MessageState | None = None, limit: int | None = 50) -> Sequence[WaitingTask]:
+    def peek(
+        self, queue: str, *, state: MessageState | None = None, limit: int | None = 50, force: bool = False
+    ) -> Sequence[WaitingTask]:
         """List the next tasks of a queue without consuming them. RabbitMQ marks their messages as redelivered.
 
         Args:
             queue: The name of the queue.
             state: List only the tasks in this state.
             limit: The most tasks to list, or None for all, up to a million.
+            force: List them even if that moves them to the end of the queue, as in a quorum queue of RabbitMQ.
 
         Returns:
             The tasks in delivery order: ready, then delayed by due time, then claimed.
 
         Raises:
             InvalidArgument: `state` or `limit` is invalid.
+            NotImplementedError: The queue can only be listed with `force`.
         """
         if state is not None and state not in get_args(MessageState):
             raise InvalidArgument("state", f"expected one of {', '.join(get_args(MessageState))}, not {state!r}")
         wanted = listing_limit(limit)
+        if not force and state in (None, "ready") and self._connections.admin().peek_reorders(queue):
+            raise NotImplementedError(
+                f"listing the tasks of queue {queue!r} would move them to its end; allow that with force=True"
+            )
         size = wanted
         size_max = wanted + _SPENT_PASSED_MAX
         while True:

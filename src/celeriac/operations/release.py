@@ -83,7 +83,7 @@ class ReleaseOperations:
 
         Args:
             sample: About how many messages to read of each queue and state.
-            may_redeliver: Read waiting messages even if that counts as a delivery, as on RabbitMQ.
+            may_redeliver: Read waiting messages even if that redelivers or reorders them, as on RabbitMQ.
         """
         broker = self._connections.broker()
         check = _Check(self._connections)

@@ -32,6 +32,7 @@ from celeriac.adapters.amqp.dead_letters import (
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.denials import Denials
+from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import BrokerState
 from celeriac.adapters.base.state_failures import StateFailures
 from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
@@ -60,7 +61,6 @@ class BrokerComponents(Protocol):
     failures: StateFailures | None
     delayed_ids: DelayedIds
     wakeups: AmqpWakeups
-    dead_keep_s: float
 
     def known_queues(self) -> Iterable[str]:
         """Return the queues that this broker object has used."""
@@ -95,9 +95,7 @@ class AmqpAdmin(BrokerAdmin):
 
     def __init__(self, broker: BrokerComponents) -> None:
         self._broker = broker
-        self._browser = QueueBrowser(
-            broker.consume_connection, broker.publisher, broker.publish_topology, broker.dead_keep_s
-        )
+        self._browser = QueueBrowser(broker.consume_connection, broker.publisher, broker.publish_topology)
         self._is_parking_refused = False
         self._denials = Denials()
         # Use the consuming connection, so that a worker needs no second connection to scan.
@@ -123,15 +121,8 @@ class AmqpAdmin(BrokerAdmin):
         )
         # Ask twice: a classic queue reports its count first and only then takes back just-requeued messages.
         counts = self._browser.counts(counts)
-        parked: Counter[str] = Counter()
-
-        def count_parked(letter: StoredDeadLetter) -> bool:
-            parked[letter.queue] += 1
-            return False
-
-        if PARKED in counts and counts[PARKED].messages:
-            with self._denials.skipping(PARKED):
-                self._browser.visit(PARKED, count_parked)
+        has_parked = PARKED in counts and counts[PARKED].messages > 0
+        parked = self._count_parked() if has_parked else Counter[str]()
         held = Counter(each.message.queue for each in self._broker.held())
         paused = self._broker.state.paused(names)
         found: list[Depth] = []
@@ -151,10 +142,31 @@ class AmqpAdmin(BrokerAdmin):
             )
         return found
 
+    def _count_parked(self) -> Counter[str]:
+        """Count the parked messages by task queue. If they cannot be read, as during an alarm, only warn."""
+        parked: Counter[str] = Counter()
+
+        def count(letter: StoredDeadLetter) -> bool:
+            parked[letter.queue] += 1
+            return False
+
+        try:
+            with self._denials.skipping(PARKED):
+                self._browser.visit(PARKED, count)
+        except StoreUnavailable as exc:
+            if not self._broker.consume_connection.is_open:
+                raise
+            log.warning("parked tasks are not counted: %s", exc, extra={"action": "amqp_parked_not_counted"})
+        return parked
+
+    def peek_reorders(self, queue: str) -> bool:
+        """Return True for a quorum queue, and for one whose type this user cannot find out."""
+        return self._browser.needs_copies(self._server_name(queue))
+
     def peek(self, queue: str, limit: int, state: MessageState | None = None) -> list[PeekedMessage]:
         """Return the next messages in delivery order, optionally only those in `state`.
 
-        Ready messages are unavailable to consumers during the call, and the server marks them as redelivered.
+        Ready messages are unavailable to consumers during the call. A classic queue marks them as redelivered.
         """
         views: list[PeekedMessage] = []
         if limit > 0 and state in {None, "ready"}:

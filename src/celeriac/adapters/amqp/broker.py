@@ -20,11 +20,10 @@ from msgspec.structs import replace
 from celeriac.adapters.amqp.admin import AmqpAdmin
 from celeriac.adapters.amqp.bus import AmqpBus
 from celeriac.adapters.amqp.client import publisher
-from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FrontQueues
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
@@ -211,7 +210,7 @@ class AmqpBroker(Broker):
         node.running_s = float(self._options.get("amqp_relay_running_s", _RUNNING_S))
         keeps_queues = self._options.get("amqp_keep_queues", os.environ.get("CELERIAC_AMQP_KEEP_QUEUES") or True)
         if parse_flag("amqp_keep_queues", keeps_queues):
-            node.keep_alive = QueueKeepAlive(self.address, self.publish_topology, self.dead_keep_s)
+            node.keep_alive = QueueKeepAlive(self.address, self.publish_topology)
         self._pull.run_pending_work = self._run_pending_work
         self._settler.await_copies = self._await_copies
         self._settler.wake_maintenance = node.wake_maintenance
@@ -510,9 +509,8 @@ class AmqpBroker(Broker):
     def probe(self) -> None:
         """Publish a message to no queue, because the server tells only publishers of a resource alarm."""
         self._check_open()
-        message = Outgoing("", "celeriac.nowhere", encode_properties(Properties()), b"probe", mandatory=False)
         with suppress(QueueDenied):  # a user may be limited to its own exchanges
-            self.publisher.publish([message], _POLL_S if self.publish_connection.is_blocked else None)
+            self.publisher.probe()
 
     def notices(self) -> Sequence[str]:
         """Return notices about the features that are missing without a state store, and about classic delay queues."""

@@ -1,15 +1,20 @@
-"""Browsing of RabbitMQ queues, which is only possible by fetching the messages and requeueing them.
+"""Browsing of RabbitMQ queues, which is only possible by fetching the messages and putting them back.
 
 Fetched messages are invisible to other clients meanwhile, so a browser locks out other browsers and works quickly.
 It uses a temporary channel, whose closure requeues everything, whatever went wrong.
+
+A quorum queue counts each requeue, and deletes a message at a delivery limit that AMQP does not show. Its messages are
+therefore put back as copies, at the end.
 """
 
 from __future__ import annotations
 
+import os
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext, suppress
 from hashlib import sha256
 
 from msgspec import structs
@@ -17,25 +22,31 @@ from msgspec import structs
 from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.client.channel import AmqpChannel
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused, is_queue_limit
-from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, Unroutable
+from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import GetOk
 from celeriac.adapters.amqp.codec.properties import decode_properties
 from celeriac.adapters.amqp.codec.replies import DeclareOk
-from celeriac.adapters.amqp.consumer.dispatch import DELIVERY_COUNT_LIMIT
+from celeriac.adapters.amqp.consumer.dispatch import history_after, hold_queue_owner
 from celeriac.adapters.amqp.dead_letters import StoredDeadLetter, moved_copy, parse_dead_letter, revived_message
 from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.dedupe import unclaimed_copy
 from celeriac.adapters.amqp.header_limit import fit_headers
 from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, copy_properties, decode_message
 from celeriac.adapters.amqp.topology import AmqpTopology, Route
+from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.message import Routing
 
 _BATCH = 256
 """The number of messages requested in one write."""
+_COPY_BATCH = 16
+"""A channel withholds acknowledgements while a quorum queue has 32 to process, and drops them when it closes. The confirm
+of each batch of copies shows that the queue has caught up.
+"""
 _VISIT_S = 60.0
-"""The time limit of one visit, enough for about a million messages."""
+"""The time limit of one visit's reads, enough for about a million messages of a classic queue."""
 LOCK_PREFIX = "celeriac.browse-lock."
 _LOCK_S = 10.0
 """How long to wait for another client's visit, which a busy server may prolong. A dead client's lock is released by the
@@ -43,6 +54,41 @@ server. After the timeout both proceed, and each sees only the messages that the
 """
 _LOCK_RETRY_S = 0.02
 _DIGEST_CHARS = 24
+
+_MakeCopy = Callable[[GetOk, str], Outgoing]
+"""Builds the replacement of a message from the named queue. Raises EncodeError, DecodeError."""
+
+
+class _Reader:
+    """A temporary channel, and the messages of one queue that it holds."""
+
+    def __init__(self, channel: AmqpChannel, queue: str) -> None:
+        self.channel = channel
+        self.queue = queue
+        self.unacked: dict[int, GetOk] = {}
+        """By delivery tag."""
+
+    def fetch(self, limit: int) -> list[GetOk]:
+        """Fetch up to `limit` messages without acknowledging them."""
+        request = (methods.basic_get(self.channel.number, self.queue), replies.BASIC_GET_OK)
+        deliveries: list[GetOk] = []
+        while limit > len(deliveries):
+            # Even a request that finds nothing costs a quorum queue a write, so make only one of those.
+            ready_count = deliveries[-1].messages if deliveries else 0
+            size = min(_BATCH, limit - len(deliveries), ready_count + 1)
+            batch = [reply for reply in self.channel.calls([request] * size) if isinstance(reply, GetOk)]
+            self.unacked.update((delivery.delivery_tag, delivery) for delivery in batch)
+            deliveries += batch
+            if len(batch) < size:
+                break
+        return deliveries
+
+    def remove(self, tags: list[int]) -> None:
+        """Acknowledge messages, and wait until the server's channel has taken that in."""
+        self.channel.acknowledge(tags)
+        for tag in tags:
+            del self.unacked[tag]
+        self.channel.sync()
 
 
 class QueueBrowser:
@@ -52,17 +98,14 @@ class QueueBrowser:
         connection: The connection for browsing.
         publisher: Publishes revived and moved messages.
         topology: The topology of the publisher's connection.
-        keep_s: The retention of dead letters in seconds, or None for no limit.
     """
 
-    def __init__(
-        self, connection: SharedAmqpConnection, publisher: AmqpPublisher, topology: AmqpTopology, keep_s: float | None
-    ) -> None:
+    def __init__(self, connection: SharedAmqpConnection, publisher: AmqpPublisher, topology: AmqpTopology) -> None:
         self._connection = connection
         self._publisher = publisher
         self._topology = topology
-        self._keep_s = keep_s
         self._browse_lock = threading.Lock()
+        self._is_exiting = False
         self._count_lock = threading.Lock()
         self._declarer = Declarer(connection)
         self._existing: set[str] = set()
@@ -103,20 +146,24 @@ class QueueBrowser:
 
     # ---------------------------------------------------------------- browsing
 
+    def needs_copies(self, queue: str) -> bool:
+        """Return whether a queue exists and may have a delivery limit. Raises as `counts`."""
+        if queue not in self.counts([queue]):
+            return False
+        with self._count_lock:
+            return not self._declarer.is_classic(queue)
+
     def waiting(self, queue: str, limit: int) -> list[DecodedDelivery]:
-        """Return the first `limit` messages of a queue in delivery order, without removing them."""
-        with self._browse_lock, closing(self._connection.open_channel()) as channel:
-            try:
-                found = _get_messages(channel, queue, limit)
-            except ChannelRefused as refused:
-                if refused.code != NOT_FOUND:
-                    raise
-                return []
-            seen = [(one, decode_message(one.header, one.body, queue)) for one in found]
-            near_limit = [(one, each) for one, each in seen if each.delivery_count >= DELIVERY_COUNT_LIMIT]
-            self._send([(one.delivery_tag, _requeued_copy(one, each, queue)) for one, each in near_limit], channel)
-            _requeue_all(channel)
-            return [each for _, each in seen]
+        """Return the first `limit` messages of a queue in delivery order. If it `needs_copies`, they go to its end."""
+        make_copy = _task_copy if self.needs_copies(queue) else None
+        try:
+            with self._browse_lock, self._reading(queue, make_copy) as reader:
+                deliveries = reader.fetch(limit)
+        except ChannelRefused as refused:
+            if refused.code != NOT_FOUND:
+                raise
+            return []
+        return [decode_message(delivery.header, delivery.body, queue) for delivery in deliveries]
 
     def visit(self, queue_name: str, wanted: Callable[[StoredDeadLetter], bool], *, revive: bool = False) -> int:
         """Call `wanted` for each dead letter in a queue, oldest first, and remove those for which it returns True.
@@ -124,93 +171,120 @@ class QueueBrowser:
         With `revive`, removed messages return to their task queues. Returns the number removed. Raises
         StoreUnavailable, StoreRejected, StoreMisconfigured.
         """
-        gone = 0
+        if queue_name not in self.counts([queue_name]):
+            return 0
+        make_copy = _dead_letter_copy if self.needs_copies(queue_name) else None
+        removed_count = 0
         deadline = time.monotonic() + _VISIT_S
-        near_limit: list[tuple[int, StoredDeadLetter]] = []
-        with (
-            self._browse_lock,
-            closing(self._connection.open_channel()) as channel,
-            self._browse_exclusively(queue_name) as is_there,
-        ):
-            while is_there and time.monotonic() < deadline:
-                # Fetch until the queue is empty, because the server's counts may lag behind recent requeues.
-                got = _get_messages(channel, queue_name, _BATCH)
-                found = [(one.delivery_tag, parse_dead_letter(one.header, one.body, queue_name)) for one in got]
-                chosen = [(tag, letter) for tag, letter in found if wanted(letter)]
+        with self._browse_lock, self._browse_exclusively(queue_name), self._reading(queue_name, make_copy) as reader:
+            # Fetch until the queue is empty, because the server's counts may lag behind recent requeues.
+            while time.monotonic() < deadline and not self._is_exiting:
+                letters = {
+                    delivery.delivery_tag: parse_dead_letter(delivery.header, delivery.body, queue_name)
+                    for delivery in reader.fetch(_BATCH)
+                }
+                selection = {tag: letter for tag, letter in letters.items() if wanted(letter)}
                 if revive:
-                    gone += self._revive(chosen, channel)
+                    removed_count += self._revive(selection, reader)
                 else:
-                    channel.acknowledge(tag for tag, _ in chosen)
-                    gone += len(chosen)
-                left = {tag for tag, _ in found} - {tag for tag, _ in chosen}
-                near_limit += [
-                    (tag, letter)
-                    for tag, letter in found
-                    if tag in left and letter.delivery_count >= DELIVERY_COUNT_LIMIT
-                ]
-                if len(got) < _BATCH:
+                    reader.remove(list(selection))
+                    removed_count += len(selection)
+                if len(letters) < _BATCH:
                     break
-            self._send([(tag, moved_copy(letter, queue_name, self._keep_s)) for tag, letter in near_limit], channel)
-            _requeue_all(channel)
-        return gone
+            if removed_count:
+                reader.fetch(1)  # its reply shows that the queue has caught up; see `_COPY_BATCH`
+        return removed_count
 
     def rotate_tasks(self, queue: str) -> None:
-        """Replace the first task by a copy at the end. Unlike a requeue, this counts toward no delivery limit."""
-        with closing(self._connection.open_channel()) as channel:
-            for got in _get_messages(channel, queue, 1):
-                copy = _requeued_copy(got, decode_message(got.header, got.body, queue), queue)
-                self._send([(got.delivery_tag, copy)], channel)
+        """Replace the first task by a copy at the end."""
+        self._rotate(queue, _task_copy)
 
     def rotate_dead_letters(self, queue_name: str) -> None:
         """Like `rotate_tasks`, for a dead-letter queue."""
-        with self._browse_exclusively(queue_name), closing(self._connection.open_channel()) as channel:
-            for got in _get_messages(channel, queue_name, 1):
-                copy = moved_copy(parse_dead_letter(got.header, got.body, queue_name), queue_name, self._keep_s)
-                self._send([(got.delivery_tag, copy)], channel)
+        with self._browse_exclusively(queue_name):
+            self._rotate(queue_name, _dead_letter_copy)
 
     def rotate_delayed(self, queue_name: str) -> None:
         """Replace the first task of a delay queue by a copy that waits for the remaining time."""
-        with closing(self._connection.open_channel()) as channel:
-            for got in _get_messages(channel, queue_name, 1):
-                message, marks, _, _ = decode_message(got.header, got.body, queue_name)
-                if message.eta_at is not None:
-                    copy = _delayed_copy(got, copy_properties(got.header, marks), message.eta_at - time.time())
-                    self._send([(got.delivery_tag, copy)], channel)
+        self._rotate(queue_name, _delayed_copy)
 
-    def _revive(self, chosen: Sequence[tuple[int, StoredDeadLetter]], channel: AmqpChannel) -> int:
-        if not chosen:
-            return 0
-        self._topology.declare_for_publishing(sorted({letter.queue for _, letter in chosen}))
-        copies: list[tuple[int, Outgoing]] = []
-        for tag, letter in chosen:
-            try:
-                copies.append((tag, revived_message(letter)))
-            except (EncodeError, DecodeError):
-                # No worker could decode it. Leave it where it can be listed and dropped.
-                continue
-        return self._send(copies, channel)
-
-    def _send(self, copies: Sequence[tuple[int, Outgoing]], channel: AmqpChannel) -> int:
-        """Publish copies, acknowledge their originals and return how many were published."""
-        if not copies:
-            return 0
-        sent = list(copies)
-        messages = [outgoing for _, outgoing in copies]
-        try:
-            self._publisher.publish([fit_headers(outgoing, self._connection.frame_max) for outgoing in messages])
-        except Unroutable as exc:
-            # The destination queue was just deleted.
-            sent = [each for at, each in enumerate(copies) if at not in exc.unsent]
-            self._topology.forget({messages[at].routing_key for at in exc.unsent})
-        channel.acknowledge(tag for tag, _ in sent)
-        return len(sent)
+    def _rotate(self, queue: str, make_copy: _MakeCopy) -> None:
+        with self._browse_lock, self._reading(queue, make_copy) as reader:
+            reader.fetch(1)
 
     @contextmanager
-    def _browse_exclusively(self, queue_name: str) -> Iterator[bool]:
-        """Lock out other browsers by declaring an exclusive queue, and yield whether the browsed queue exists."""
-        if queue_name not in self.counts([queue_name]):
-            yield False
-            return
+    def _reading(self, queue: str, make_copy: _MakeCopy | None) -> Iterator[_Reader]:
+        """Yield a reader, and put back what it holds in the end: as copies, given `make_copy`. Needs `_browse_lock`."""
+        with closing(self._connection.open_channel()) as channel:
+            reader = _Reader(channel, queue)
+            with nullcontext() if make_copy is None else self._copying_back(reader, make_copy):
+                yield reader
+            channel.send(methods.basic_nack(channel.number, 0, multiple=True))
+            channel.sync()
+
+    @contextmanager
+    def _copying_back(self, reader: _Reader, make_copy: _MakeCopy) -> Iterator[None]:
+        """Enclose reads, and replace the messages by copies, also after an error. Those that cannot be copied stay held."""
+        if self._is_exiting:
+            raise StoreUnavailable(f"queue {reader.queue} is not read, because the program is exiting")
+        # During an alarm, or without the permission to publish, nothing may be read.
+        self._publisher.probe()
+        exit_hook = weakref.finalize(self, self._finish_before_exit, os.getpid())
+        try:
+            yield
+        finally:
+            try:
+                self._copy_back(reader, make_copy)
+            finally:
+                exit_hook.detach()
+
+    def _copy_back(self, reader: _Reader, make_copy: _MakeCopy) -> None:
+        deliveries = list(reader.unacked.values())
+        for start in range(0, len(deliveries), _COPY_BATCH):
+            if not reader.channel.is_open:
+                return  # the server has requeued the originals
+            copies: dict[int, Outgoing] = {}
+            for delivery in deliveries[start : start + _COPY_BATCH]:
+                with suppress(EncodeError, DecodeError):  # a malformed message can only be requeued
+                    copies[delivery.delivery_tag] = make_copy(delivery, reader.queue)
+            with suppress(Nacked):  # and so can one whose queue is full
+                self._replace(copies, reader)
+
+    def _finish_before_exit(self, pid: int) -> None:
+        """Let a daemon thread, such as the one that explains a timeout, put back what it has read."""
+        self._is_exiting = True
+        if pid == os.getpid() and self._browse_lock.acquire(timeout=_LOCK_S):
+            self._browse_lock.release()
+
+    def _revive(self, letters: Mapping[int, StoredDeadLetter], reader: _Reader) -> int:
+        self._topology.declare_for_publishing(sorted({letter.queue for letter in letters.values()}))
+        copies: dict[int, Outgoing] = {}
+        for tag, letter in letters.items():
+            # What no worker could decode stays where it can be listed and dropped.
+            with suppress(EncodeError, DecodeError):
+                copies[tag] = revived_message(letter)
+        return self._replace(copies, reader)
+
+    def _replace(self, copies: Mapping[int, Outgoing], reader: _Reader) -> int:
+        """Publish copies, given by their originals' tags. Remove the originals of those stored, and return their number."""
+        if not copies:
+            return 0
+        messages = [fit_headers(copy, self._connection.frame_max) for copy in copies.values()]
+        try:
+            self._publisher.publish(messages)
+        except (Unroutable, Nacked) as exc:
+            reader.remove([tag for at, tag in enumerate(copies) if at not in exc.unsent])
+            if isinstance(exc, Nacked):
+                raise
+            # The destination queue was just deleted.
+            self._topology.forget({messages[at].routing_key for at in exc.unsent})
+            return len(copies) - len(exc.unsent)
+        reader.remove(list(copies))
+        return len(copies)
+
+    @contextmanager
+    def _browse_exclusively(self, queue_name: str) -> Iterator[None]:
+        """Lock out other browsers by declaring an exclusive queue."""
         digest = sha256(queue_name.encode()).hexdigest()[:_DIGEST_CHARS]
         lock = LOCK_PREFIX + digest
         until = time.monotonic() + _LOCK_S
@@ -230,43 +304,43 @@ class QueueBrowser:
                     if time.monotonic() >= until:
                         break
                     time.sleep(_LOCK_RETRY_S)
-            yield True
+            yield
         finally:
             if channel.is_open:
                 channel.send(methods.queue_delete(channel.number, lock, nowait=True))
                 channel.close()
 
 
-def _get_messages(channel: AmqpChannel, queue: str, limit: int) -> list[GetOk]:
-    """Fetch up to `limit` messages without acknowledging them."""
-    found: list[GetOk] = []
-    while limit > len(found):
-        size = min(_BATCH, limit - len(found))
-        get = (methods.basic_get(channel.number, queue), replies.BASIC_GET_OK)
-        got = [reply for reply in channel.calls([get] * size) if isinstance(reply, GetOk)]
-        found += got
-        if len(got) < size:
-            break
-    return found
+def _task_copy(delivery: GetOk, queue: str) -> Outgoing:
+    """Build a copy of a waiting task. It keeps the sender's routing, and the signs that it may have run."""
+    _, marks, deaths, delivery_count = decode_message(delivery.header, delivery.body, queue)
+    marks = structs.replace(
+        marks,
+        copy=unclaimed_copy(marks.copy),
+        attempts=marks.attempts + delivery_count,
+        suspect=marks.suspect or delivery_count > 0,
+        history=history_after(marks, was_held=hold_queue_owner(deaths) is not None, returns=delivery_count),
+    )
+    routing = None
+    if delivery.exchange and not delivery.exchange.startswith(celery_delays.PREFIX):
+        routing = Routing(delivery.exchange, delivery.routing_key)
+    return Outgoing("", queue, copy_properties(delivery.header, marks, routing=routing), delivery.body)
 
 
-def _requeued_copy(got: GetOk, arrival: DecodedDelivery, queue: str) -> Outgoing:
-    """Build a copy of a waiting message for the end of its queue."""
-    marks = structs.replace(arrival.marks, copy=unclaimed_copy(arrival.marks.copy))
-    return Outgoing("", queue, copy_properties(got.header, marks), got.body)
+def _dead_letter_copy(delivery: GetOk, queue_name: str) -> Outgoing:
+    return moved_copy(delivery.header, delivery.body, queue_name)
 
 
-def _delayed_copy(delivery: GetOk, properties: bytes, left_s: float) -> Outgoing:
-    """Build a copy that waits for `left_s` in the same delay queues, Celeriac's or Celery's."""
+def _delayed_copy(delivery: GetOk, queue_name: str) -> Outgoing:
+    """Build a copy that waits for the remaining time in the same delay queues, Celeriac's or Celery's."""
+    message, marks, _, _ = decode_message(delivery.header, delivery.body, queue_name)
+    if message.eta_at is None:
+        raise DecodeError(f"delayed message {message.id} has no eta")
+    left_s = message.eta_at - time.time()
+    properties = copy_properties(delivery.header, marks)
     _, sent = decode_properties(delivery.header)
     queue = sent.table().get(delays.QUEUE_HEADER)
-    if delivery.exchange.startswith(delays.PREFIX) and isinstance(queue, str):
+    if queue_name in delays.QUEUES and isinstance(queue, str):
         return Route("", queue, delay_s=max(0, int(left_s))).address(properties, delivery.body)
     routing_key = celery_delays.with_delay(delivery.routing_key, left_s)
     return Outgoing(celery_delays.entry_exchange(left_s), routing_key, properties, delivery.body)
-
-
-def _requeue_all(channel: AmqpChannel) -> None:
-    """Requeue all unacknowledged messages of the channel and wait until the server has done so."""
-    channel.send(methods.basic_nack(channel.number, 0, True))
-    channel.sync()

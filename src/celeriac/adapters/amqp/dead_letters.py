@@ -20,12 +20,13 @@ from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitte
 from celeriac.adapters.amqp.client.publisher import Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.properties import decode_properties, encode_properties
 from celeriac.adapters.amqp.declare import REFUSED_S, DeclareQueue, Declarer
 from celeriac.adapters.amqp.dedupe import unclaimed_copy
 from celeriac.adapters.amqp.header_limit import CONTENT_HEAD
 from celeriac.adapters.amqp.messages.deaths import TRANSIT_PREFIXES
-from celeriac.adapters.amqp.messages.headers import DEATHS
+from celeriac.adapters.amqp.messages.headers import DEATHS, DELIVERY_COUNT
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
 from celeriac.adapters.amqp.topology import AmqpTopology
@@ -47,6 +48,7 @@ _KEEP_MS_MAX = (1 << 32) - 1
 
 _REASON = "x-celeriac-reason"
 _BURIED_AT = "x-celeriac-buried-at"
+_EXPIRES_AT = "x-celeriac-expires-at"
 _CRASHES = "x-celeriac-crashes"
 _QUEUE = "x-celeriac-queue"
 
@@ -71,7 +73,6 @@ class StoredDeadLetter(NamedTuple):
     message: Message
     death_info: DeadLetterInfo
     marks: DeliveryMarks
-    delivery_count: int = 0
 
     @property
     def queue(self) -> str:
@@ -118,19 +119,35 @@ def dead_copy(
         _CRASHES: death_info.crashes,
         _QUEUE: queue,
     }
+    expires_at = None
+    if keep_s:
+        expires_at = float(death_info.buried_at + keep_s)
+        headers[_EXPIRES_AT] = expires_at
     try:
         properties = copy_properties(header, marks, headers, routing=routing)
     except (EncodeError, DecodeError):
         known, _ = encode_message(arrival.message, marks)
         properties = copy_properties(CONTENT_HEAD + known, marks, headers)
     to = PARKED if death_info.parked else dead_queue(queue)
-    return Outgoing("", to, _with_retention(properties, death_info, keep_s), body)
+    return Outgoing("", to, _with_retention(properties, expires_at), body)
 
 
-def moved_copy(letter: StoredDeadLetter, queue_name: str, keep_s: float | None) -> Outgoing:
-    """Build a copy of a dead letter for the end of the queue that it is in."""
-    _, sent = decode_properties(letter.header)
-    return Outgoing("", queue_name, _with_retention(encode_properties(sent), letter.death_info, keep_s), letter.body)
+def moved_copy(header: bytes, body: bytes, queue_name: str) -> Outgoing:
+    """Build a copy of a dead letter for the end of its queue. Raises EncodeError, DecodeError.
+
+    It never expires before the original, whatever the settings of this process.
+    """
+    _, sent = decode_properties(header)
+    table = sent.table()
+    table.pop(DELIVERY_COUNT, None)
+    expires_at = None
+    if sent.expiration.isdecimal():
+        if not isinstance(table.get(_EXPIRES_AT), float):
+            table[_EXPIRES_AT] = time.time() + int(sent.expiration) / 1000
+        expires_at = table[_EXPIRES_AT]
+    # The server would check `user_id` against the user who publishes the copy.
+    properties = encode_properties(structs.replace(sent, headers=encode_table(table), user_id=""))
+    return Outgoing("", queue_name, _with_retention(properties, expires_at), body)
 
 
 def revived_message(letter: StoredDeadLetter) -> Outgoing:
@@ -147,12 +164,12 @@ def revived_message(letter: StoredDeadLetter) -> Outgoing:
     return Outgoing("", letter.queue, copy_properties(letter.header, fresh), letter.body)
 
 
-def _with_retention(properties: bytes, death_info: DeadLetterInfo, keep_s: float | None) -> bytes:
+def _with_retention(properties: bytes, expires_at: float | None) -> bytes:
     """Return the properties with the remaining time to live and persistent delivery mode."""
     _, sent = decode_properties(CONTENT_HEAD + properties)
     expiration = ""
-    if keep_s:
-        left_ms = int((death_info.buried_at + keep_s - time.time()) * 1000)
+    if expires_at is not None:
+        left_ms = int((expires_at - time.time()) * 1000)
         expiration = str(max(1, left_ms)) if left_ms <= _KEEP_MS_MAX else ""
     return encode_properties(structs.replace(sent, expiration=expiration, delivery_mode=2))
 
@@ -182,7 +199,6 @@ def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDead
         message=arrival.message,
         death_info=death_info,
         marks=arrival.marks,
-        delivery_count=arrival.delivery_count,
     )
 
 

@@ -229,6 +229,8 @@ class Declarer:
         """Whether the user was denied a queue declaration, and so has created no queue."""
         self._skipped: set[str] = set()
         """The refused exchanges and bindings that have been logged."""
+        self._learned: dict[str, DeclareQueue] = {}
+        """The declarations that `is_classic` has found to match their queues."""
         self._retired: dict[str, str] = {}
         """The error of each declaration that made the server close the connection. It is never sent again."""
 
@@ -314,6 +316,29 @@ class Declarer:
             self.counts([name])
         except (ChannelRefused, StoreMisconfigured) as refused:
             return isinstance(refused, ChannelRefused) and refused.code == NOT_FOUND
+        return False
+
+    def is_classic(self, name: str) -> bool:
+        """Return whether an existing queue is certainly a classic one. Raises StoreUnavailable.
+
+        The server shows a queue's arguments only in its refusals of other ones, and to a user who may declare it.
+        """
+        has_default_type = server_version(self._connection.server) >= _DEFAULT_TYPE_VERSION
+        guess = DeclareQueue(name, arguments={_TYPE: "classic"} if has_default_type else {})
+        declaration = self._learned.get(name, guess)
+        for _ in range(_DIFFERENCES_MAX):
+            try:
+                self.declare_all([declaration])
+            except StoreMisconfigured:
+                break
+            except ChannelRefused as refused:
+                corrected = correct_declaration(declaration, refused.reason)
+                if corrected is None or corrected == declaration:
+                    break
+                declaration = corrected
+            else:
+                self._learned[name] = declaration
+                return declaration.arguments.get(_TYPE) in (None, "classic")
         return False
 
     @property

@@ -142,16 +142,22 @@ _AS_JSON = click.option("--json", "wants_json", is_flag=True, help="Print JSON."
 @queues.command(cls=CliCommand)
 @click.argument("queue")
 @_LIMIT
+@click.option("--force", is_flag=True, help="Read a quorum queue of RabbitMQ, which moves the messages to its end.")
 @_AS_JSON
 @click.pass_obj
-def peek(invocation: Invocation, /, queue: str, limit: int, wants_json: bool) -> int:
+def peek(invocation: Invocation, /, queue: str, limit: int, force: bool, wants_json: bool) -> int:
     """Show the next messages in QUEUE, in delivery order, without consuming them."""
     app = load_app(invocation)
     if _report_missing_database(app, wants_json):
         return 0
     operations = open_operations(app)
     _warn_if_unknown(operations, queue)
-    waiting = operations.queues.peek(queue, limit=limit or None)
+    try:
+        waiting = operations.queues.peek(queue, limit=limit or None, force=force)
+    except NotImplementedError as exc:
+        raise CommandError(
+            f"Nothing was listed: {exc}.", "On the command line, that is --force.", EXIT_UNAVAILABLE
+        ) from exc
     if wants_json:
         click.echo(as_data.dump([as_data.message_to_dict(one) for one in waiting]))
         return 0

@@ -55,6 +55,10 @@ class BrokerAdmin(ABC):
             The messages in delivery order: ready, then delayed by due time, then claimed.
         """
 
+    def peek_reorders(self, queue: str) -> bool:
+        """Return whether `peek` moves the ready messages that it lists to the end of this queue."""
+        return False
+
     @abstractmethod
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed messages of a queue. Claimed messages, dead letters and failures stay.

@@ -13,7 +13,6 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.adapters.amqp.consumer.dispatch import DELIVERY_COUNT_LIMIT
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.filesystem.backend import FileBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
@@ -149,8 +148,9 @@ def test_a_queue_with_a_name_of_maximum_length_has_dead_letters(opened: Open):
     assert taken(broker, queue).message.id == "a"
 
 
-def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: Open):
-    broker = opened()
+@pytest.mark.parametrize("kind", ["classic", pytest.param("quorum", marks=pytest.mark.proof)])
+def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: Open, kind: str):
+    broker = opened(queue_type=kind)
     names = [f"n{number:04}" for number in range(700)]
     broker.publish([message(name) for name in names])
     held: list[Delivery] = []
@@ -165,26 +165,6 @@ def test_many_dead_letters_are_listed_newest_first_and_revived_in_bulk(opened: O
 
 
 # ---------------------------------------------------------------- peeking
-
-
-@pytest.mark.proof
-@pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_peeking_many_times_loses_no_message_and_does_not_exhaust_the_delivery_limit(
-    opened: Open, rabbit_vhost: Vhost, kind: str
-):
-    broker = opened(queue_type=kind)
-    ended(broker, Bury("why"), "dead", "gone")
-    broker.publish([message("waits"), message("too")])
-    for _ in range(3 * DELIVERY_COUNT_LIMIT):
-        assert dead(broker) == ["gone", "dead"]
-        assert sorted(entry.message.id for entry in broker.admin.peek("q", 10)) == ["too", "waits"]
-    for queue in ("q", "q.dead"):
-        counts = [queued.properties["headers"].get("x-delivery-count", 0) for queued in rabbit_vhost.look(queue)]
-        assert len(counts) == 2
-        assert all(count <= DELIVERY_COUNT_LIMIT + 1 for count in counts), "a newer server drops a message at 20"
-    deliveries = [taken(broker) for _ in range(2)]
-    assert sorted(delivery.message.id for delivery in deliveries) == ["too", "waits"]
-    assert [delivery.crashes for delivery in deliveries] == [0, 0]
 
 
 def test_concurrent_listings_each_return_all_dead_letters(opened: Open):

@@ -21,6 +21,7 @@ from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import BasicReturn, PublisherConfirm
+from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.model.shield import shielded
@@ -35,6 +36,7 @@ _STALLED_CHANNELS_MAX = 3
 """After this many channels in a row without a confirm, the connection is replaced too. Behind a load balancer, that is
 the only way to another node.
 """
+_BLOCKED_PROBE_S = 1.0
 
 
 class Outgoing(Struct, frozen=True, gc=False):
@@ -123,6 +125,11 @@ class AmqpPublisher:
         self._stalled_channels = 0
         """The number of channels that have timed out since the last successful call."""
         self._used_at = 0.0
+
+    def probe(self) -> None:
+        """Publish a message to no queue, because the server tells only publishers of an alarm. Raises as `publish`."""
+        message = Outgoing("", "celeriac.nowhere", encode_properties(Properties()), b"probe", mandatory=False)
+        self.publish([message], _BLOCKED_PROBE_S if self.connection.is_blocked else None)
 
     @shielded
     def publish(self, items: Sequence[Outgoing], timeout_s: float | None = None) -> None:

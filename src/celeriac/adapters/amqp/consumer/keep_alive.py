@@ -26,7 +26,6 @@ from celeriac.adapters.amqp.dead_letters import PARKED, dead_queue
 from celeriac.adapters.amqp.declare import DeclareQueue, Declarer, correct_declaration, server_version
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
-from celeriac.model.errors import DecodeError, EncodeError
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -52,10 +51,10 @@ class QueueKeepAlive:
     Each round has a connection of its own, because a request to a quorum queue without a leader may close it.
     """
 
-    def __init__(self, address: AmqpAddress, topology: AmqpTopology, dead_keep_s: float) -> None:
+    def __init__(self, address: AmqpAddress, topology: AmqpTopology) -> None:
         self._connection = SharedAmqpConnection(address, "celeriac-keep-alive")
         self._declarer = Declarer(self._connection)
-        self._browser = QueueBrowser(self._connection, AmqpPublisher(self._connection), topology, dead_keep_s)
+        self._browser = QueueBrowser(self._connection, AmqpPublisher(self._connection), topology)
         self._created_at = 0
         self._safe_s = 0.0
         """How long a queue may stay unused. 0 before the first round."""
@@ -147,8 +146,6 @@ class QueueKeepAlive:
         except (ChannelRefused, StoreMisconfigured):
             # The round that makes this request may be a whole pause later.
             self._absent_until[name] = now + self._safe_s - _PAUSE_MAX_S
-        except (DecodeError, EncodeError):
-            pass  # the message cannot be copied and has returned, but the request has counted as a use
         except StoreUnavailable:
             return False
         return True

@@ -74,7 +74,7 @@ _GUIDE = 'see "Installing it" in the guide Coming from Celery'
     show_default=True,
     help="Stored calls to read of each queue and state, and journals to replay.",
 )
-@click.option("--peek", is_flag=True, help="On RabbitMQ, read the waiting calls too. That counts as a delivery.")
+@click.option("--peek", is_flag=True, help="On RabbitMQ, read the waiting calls too. That redelivers or reorders them.")
 @click.option("--replay", is_flag=True, help="Replay waiting durable tasks. Only their code outside steps runs.")
 @click.option("--strict", is_flag=True, help="Exit with 1 also if there are warnings.")
 @click.option("--json", "wants_json", is_flag=True, help="Print JSON.")

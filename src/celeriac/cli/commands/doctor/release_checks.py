@@ -42,7 +42,7 @@ def _check_calls(app: Celeriac, sample: int, peek: bool) -> Iterator[Finding]:
     if report.unread:
         text = f"{' and '.join(report.unread)} calls were not checked, because this broker does not show them"
         if "waiting" in report.unread and app.operations.servers.broker_facts().peeks:
-            text += "; --peek reads the waiting ones, which counts as a delivery"
+            text += "; --peek reads the waiting ones, which redelivers or reorders them"
         yield Finding("note", "release", text)
 
 
