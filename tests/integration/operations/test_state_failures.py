@@ -38,6 +38,7 @@ def app_on_files(folder, state_url, name="queues", **settings):
 
 def take_one(app, queue="celery"):
     (delivery,) = eventually(lambda: app.producer.broker().take([queue], 1, 0.1))
+    app.producer.broker().stop_consuming([queue])
     return delivery
 
 
@@ -98,6 +99,7 @@ def test_a_retry_reaches_only_its_own_queue_with_its_routing_and_priority(rabbit
     urls = {"broker_url": rabbit_vhost.url(), "state_backend": f"sqlite:///{tmp_path}/state.db"}
     with make_app(str(tmp_path), **urls, task_queues=queues) as app:
         assert not app.producer.broker().take(["celery", "audit"], 1, 0)
+        app.producer.broker().stop_consuming(["celery", "audit"])
         options = {"exchange": "shop", "routing_key": "order.paid", "priority": 7, "user_id": rabbit_vhost.server.user}
         app.tasks["shop.charge"].apply_async([1], **options)
         first = settle_next(app)

@@ -93,9 +93,8 @@ def _cleared(vhost: Vhost) -> bool | None:
         # Purge from the highest level down, as messages move, so that one that moves meanwhile is purged too.
         delays.sort(key=lambda name: (len(name), name), reverse=True)
         kinds = {queue["arguments"].get("x-queue-type") for queue in queues if queue["name"] in delays}
-        if any(0 < len(group.intersection(delays)) < len(group) for group in map(set, DELAY_GROUPS)) or kinds - {
-            "quorum"
-        }:
+        has_partial_group = any(0 < len(group.intersection(delays)) < len(group) for group in map(set, DELAY_GROUPS))
+        if has_partial_group or kinds - {"quorum"}:
             return None
         with closing(SharedAmqpConnection(AmqpAddress.parse(vhost.url(), PATIENT), "clears a virtual host")) as link:
             channel = link.open_channel(lambda _: None)

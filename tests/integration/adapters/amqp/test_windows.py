@@ -150,6 +150,23 @@ def test_a_stopping_worker_returns_what_it_has_reserved_while_its_task_runs(site
     assert site.worker.process.poll() is None
 
 
+@proof
+@pytest.mark.parametrize("site", ["quorum"], indirect=True)
+def test_stops_during_a_fast_backlog_neither_repeat_a_task_nor_mark_one_as_repeated(site: Site) -> None:
+    """RabbitMQ 4.2 counts the messages that are under way when their consumer is cancelled."""
+    site.environment["CELERY_BROKER_URL"] = site.url
+    with site.app.batch():
+        for number in range(20_000):
+            site.send("function", number, ignore_result=True)
+    for _ in range(5):
+        start_worker(site)
+        await_starts(site, len(site.lines("starts")) + 1500)
+        assert site.worker.stop() == 0
+    starts = site.lines("starts")
+    assert len(set(starts)) == len(starts)
+    assert not [start for start in starts if "again" in start]
+
+
 @pytest.mark.delays
 def test_coroutines_that_await_functions_of_their_own_queue_all_finish(site: Site) -> None:
     with site.app.batch():

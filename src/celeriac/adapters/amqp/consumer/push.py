@@ -34,6 +34,7 @@ log = logging.getLogger("celeriac.amqp")
 
 _CHECK_S = 0.25
 """A delivery that waits for a check is expected to become ready within this time."""
+_IN_FLIGHT_S = 0.2
 _UNTAKEN_MAX = 512
 """A window does not widen past this many deliveries that cannot be taken yet, or it would take in the whole queue."""
 _STALLED_TIMEOUTS = 3
@@ -320,6 +321,8 @@ class PushConsumer:
             return
         # RabbitMQ closes the connection if a consumer is cancelled before its start is confirmed.
         self._await_start(consumers[-1], timeout_s)
+        if feed.may_be_quorum and feed.load.ready_count:
+            self._await_deliveries(inbound, consumers, timeout_s)
         with self._table.lock:
             self.process_incoming()
             inbound.forget_cancelled()
@@ -329,6 +332,17 @@ class PushConsumer:
         number = inbound.channel.number
         requests = [(methods.basic_cancel(number, consumer.tag), replies.BASIC_CANCEL_OK) for consumer in consumers]
         inbound.channel.calls(requests, timeout_s)
+
+    def _await_deliveries(self, inbound: InboundChannel, consumers: Sequence[AmqpConsumer], timeout_s: float) -> None:
+        """Wait briefly for the windows to fill. A quorum queue counts what is under way at a cancellation as delivered."""
+        deadline = time.monotonic() + _IN_FLIGHT_S
+        while time.monotonic() < deadline:
+            inbound.sync(timeout_s)
+            with self._table.lock:
+                self.process_incoming()
+            if all(consumer.unacked >= consumer.window for consumer in consumers):
+                return
+            time.sleep(_IN_FLIGHT_S / 10)
 
     # ---------------------------------------------------------------- waiting
 
