@@ -12,6 +12,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
 
 class TestClassicQueues(OnRabbit, BrokerSuite):
     adapter = AmqpBroker
+    marks_unseen_redelivered = True
+    isolates_crashed = True
     histories = 12  # Tools look at all queues of the server after each step, which is 30 ms of it.
     options = {"amqp_hold_ttl_s": 1.0}  # noqa: RUF012 - read alone
 

@@ -21,6 +21,7 @@ from celeriac.model.message import Ack, Message, Receipt, Record, Release, Settl
 from celeriac.model.ports import SlotTableFile
 from celeriac.pools.slot_table import RECORD_BYTES
 from celeriac.system.files import write_at
+from celeriac_conformance.broker.taking import take_as_worker
 from celeriac_conformance.chords import loops
 from celeriac_conformance.kv import loops as kv_loops
 
@@ -53,6 +54,7 @@ _ARGUMENTS: Mapping[str, Any] = {
     "publish": tuple[list[Message]],
     "settle": tuple[list[Settlement]],
     "extend": tuple[list[Receipt], float],
+    "record_start": tuple[list[Receipt]],
     "write": tuple[list[Record]],
     "register_chords": tuple[list[ChordHeader]],
     "timed_write": tuple[list[Record]],
@@ -71,6 +73,7 @@ class _CommandHandler:
         self._slot_table: SlotTableFile | None = None
         self._own: Mapping[str, Callable[..., object]] = {
             "register_owner": self._register_owner,
+            "take": lambda *arguments: take_as_worker(adapter, *arguments),
             "mark": self._mark,
             "churn": self._churn,
             "publish_on": self._publish_on,
@@ -133,7 +136,7 @@ class _CommandHandler:
         done: list[tuple[str, int]] = []
         fresh = 0
         while True:
-            deliveries = self._adapter.take(queues, _CHURN_BATCH, idle_s)
+            deliveries = take_as_worker(self._adapter, queues, _CHURN_BATCH, idle_s)
             if not deliveries:
                 return done
             settlements: list[Settlement] = []
@@ -162,7 +165,7 @@ class _CommandHandler:
         Each message is acknowledged together with a record of its id and a follow-up ``<id>-next``.
         """
         while True:
-            deliveries = self._adapter.take([queue], _RELAY_BATCH, 0.1)
+            deliveries = take_as_worker(self._adapter, [queue], _RELAY_BATCH, 0.1)
             ids = [delivery.message.id for delivery in deliveries]
             batch = [
                 Settlement(
@@ -181,7 +184,7 @@ class _CommandHandler:
     def _pick_on(self, queue: str, count: int, wait_s: float) -> None:
         """Take and acknowledge messages one at a time, replying with each id and its monotonic arrival time."""
         for _ in range(count):
-            (got,) = self._adapter.take([queue], 1, wait_s)
+            (got,) = take_as_worker(self._adapter, [queue], 1, wait_s)
             here_at = time.monotonic()
             self._adapter.settle([Settlement(got.receipt, Ack())])
             self.send(ClientReply([got.message.id, here_at]))

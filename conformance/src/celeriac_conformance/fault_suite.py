@@ -40,6 +40,7 @@ from celeriac.model.ports import Broker
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.base import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, StoreTestBase
 from celeriac_conformance.broker.base import BrokerTestBase, ids_of
+from celeriac_conformance.broker.taking import take_as_worker
 from celeriac_conformance.clients import BackgroundCall, growing_durations, scale, sleep_for, wait_until
 from celeriac_conformance.proxy import FaultyProxy
 
@@ -151,7 +152,9 @@ class BrokerFaultSuite(FaultTestBase, BrokerTestBase):
         return stored
 
     def _taken(self, broker: Broker) -> Delivery:
-        got = wait_until(lambda: _retried(lambda: broker.take(["q"], 1, 0.2)), LONG_WAIT_S * scale(), "one is taken")
+        got = wait_until(
+            lambda: _retried(lambda: take_as_worker(broker, ["q"], 1, 0.2)), LONG_WAIT_S * scale(), "one is taken"
+        )
         return got[0]
 
     def _assert_outlasts(self, fault: AbstractContextManager[object], error: type[Exception], reset: bool) -> None:
@@ -193,7 +196,7 @@ class BrokerFaultSuite(FaultTestBase, BrokerTestBase):
     def test_connections_that_stay_silent_are_replaced(self) -> None:
         broker = self.open_faulty(lease_s=_LEASE_S * scale())
         _retried(lambda: broker.publish([self.message("other", "other")]))
-        _retried(lambda: broker.take(["q"], 1, 0.05))
+        _retried(lambda: take_as_worker(broker, ["q"], 1, 0.05))
         _retried(lambda: broker.extend([], LONG_LEASE_S))
         for connection in self.proxy.pairs:
             connection.stall()
@@ -273,7 +276,7 @@ class BrokerFaultSuite(FaultTestBase, BrokerTestBase):
 def _work_once(broker: Broker, lease_s: float) -> list[Delivery]:
     """Sweep, take and renew, as a worker does."""
     broker.sweep()
-    taken = list(broker.take(["q"], 1, 0.0))
+    taken = list(take_as_worker(broker, ["q"], 1, 0.0))
     broker.extend([each.receipt for each in taken], lease_s)
     return taken
 

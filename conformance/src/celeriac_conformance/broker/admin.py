@@ -11,6 +11,7 @@ from celeriac.model.attempts import attempt_of
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Bury, CountLimits, Depth, MessageState, Release, Settlement, Verdict
 from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of, record
+from celeriac_conformance.broker.taking import take_as_worker
 from celeriac_conformance.clients import scale, sleep_for
 
 
@@ -44,6 +45,7 @@ class BrokerAdminTests(BrokerTestBase):
         self.bury("parked", verdict=Bury("unknown task", parked=True))
         self.publish("held")
         self.take_one()
+        self.stop_consuming()
         self.publish("r1", "r2", "r3")
         delayed = ("d1", "d2") if self.facts.delays else ()
         self.publish(*delayed, eta_at=time.time() + NEVER_S)
@@ -69,9 +71,11 @@ class BrokerAdminTests(BrokerTestBase):
         self.publish("ack", "release", "later", "bury")
         by_id = {delivery.message.id: delivery.receipt for delivery in self.take_all(4)}
         assert self.depth_of("q") == Depth("q", claimed=4)
+        self.stop_consuming()
         verdicts: dict[str, Verdict] = {"release": Release(), "later": Release(after_s=NEVER_S), "bury": Bury("why")}
         self.settle(by_id["ack"])
         self.broker.settle([Settlement(by_id[name], verdict) for name, verdict in verdicts.items()])
+        self.wait_for_returns(1)
         assert self.depth_of("q") == Depth("q", ready=1, delayed=int(self._counts_all), dead=1)
 
     def test_depth_of_all_queues_is_sorted_by_name_and_depth_of_some_names_only_those(self) -> None:
@@ -87,6 +91,7 @@ class BrokerAdminTests(BrokerTestBase):
         self.needs(self.facts.peeks, "cannot list ready messages")
         self.publish("held")
         held = self.take_one()
+        self.stop_consuming()
         self.publish("a", "b")
         if self.facts.delays:
             self.publish("late", eta_at=time.time() + 2 * NEVER_S)
@@ -107,6 +112,7 @@ class BrokerAdminTests(BrokerTestBase):
         self.needs(self.facts.peeks, "cannot list ready messages")
         self.publish("held")
         self.take_one()
+        self.stop_consuming()
         self.publish("a", "b")
         if self.facts.delays:
             self.publish("soon", eta_at=time.time() + NEVER_S)
@@ -133,6 +139,7 @@ class BrokerAdminTests(BrokerTestBase):
         self.publish("held", "other")
         held = {delivery.message.id: delivery.receipt for delivery in self.take_all(2)}
         self.settle(held["other"])
+        self.stop_consuming()
         self.publish("a", "b")
         waiting = 2
         if self.facts.delays:
@@ -263,7 +270,7 @@ class BrokerAdminTests(BrokerTestBase):
         self.assert_none(because="the queue is paused")
         assert self.depth_of("q") == Depth("q", ready=2, paused=True)
         self.publish("free", queue="other")
-        assert ids_of(self.broker.take(["q", "other"], 10, PROMPT_S)) == ["free"]
+        assert ids_of(take_as_worker(self.broker, ["q", "other"], 10, PROMPT_S)) == ["free"]
         self.admin.pause("q", False)
         assert sorted(ids_of(self.take_all(2))) == ["before", "during"]
         assert not self.depth_of("q").paused
@@ -286,7 +293,7 @@ class BrokerAdminTests(BrokerTestBase):
         self.admin.pause("new", True)
         other = self.open_broker()
         other.publish([self.message("a", "new")])
-        assert not other.take(["new"], 1, 0.0), "a pause must apply to every broker instance"
+        assert not take_as_worker(other, ["new"], 1, 0.02), "a pause must apply to every broker instance"
 
     # ---------------------------------------------------------------- cancellations
 

@@ -12,6 +12,7 @@ from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import Ack, Delivery, Message, Receipt, Record, Settlement, SettleResult, Verdict
 from celeriac.model.ports import Backend, Broker, BrokerAdmin
 from celeriac_conformance.base import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, PROMPT_S, StoreTestBase, prompt_s
+from celeriac_conformance.broker.taking import is_pushed, take_as_worker
 from celeriac_conformance.clients import BackgroundCall, scale, sleep_for, wait_until
 
 __all__ = ["LONG_LEASE_S", "LONG_WAIT_S", "NEVER_S", "PROMPT_S", "SHORT_LEASE_S", "BrokerTestBase", "ids_of", "record"]
@@ -31,6 +32,8 @@ class BrokerTestBase(StoreTestBase):
     """Rank of a message without a priority: equal to ``normal``, equal to ``high`` ("first"), or below all ("last")."""
     marks_unseen_redelivered: ClassVar[bool] = False
     """Whether prefetching or counting can mark a message as redelivered before `take` has returned it."""
+    isolates_crashed: ClassVar[bool] = False
+    """Whether a worker gets the messages that have a crash count one at a time, and ahead of others that it holds."""
 
     def setup_method(self) -> None:
         """Open a broker on a fresh store."""
@@ -83,27 +86,31 @@ class BrokerTestBase(StoreTestBase):
         self.broker.publish([self.message(id, queue, **fields) for id in ids])  # noqa: A001 - see above
 
     def take(self, queue: str = "q", limit: int = 100, wait_s: float = 0.0) -> Sequence[Delivery]:
-        """Call `take` once on one queue."""
-        return self.broker.take([queue], limit, wait_s)
+        """Take from one queue as a worker does, and return the first deliveries that arrive."""
+        return take_as_worker(self.broker, [queue], limit, wait_s)
 
     def take_all(self, count: int, queue: str = "q", limit: int = 100) -> list[Delivery]:
         """Take `count` deliveries. Raises AssertionError if they do not arrive promptly."""
         got: list[Delivery] = []
-
-        def enough() -> bool:
-            got.extend(self.broker.take([queue], min(limit, count - len(got)), 0.05))
-            return len(got) >= count
-
-        wait_until(
-            enough,
-            prompt_s(),
-            lambda: f"{count} messages of {queue!r} are delivered; got {len(got)}: {ids_of(got)[:_SHOWN]}",
-        )
+        deadline = time.monotonic() + prompt_s()
+        while len(got) < count:
+            left_s = deadline - time.monotonic()
+            assert left_s > 0, f"only {len(got)} of {count} messages of {queue!r} arrived: {ids_of(got)[:_SHOWN]}"
+            got += self.take(queue, min(limit, count - len(got)), left_s)
         return got
 
     def take_one(self, queue: str = "q") -> Delivery:
         """Take one delivery. Raises AssertionError if none arrives promptly."""
         return self.take_all(1, queue)[0]
+
+    def stop_consuming(self, queue: str = "q") -> None:
+        """Leave further messages with the server, for a test of how it counts or orders them."""
+        self.broker.stop_consuming([queue])
+
+    def wait_for_returns(self, ready_count: int, queue: str = "q") -> None:
+        """After `stop_consuming`, wait until a server that pushes has `ready_count` messages again."""
+        if is_pushed(self.broker):
+            wait_for_ready_count(self.admin, queue, ready_count)
 
     def settle(self, receipt: Receipt | None, verdict: Verdict | None = None, **carried: Any) -> SettleResult:
         """Settle one delivery, by default with an ack."""
@@ -111,7 +118,7 @@ class BrokerTestBase(StoreTestBase):
 
     def assert_none(self, queue: str = "q", because: str = "nothing should be deliverable") -> None:
         """Assert that the queue delivers nothing now."""
-        got = self.broker.take([queue], 100, 0.02)
+        got = take_as_worker(self.broker, [queue], 100, 0.02)
         assert not got, f"{because}, but {ids_of(got)} was delivered"
 
     def outlives_its_lease(
@@ -134,7 +141,7 @@ class BrokerTestBase(StoreTestBase):
             began = time.monotonic()
             lost = renew()
             self.sweep()
-            got = self.broker.take([queue], 100, 0.02)
+            got = take_as_worker(self.broker, [queue], 100, 0.02)
             if time.monotonic() - renewed_at >= lease_s:
                 return False
             assert not lost, f"{lost} was lost although the lease was being renewed"
@@ -156,11 +163,16 @@ class BrokerTestBase(StoreTestBase):
         """Requeue the messages of dead lease owners, unless the broker does this in `take`."""
         return self.broker.sweep()
 
-    def blocked_take(self, queue: str = "q", broker: Broker | None = None) -> BackgroundCall[Sequence[Delivery]]:
+    def waiting_worker(self, broker: Broker, queue: str = "q") -> BackgroundCall[Sequence[Delivery]]:
+        """Let a worker wait for one message on another thread. Nothing else may take from `broker` meanwhile."""
+        call = BackgroundCall(lambda: take_as_worker(broker, [queue], 1, LONG_WAIT_S * scale()))
+        call.allow_to_block()
+        return call
+
+    def blocked_take(self, queue: str = "q") -> BackgroundCall[Sequence[Delivery]]:
         """Start a take of one message on another thread, with a timeout so long that only a wakeup ends it."""
-        consumer = broker or self.broker
         call: BackgroundCall[Sequence[Delivery]] = BackgroundCall(
-            lambda: consumer.take([queue], 1, LONG_WAIT_S * scale())
+            lambda: self.broker.take([queue], 1, LONG_WAIT_S * scale())
         )
         # There is no signal that a thread has blocked. This pause usually suffices, and the test is valid if not.
         call.allow_to_block()
@@ -170,6 +182,15 @@ class BrokerTestBase(StoreTestBase):
         """Assert that the blocked take returns promptly with the messages of `ids`."""
         got = call.result(prompt_s())
         assert ids_of(got) == list(ids), f"the blocked take returned {ids_of(got)}, not {list(ids)}"
+
+
+def wait_for_ready_count(admin: BrokerAdmin, queue: str, count: int) -> None:
+    """Wait until a queue has exactly `count` ready messages. Raises AssertionError if that is not prompt."""
+    wait_until(
+        lambda: sum(depth.ready for depth in admin.depth([queue])) == count,
+        prompt_s(),
+        lambda: f"{count} messages are ready: {admin.depth([queue])}",
+    )
 
 
 def ids_of(deliveries: Sequence[Delivery]) -> list[str]:

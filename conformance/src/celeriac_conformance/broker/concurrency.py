@@ -15,6 +15,7 @@ from celeriac.model.errors import OperationalError
 from celeriac.model.message import Ack, Claim, Delivery, Release, Settlement
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, BrokerTestBase, ids_of
+from celeriac_conformance.broker.taking import take_as_worker
 from celeriac_conformance.clients import BackgroundCall, scale, wait_until
 
 _PUBLISHERS = 3
@@ -93,6 +94,7 @@ class BrokerConcurrencyTests(BrokerTestBase):
             self.publish(*(f"{prefix}-{number + index}" for index in range(4)))
 
     def _consume(self, delivery_log: _DeliveryLog) -> None:
+        """Wait in the blocking `take`, which unlike the wakeups may be shared by threads."""
         claim = Claim(("q",), 8)
         deliveries: Sequence[Delivery] = ()
         rounds = 0
@@ -164,7 +166,7 @@ class BrokerConcurrencyTests(BrokerTestBase):
         there: set[str] = set()
 
         def nothing_lost() -> bool:
-            there.update(ids_of(self.broker.take(["kept"], 500, 0.0)))
+            there.update(ids_of(take_as_worker(self.broker, ["kept"], 500, 0.0)))
             return set(confirmed) <= there
 
         wait_until(nothing_lost, prompt_s(), "all messages confirmed before the close are delivered")

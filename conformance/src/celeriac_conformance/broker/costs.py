@@ -7,10 +7,12 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import ClassVar
 
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Release, Settlement, Verdict
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of, record
+from celeriac_conformance.broker.taking import is_pushed, take_as_worker
 from celeriac_conformance.clients import BackgroundCall, ClientProcess, scale
 from celeriac_conformance.costs import (
     PICKUPS,
@@ -64,7 +66,8 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         for count in (1, _MANY):
             self.publish(*(f"m{number}" for number in range(count)))
             before = probe.count()
-            got = self.broker.take(["q", "empty"], _MANY, 0.0)
+            # The claim alone, without the calls around it. What a server pushes may arrive in several parts.
+            got = self.take_all(count) if is_pushed(self.broker) else self.broker.take(["q", "empty"], _MANY, 0.0)
             cost = probe.count() - before
             assert len(got) == count, "one take should return all messages"
             assert cost <= _POLL_AND_CLAIM, f"a take of {count} cost {cost} round trips"
@@ -89,8 +92,8 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         """Use each verdict once, so that its one-time setup is not counted."""
         for verdict in verdicts:
             self.settle(self._held(1)[0].receipt, verdict)
-            for left in self.take():
-                self.settle(left.receipt)
+            if isinstance(verdict, Release) and not verdict.after_s:
+                self.settle(self.take_one().receipt)
 
     def test_records_and_follow_ups_are_in_the_round_trip_of_their_verdicts(self) -> None:
         self.needs(self.facts.atomic_commit, "does not commit records or follow-ups with a settlement")
@@ -129,14 +132,23 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         probe = self.probe("q", "other")
         if self.facts.delays:
             self.publish("far", eta_at=time.time() + NEVER_S)
-        call = BackgroundCall(lambda: self.broker.take(["q", "other"], 1, LONG_WAIT_S * scale()))
-        self.assert_idle(probe, call)
-        self.publish("end")
-        self.assert_woken(call, "end")
+        for take in self._ways_to_wait():
+            call = BackgroundCall(partial(take, ["q", "other"], 1, LONG_WAIT_S * scale()))
+            self.assert_idle(probe, call)
+            self.publish("end")
+            self.assert_woken(call, "end")
 
     def test_a_consumer_is_woken_with_few_round_trips(self) -> None:
         probe = self.probe()
-        self.assert_woken_cheaply(probe, self.blocked_take(), lambda: self.publish("a"), _WAKE_TRIPS)
+        for take in self._ways_to_wait():
+            call = BackgroundCall(partial(take, ["q"], 1, LONG_WAIT_S * scale()))
+            call.allow_to_block()
+            self.assert_woken_cheaply(probe, call, lambda: self.publish("a"), _WAKE_TRIPS)
+
+    def _ways_to_wait(self) -> list[Callable[[Sequence[str], int, float], Sequence[Delivery]]]:
+        """Return a worker's take, and the blocking one unless the worker waits in that."""
+        as_worker = partial(take_as_worker, self.broker)
+        return [as_worker] if self.broker.wakeups is None else [self.broker.take, as_worker]
 
     def test_the_median_pickup_is_as_fast_as_a_push_and_needs_no_poll(self) -> None:
         client = self.client().ready() if self.facts.shared else None
@@ -161,7 +173,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
 
         def take() -> None:
             for _ in range(PICKUPS):
-                (got,) = self.broker.take(["q"], 1, LONG_WAIT_S * scale())
+                (got,) = take_as_worker(self.broker, ["q"], 1, LONG_WAIT_S * scale())
                 wakeups.put((got.message.id, time.monotonic()))
                 self.broker.settle([Settlement(got.receipt, Ack())])
 

@@ -7,12 +7,13 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-from celeriac.model.message import Ack, Delivery, Settlement
+from celeriac.model.message import Ack, Delivery, Release, Settlement
 from celeriac.pools.slot_table import RECORD_BYTES
 from celeriac.system.processes import CAN_FORK
 from celeriac.system.signals import signal_number
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_LEASE_S, PROMPT_S, SHORT_LEASE_S, BrokerTestBase, ids_of
+from celeriac_conformance.broker.taking import is_pushed
 from celeriac_conformance.clients import ClientProcess, growing_durations, scale, wait_until
 
 _HANDOVER_S = 8.0
@@ -29,10 +30,13 @@ class BrokerCrashTests(BrokerTestBase):
 
     def _claimed_by(self, client: ClientProcess, *names: str, queue: str = "q") -> Sequence[Delivery]:
         self.publish(*names, queue=queue)
+        return self._taken_by(client, len(names), queue)
+
+    def _taken_by(self, client: ClientProcess, count: int, queue: str = "q") -> Sequence[Delivery]:
         got: list[Delivery] = []
-        while len(got) < len(names):
-            more = client.call("take", [queue], len(names) - len(got), _HANDOVER_S * scale())
-            assert more, f"the client got only {ids_of(got)} of {names}"
+        while len(got) < count:
+            more = client.call("take", [queue], count - len(got), _HANDOVER_S * scale())
+            assert more, f"the client got only {ids_of(got)} of {count} messages"
             got.extend(more)
         return got
 
@@ -145,6 +149,12 @@ class BrokerCrashTests(BrokerTestBase):
         self.needs(self.facts.run_tracking == "reported" and self.facts.shared, "does not track running messages")
         client = self.client(SHORT_LEASE_S * scale()).ready()
         held = {each.message.id: each.receipt for each in self._claimed_by(client, "ran", "over", "waited")}
+        if is_pushed(self.broker):
+            # Such a broker may track only tasks that are old or whose start it has recorded before.
+            client.call("record_start", list(held.values()))
+            client.call("settle", [Settlement(receipt, Release()) for receipt in held.values()])
+            held = {delivery.message.id: delivery.receipt for delivery in self._taken_by(client, 3)}
+            client.call("report_running", [])
         client.call("report_running", [held["ran"].key, held["over"].key])
         client.call("report_running", [held["ran"].key])
         client.kill()
@@ -167,7 +177,7 @@ class BrokerCrashTests(BrokerTestBase):
             return set(confirmed) <= set(there)
 
         wait_until(all_there, prompt_s(), "all confirmed messages are delivered")
-        there.extend(ids_of(self.take(limit=500)))
+        there.extend(ids_of(self.take(limit=500, wait_s=0.02)))
         assert len(there) == len(set(there)), "something was delivered twice"
         if self.facts.batch_is_atomic:
             batches = [name.rsplit("-", 1)[0] for name in there]

@@ -8,10 +8,11 @@ import time
 import pytest
 
 from celeriac.model.errors import BrokerRejected, CeleriacError, OperationalError
-from celeriac.model.message import Message, Release, Settlement, Verdict
+from celeriac.model.message import Ack, Message, Release, Settlement, Verdict
 from celeriac.model.ports import Broker
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of
+from celeriac_conformance.broker.taking import take_as_worker
 from celeriac_conformance.clients import growing_durations, scale, wait_until
 
 _FAR_TOO_MANY_ROUNDS = 50
@@ -122,15 +123,22 @@ class BrokerDeliveryTests(BrokerTestBase):
     def _order_after(self, verdict: Verdict) -> list[str]:
         self.needs(self.facts.ordered, "does not keep publishing order")
         self.publish("a", "b", "c", "d")
-        for delivery in self.take_all(2, limit=2):
+        deliveries = self.take_all(2, limit=2)
+        self.stop_consuming()
+        self.wait_for_returns(2)
+        for delivery in deliveries:
             self.settle(delivery.receipt, verdict)
+        self.wait_for_returns(4)
         return self.order(4)
 
     def test_messages_released_together_keep_their_original_order(self) -> None:
         self.needs(self.facts.ordered, "does not keep publishing order")
         self.publish("a", "b", "c", "d")
         held = self.take_all(3, limit=3)
+        self.stop_consuming()
+        self.wait_for_returns(1)
         self.broker.settle([Settlement(delivery.receipt, Release()) for delivery in reversed(held)])
+        self.wait_for_returns(4)
         assert self.order(4) == (
             ["d", "a", "b", "c"] if self.facts.requeue_position == "last" else ["a", "b", "c", "d"]
         )
@@ -146,7 +154,7 @@ class BrokerDeliveryTests(BrokerTestBase):
             held = {
                 delivery.message.id: (owner, delivery.receipt)
                 for owner in (self.broker, other, self.broker, other, self.broker, other)
-                for delivery in owner.take(("q",), 1, prompt_s())
+                for delivery in take_as_worker(owner, ("q",), 1, prompt_s())
             }
             assert list(held) == list("abcdef")
             for names in releases:
@@ -160,11 +168,30 @@ class BrokerDeliveryTests(BrokerTestBase):
             seen: list[str] = []
             for _ in range(_FAR_TOO_MANY_ROUNDS):
                 self.publish(*"abcd", queue=busy)
-                got = self.broker.take(queues, 4, 0.05)
+                got = take_as_worker(self.broker, queues, 4, 0.05)
                 seen.extend(ids_of(got))
                 if "rare-one" in seen:
                     break
             assert "rare-one" in seen, f"{rare!r} starved beside {busy!r} for {_FAR_TOO_MANY_ROUNDS} takes"
+
+    def test_stop_consuming_keeps_claims_and_leaves_other_messages_to_others_until_the_next_take(self) -> None:
+        self.needs(self.broker.wakeups is not None, "has no wakeups, and may reserve messages for a blocking take")
+        self.broker.stop_consuming(["never"])
+        self.publish("a", "b")
+        running, finished = self.take_all(2)
+        self.settle(finished.receipt)
+        self.publish("before")  # a server that pushes sends it in place of the finished one
+        self.stop_consuming()
+        self.publish("after")
+        stopped = self.broker
+        self.broker = self.open_broker()
+        deliveries = self.take_all(2)
+        assert {delivery.message.id: delivery.crashes for delivery in deliveries} == {"before": 0, "after": 0}
+        self.assert_none(because="the stopped consumer keeps its claim")
+        assert not stopped.settle([Settlement(running.receipt, Ack())]).stale
+        self.stop_consuming()
+        self.publish("again")
+        assert ids_of(take_as_worker(stopped, ["q"], 1, prompt_s())) == ["again"]
 
     def test_publishing_nothing_and_settling_nothing_do_nothing(self) -> None:
         self.broker.publish([])
@@ -192,6 +219,8 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.needs(self.facts.priorities >= 3, "has fewer than three levels of priority")
         self.publish("low", priority="low")
         self.settle(self.take_one().receipt, Release())
+        self.stop_consuming()
+        self.wait_for_returns(1)
         self.publish("high", priority="high")
         self.publish("normal", priority="normal")
         assert self.order(3) == ["high", "normal", "low"]
@@ -200,10 +229,12 @@ class BrokerDeliveryTests(BrokerTestBase):
         self.needs(self.facts.priorities >= 3 and self.facts.ordered, "keeps no order of priorities")
         self.publish("p0", "p1", "p2")
         (held,) = self.take_all(1, limit=1)
+        self.stop_consuming()
         self.publish("h0", "h1", priority="high")
         self.publish("h2", priority="high")
         self.settle(held.receipt, Release())
         self.publish("h3", priority="high")
+        self.wait_for_returns(7)
         assert self.order(4) == ["h0", "h1", "h2", "h3"]
 
     def test_a_message_without_priority_ranks_as_normal(self) -> None:
@@ -317,7 +348,7 @@ class BrokerDeliveryTests(BrokerTestBase):
     def test_closing_releases_descriptors_and_threads(self) -> None:
         def use(broker: Broker) -> None:
             broker.publish([self.message("a")])
-            broker.take(["q", "empty"], 1, 0.01)
+            take_as_worker(broker, ["q", "empty"], 1, 0.01)
             broker.take(["empty"], 1, 0.01)
 
         self.broker.close()
@@ -330,6 +361,8 @@ class BrokerDeliveryTests(BrokerTestBase):
         calls = (
             lambda: self.publish("b"),
             self.take,
+            lambda: self.broker.take(["q"], 1, 0.01),
+            self.stop_consuming,
             lambda: self.settle(receipt),
             lambda: self.broker.extend([receipt], 5.0),
         )

@@ -15,6 +15,7 @@ from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Bury, Receipt, Release
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, PROMPT_S, BrokerTestBase, ids_of
+from celeriac_conformance.broker.taking import take_as_worker
 
 _NUMBERS = 10
 
@@ -30,7 +31,7 @@ class BrokerFactTests(BrokerTestBase):
     def test_two_fresh_stores_share_nothing(self) -> None:
         other = self.open_broker(url=self.fresh_url())
         self.publish("a")
-        assert not other.take(["q"], 10, 0.02)
+        assert not take_as_worker(other, ["q"], 10, 0.02)
 
     def test_other_processes_reach_the_same_queues_if_and_only_if_the_broker_is_shared(self) -> None:
         client = self.client().ready()
@@ -74,6 +75,7 @@ class BrokerFactTests(BrokerTestBase):
         admin = self.admin
         self.publish("dead")
         self.settle(self.take_one().receipt, Bury("why"))
+        self.stop_consuming()
         self.publish("first", "cancelled")
         self.publish("far", eta_at=time.time() + NEVER_S)
         self.publish("shut", queue="shut")
@@ -108,10 +110,12 @@ class BrokerFactTests(BrokerTestBase):
     def _apart(self, number: int) -> bool:
         """Return whether `number` and `number + 1` are distinct priority levels, in either publishing order."""
         first, last = (number + 1, number) if self.larger_goes_first else (number, number + 1)
+        self.stop_consuming()
         self.publish("last", priority=last)
         self.publish("first", priority=first)
         if self.order(2) == ["last", "first"]:
             return False
+        self.stop_consuming()
         self.publish("first", priority=first)
         self.publish("last", priority=last)
         assert self.order(2) == ["first", "last"], f"{first} does not go before {last}"
@@ -159,5 +163,5 @@ class BrokerFactTests(BrokerTestBase):
         deadline = time.monotonic() + prompt_s()
         while len(got) < 40 and time.monotonic() < deadline:
             for broker in (self.broker, *others):
-                got.extend(ids_of(broker.take(["q"], 3, 0.0)))
+                got.extend(ids_of(take_as_worker(broker, ["q"], 3, 0.0)))
         assert len(got) == len(set(got)) == 40

@@ -19,6 +19,7 @@ from celeriac.model.ports.backlog import Change
 from celeriac.system.sockets import wait_readable
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, SHORT_LEASE_S, BrokerTestBase, ids_of
+from celeriac_conformance.broker.taking import take_as_worker
 from celeriac_conformance.clients import BackgroundCall, scale, wait_until
 
 _PARK = Bury("unknown task", parked=True)
@@ -128,7 +129,7 @@ class BrokerLaneTests(BrokerTestBase):
         urgent = [*_numbered(longer, 3), *_numbered(shorter, 2)]
         self.fair(*urgent, priority="high")
         self.fair("p0")
-        got = ids_of(self.broker.take(["q"], 5, 0.0))
+        got = ids_of(take_as_worker(self.broker, ["q"], 5, 0.0))
         assert got
         assert set(got) <= set(urgent)
 
@@ -225,7 +226,7 @@ class BrokerLaneTests(BrokerTestBase):
         assert not self.broker.settle([], Claim(("q",), 10)).deliveries
         self.lanes.skip_lanes(frozenset("a"))
         assert ids_of(self.take()) == ["b0"]
-        assert ids_of(self.open_broker().take(["q"], 1, prompt_s())) == ["a0"]
+        assert ids_of(take_as_worker(self.open_broker(), ["q"], 1, prompt_s())) == ["a0"]
         self.lanes.skip_lanes(frozenset())
         assert ids_of(self.take()) == ["a1"]
 
@@ -239,7 +240,7 @@ class BrokerLaneTests(BrokerTestBase):
     def test_a_consumer_that_skips_a_lane_does_not_use_up_its_wakeup(self) -> None:
         self.lanes.skip_lanes(frozenset("a"))
         skipping = self.blocked_take()
-        other = self.blocked_take(broker=self.open_broker())
+        other = self.waiting_worker(self.open_broker())
         self.fair("a0")
         self.assert_woken(other, "a0")
         self.fair("a1", "b0")
@@ -264,9 +265,9 @@ class BrokerLaneTests(BrokerTestBase):
         self.only("a9", queue="other")
         other = self.open_broker()
         self.ordered("a2")
-        assert not other.take(["q"], 10, 0.02)
+        assert not take_as_worker(other, ["q"], 10, 0.02)
         self.settle(first[0].receipt)
-        assert ids_of(other.take(["q"], 10, prompt_s())) == ["a1"]
+        assert ids_of(take_as_worker(other, ["q"], 10, prompt_s())) == ["a1"]
         self.only()
 
     def test_messages_that_are_sent_in_quick_succession_keep_their_order(self) -> None:
@@ -351,7 +352,7 @@ class BrokerLaneTests(BrokerTestBase):
             self.retry(each) if each.message.id == "a0" else self.settle(each.receipt, Release())
         lost = self.open_broker(SHORT_LEASE_S)
         got = list[Delivery]()
-        receipts = [each.receipt for each in lost.take(["q"], 10, prompt_s())]
+        receipts = [each.receipt for each in take_as_worker(lost, ["q"], 10, prompt_s())]
 
         def has_returned() -> bool:
             self.sweep()
@@ -416,7 +417,7 @@ class BrokerLaneTests(BrokerTestBase):
         (held,) = self.only("a0")
         verdicts: list[Verdict] = [Ack(), Bury("why"), _PARK]
         for number, verdict in enumerate(verdicts, 1):
-            call = self.blocked_take(broker=other)
+            call = self.waiting_worker(other)
             holder.settle([Settlement(held.receipt, verdict)])
             if verdict is _PARK:
                 self.admin.drop([held.message.id])
@@ -426,7 +427,7 @@ class BrokerLaneTests(BrokerTestBase):
     def test_lanes_that_are_freed_together_wake_a_consumer_each(self) -> None:
         self.ordered("a0", "a1", "b0", "b1", "c0", "c1")
         held = self.only("a0", "b0", "c0")
-        calls = [self.blocked_take(broker=self.open_broker()) for _ in held]
+        calls = [self.waiting_worker(self.open_broker()) for _ in held]
         self.broker.settle([Settlement(each.receipt, Ack()) for each in held])
         assert sorted(name for call in calls for name in ids_of(call.result(prompt_s()))) == ["a1", "b1", "c1"]
 
@@ -462,7 +463,7 @@ class BrokerLaneTests(BrokerTestBase):
 
         def consume(broker: Broker) -> None:
             while not done.is_set():
-                for one in broker.take(["q"], 2, LONG_WAIT_S * scale()):
+                for one in take_as_worker(broker, ["q"], 2, LONG_WAIT_S * scale()):
                     if not (message := one.message).lane:
                         return
                     again = message.id.endswith("3") and message.body == b"[]"
@@ -579,7 +580,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.only("c1", "p0")
         self.only("b2", queue="other")
         assert self.lanes.paused_lanes("q") == dict.fromkeys("abd", "ünïcode label")
-        call = self.blocked_take(broker=self.open_broker())
+        call = self.waiting_worker(self.open_broker())
         self.lanes.resume_lanes("q", ["a", "z"])
         self.assert_woken(call, "a1")
         self.lanes.resume_lanes("q", ["b", "d"])
@@ -608,7 +609,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.ordered("a0", "a1")
         self.retry(self.only("a0")[0], time.time() + NEVER_S)
         self.change([], lambda _: "keep")
-        call = self.blocked_take(broker=self.open_broker())
+        call = self.waiting_worker(self.open_broker())
         self.change(["a0"], lambda _: "delete")
         self.assert_woken(call, "a1")
 

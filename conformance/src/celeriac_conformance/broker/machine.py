@@ -11,11 +11,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
 
-from celeriac.model.message import Ack, Bury, Claim, Message, Priority, Release, Settlement, Verdict
+from celeriac.model.message import Ack, Bury, Claim, Depth, Message, Priority, Release, Settlement, Verdict
 from celeriac.model.ports import Broker, BrokerAdmin
 from celeriac_conformance.base import prompt_s
-from celeriac_conformance.broker.base import NEVER_S, BrokerTestBase
+from celeriac_conformance.broker.base import NEVER_S, BrokerTestBase, wait_for_ready_count
 from celeriac_conformance.broker.model import ReferenceBroker
+from celeriac_conformance.broker.taking import is_pushed, take_as_worker
 
 _QUEUES = ("alpha", "beta")
 _LANES = ("fair-1", "fair-2", "ordered-1", "ordered-2")
@@ -54,10 +55,16 @@ class BrokerMachine(RuleBasedStateMachine):
         self.broker.open()
         suite = self.suite
         self.model = ReferenceBroker(
-            self.broker.facts, suite.larger_goes_first, suite.unset_priority, suite.marks_unseen_redelivered
+            self.broker.facts,
+            suite.larger_goes_first,
+            suite.unset_priority,
+            suite.marks_unseen_redelivered,
+            suite.isolates_crashed,
         )
         self._count = 0
         self._uses_lanes = False
+        self._pushed_queues: set[str] = set()
+        """The queues whose ready messages may be in this process, where the server cannot count them."""
 
     @initialize(uses_lanes=st.booleans())
     def choose_lanes(self, uses_lanes: bool) -> None:
@@ -79,16 +86,26 @@ class BrokerMachine(RuleBasedStateMachine):
         if self._has_lanes():
             self.skip_lanes(frozenset())
         while self.model.deliverable(_QUEUES):
-            deliveries = self.broker.take(_QUEUES, 50, prompt_s())
+            if not self.model.must_deliver(_QUEUES):
+                settlements = [Settlement(receipt, Ack()) for receipt in self.model.held()]
+                assert list(self.broker.settle(settlements).stale) == self.model.settle(settlements)
+            deliveries = take_as_worker(self.broker, _QUEUES, 50, prompt_s())
             self.model.delivered(_QUEUES, 50, deliveries)
             if ordered := [Settlement(each.receipt, Ack()) for each in deliveries if each.message.ordered]:
                 assert list(self.broker.settle(ordered).stale) == self.model.settle(ordered)
-        assert not self.broker.take(_QUEUES, 50, 0.0), "more messages were delivered than published"
+        assert not take_as_worker(self.broker, _QUEUES, 50, 0.0), "more messages were delivered than published"
 
     @property
     def _admin(self) -> BrokerAdmin:
         assert self.broker.admin is not None
         return self.broker.admin
+
+    def _stop_consuming(self, queue: str) -> None:
+        """Let the server have all ready messages of a queue."""
+        self.broker.stop_consuming([queue])
+        self._pushed_queues.discard(queue)
+        if is_pushed(self.broker):
+            wait_for_ready_count(self._admin, queue, self.model.depth(queue).ready)
 
     def _has_admin(self) -> bool:
         return self.broker.admin is not None
@@ -161,8 +178,10 @@ class BrokerMachine(RuleBasedStateMachine):
     @rule(queues=_some_queues, limit=_a_limit)
     def take(self, queues: list[str], limit: int) -> None:
         """Take messages and check the result against the model."""
-        wait_s = prompt_s() if self.model.deliverable(queues) else 0.0
-        self.model.delivered(queues, limit, self.broker.take(queues, limit, wait_s))
+        wait_s = prompt_s() if self.model.must_deliver(queues) else 0.0
+        if is_pushed(self.broker):
+            self._pushed_queues.update(queues)
+        self.model.delivered(queues, limit, take_as_worker(self.broker, queues, limit, wait_s))
 
     @rule(queues=_some_queues, limit=_a_limit, picks=_picks, claim=st.booleans())
     def take_and_settle(self, queues: list[str], limit: int, picks: Sequence[_Pick], claim: bool) -> None:
@@ -197,6 +216,7 @@ class BrokerMachine(RuleBasedStateMachine):
     @rule(queue=_a_queue, index=_an_index, tool=st.sampled_from(("pause", "resume", "purge", "drop", "cancel")))
     def run_admin_operation(self, queue: str, index: int, tool: str) -> None:
         """Pause, resume, purge, drop or cancel, as an operator would."""
+        self._stop_consuming(queue)
         if tool in ("pause", "resume"):
             if not self.broker.facts.pauses:
                 return
@@ -234,6 +254,7 @@ class BrokerMachine(RuleBasedStateMachine):
         if reopen and self.broker.facts.durability != "none" and not self.model.held():
             self.broker.close()
             self.broker.open()
+            self._pushed_queues.clear()
 
     @precondition(_has_admin)
     @invariant()
@@ -242,5 +263,10 @@ class BrokerMachine(RuleBasedStateMachine):
         found = {each.queue: each for each in self._admin.depth(_QUEUES)}
         for queue in _QUEUES:
             expected = self.model.depth(queue)
-            assert found.get(queue, type(expected)(queue)) == expected
+            depth = found.get(queue, Depth(queue))
+            if is_pushed(self.broker) and depth.ready < expected.ready:
+                if queue not in self._pushed_queues:
+                    wait_for_ready_count(self._admin, queue, expected.ready)
+                depth = replace(depth, ready=expected.ready)
+            assert depth == expected
         assert sorted(each.message.id for each in self._admin.dead(None, 1000)) == sorted(self.model.dead())

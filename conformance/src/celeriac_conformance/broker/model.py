@@ -57,6 +57,8 @@ class ReferenceBroker:
     unset_priority: Literal["normal", "first", "last"] = "normal"
     """Rank of messages without a priority."""
     marks_unseen_redelivered: bool = False
+    isolates_crashed: bool = False
+    """Whether messages with a crash count are handed out one at a time, and out of turn."""
     entries: dict[str, ReferenceMessage] = field(default_factory=dict)
     paused: set[str] = field(default_factory=set)
     cancelled: set[str] = field(default_factory=set)
@@ -88,6 +90,21 @@ class ReferenceBroker:
             and not self._is_blocked(each)
         ]
 
+    def must_deliver(self, queues: Sequence[str]) -> bool:
+        """Return whether a take from `queues` has to deliver something."""
+        ready = self.deliverable(queues)
+        is_turn_taken = any(
+            self._is_isolated(entry) and entry.state in ("ready", "claimed") and entry not in ready
+            for entry in self.entries.values()
+        )
+        return any(not (is_turn_taken and self._is_isolated(entry)) for entry in ready)
+
+    def _is_isolated(self, entry: ReferenceMessage) -> bool:
+        return self.isolates_crashed and entry.crashes > 0
+
+    def _has_place(self, entry: ReferenceMessage) -> bool:
+        return not entry.unordered and not self._is_isolated(entry)
+
     def _is_blocked(self, entry: ReferenceMessage) -> bool:
         """Return whether an earlier message of its ordered lane has not ended."""
         lane = entry.message.queue, entry.message.lane
@@ -99,7 +116,7 @@ class ReferenceBroker:
     def delivered(self, queues: Sequence[str], limit: int, deliveries: Sequence[Delivery], must: bool = True) -> None:
         """Check and record the deliveries that the broker returned for a take."""
         assert len(deliveries) <= limit, f"{len(deliveries)} deliveries for a limit of {limit}"
-        if must and self.deliverable(queues):
+        if must and self.must_deliver(queues):
             assert deliveries, "nothing was delivered although messages are ready"
         for entry in self.entries.values():
             if entry.message.lane in self.skipped_lanes:
@@ -128,7 +145,7 @@ class ReferenceBroker:
                 )
             elif same_level:
                 rival.passed_over_by.clear()
-            if self.facts.ordered and same_level and same_lane and not (rival.unordered or entry.unordered):
+            if self.facts.ordered and same_level and same_lane and self._has_place(rival) and self._has_place(entry):
                 assert rival.position > entry.position, f"{rival.message.id} was published before {name}"
         entry.passed_over_by.clear()
         assert delivery.message.lane == entry.message.lane, f"the lane of {name} changed"

@@ -13,6 +13,7 @@ from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Receipt, Release, Settlement, Verdict, history_of
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, SHORT_LEASE_S, BrokerTestBase, ids_of, record
+from celeriac_conformance.broker.taking import take_as_worker
 from celeriac_conformance.clients import growing_durations, scale, sleep_for, wait_until
 
 
@@ -181,7 +182,7 @@ class BrokerSettlementTests(BrokerTestBase):
         other = self.open_broker(SHORT_LEASE_S * scale())
         self.publish("a")
         began = time.monotonic()
-        while not (held := other.take(["q"], 1, 0.05)):
+        while not (held := take_as_worker(other, ["q"], 1, 0.05)):
             assert time.monotonic() - began < prompt_s(), "nothing was delivered"
         other.close()
         self.sweep()

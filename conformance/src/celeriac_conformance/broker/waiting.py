@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from celeriac.model.errors import OperationalError
-from celeriac.model.message import Bury, Release, Settlement
+from celeriac.model.message import Bury, Delivery, Release, Settlement
 from celeriac.model.ports import Wakeups
 from celeriac.system.sockets import wait_readable
 from celeriac_conformance.base import prompt_s
@@ -24,12 +24,12 @@ class BrokerWaitTests(BrokerTestBase):
 
     def test_a_take_that_looks_once_returns_at_once(self) -> None:
         began = time.monotonic()
-        assert not self.take(wait_s=0.0)
+        assert not self.broker.take(["q"], 100, 0.0)
         assert time.monotonic() - began < prompt_s()
 
     def test_a_take_on_an_empty_queue_returns_empty_after_its_wait(self) -> None:
         began = time.monotonic()
-        assert not self.take(wait_s=_SHORT_WAIT_S)
+        assert not self.broker.take(["q"], 100, _SHORT_WAIT_S)
         took_s = time.monotonic() - began
         assert took_s >= _SHORT_WAIT_S * 0.8, f"it gave up after {took_s:.3f} s of {_SHORT_WAIT_S}"
         assert took_s < _SHORT_WAIT_S + prompt_s()
@@ -37,7 +37,7 @@ class BrokerWaitTests(BrokerTestBase):
     def test_a_take_returns_one_message_without_waiting_for_its_limit(self) -> None:
         self.publish("a")
         began = time.monotonic()
-        assert ids_of(self.take(limit=10, wait_s=LONG_WAIT_S)) == ["a"]
+        assert ids_of(self.broker.take(["q"], 10, LONG_WAIT_S)) == ["a"]
         assert time.monotonic() - began < prompt_s()
 
     def test_a_waiting_consumer_is_woken_by_a_publish(self) -> None:
@@ -112,6 +112,25 @@ class BrokerWaitTests(BrokerTestBase):
             self.publish(queue, queue=queue)
             self.assert_woken(calls[queue], queue)
 
+    def test_a_waiting_worker_gets_each_message_that_another_object_makes_ready(self) -> None:
+        self.needs(self.broker.wakeups is not None, "has no wakeups, so a worker waits in a blocking take")
+        worker = self.open_broker()
+        self.publish("released", "revived")
+        receipts = {delivery.message.id: delivery.receipt for delivery in self.take_all(2)}
+        self.stop_consuming()
+        causes: dict[str, Callable[[], object]] = {
+            "published": lambda: self.publish("published"),
+            "released": lambda: self.settle(receipts["released"], Release()),
+            "delayed": lambda: self.publish("delayed", eta_at=time.time() + 0.1),
+        }
+        if self.broker.admin is not None:
+            self.settle(receipts["revived"], Bury("why"))
+            causes["revived"] = lambda: self.admin.revive(["revived"])
+        for name, make_ready in causes.items():
+            call = self.waiting_worker(worker)
+            make_ready()
+            self.assert_woken(call, name)
+
     # ---------------------------------------------------------------- other calls during a blocked take
 
     def test_settle_is_prompt_while_another_thread_is_blocked_in_take(self) -> None:
@@ -129,7 +148,7 @@ class BrokerWaitTests(BrokerTestBase):
 
     def test_take_is_prompt_while_another_thread_is_blocked_in_take(self) -> None:
         self.publish("a", queue="elsewhere")
-        self._is_prompt_during_a_take(lambda: self.take("elsewhere"))
+        self._is_prompt_during_a_take(lambda: self.broker.take(["elsewhere"], 100, 0.0))
 
     def test_closing_ends_a_take_that_waits(self) -> None:
         call = self.blocked_take()
@@ -157,7 +176,7 @@ class BrokerWaitTests(BrokerTestBase):
         self.publish("a")
         assert _readable(wakeup_fd, prompt_s())
         assert wakeups.drain_wakeups(), "drain_wakeups() missed the publish"
-        self.take_one()
+        self._take_listening()
         assert not wakeups.drain_wakeups(), "nothing was published since"
         assert not _readable(wakeup_fd, 0.0), "the wakeup descriptor is still readable after drain_wakeups()"
 
@@ -177,7 +196,7 @@ class BrokerWaitTests(BrokerTestBase):
         self.needs(wakeup_fd is not None, "has no wakeup descriptor")
         assert wakeup_fd is not None
         self.publish("a")
-        receipt = self.take_one().receipt
+        receipt = self._take_listening().receipt
 
         def resume() -> None:
             if not self.facts.pauses:
@@ -218,6 +237,10 @@ class BrokerWaitTests(BrokerTestBase):
         due_at = wakeups.next_due_at(["q"])
         assert due_at is not None
         assert abs(due_at - soon) < 0.01
+
+    def _take_listening(self) -> Delivery:
+        """Take one delivery in a test that listens by itself, which `take_one` would end."""
+        return wait_until(lambda: self.broker.take(["q"], 1, 0.0), prompt_s(), "a message is delivered")[0]
 
     def _wakeups(self) -> Wakeups:
         if self.broker.wakeups is None:

@@ -1,0 +1,81 @@
+"""How the suites take messages: with the calls that a worker makes."""
+
+from __future__ import annotations
+
+import selectors
+import time
+from collections.abc import Sequence
+from contextlib import closing
+
+from celeriac.model.clock import SystemClock
+from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.message import Delivery
+from celeriac.model.ports import Broker
+from celeriac.worker.node.committer import Committer
+from celeriac.worker.node.consumer import Arrived, BrokerConsumer
+
+
+def take_as_worker(broker: Broker, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+    """Take messages as a worker that has `limit` free slots, and none after the call.
+
+    A broker with `wakeups` is called by the worker's own consumer, so only one thread at a time may pass it. A server
+    that pushes messages goes on doing so until `Broker.stop_consuming`.
+
+    Returns:
+        The first deliveries that arrive, or none after about `wait_s` seconds.
+
+    Raises:
+        BrokerUnavailable: A worker would log an outage and try again.
+    """
+    if broker.wakeups is None:
+        return _take_without_wakeups(broker, queues, limit, wait_s)
+    committer = Committer(broker, None, _ignore_report)
+    with selectors.DefaultSelector() as selector:
+        consumer = BrokerConsumer(broker, committer, tuple(queues), selector, SystemClock(), _ignore_report)
+        with closing(consumer):
+            consumer.want(limit)
+            return _step(consumer) or _wait_for_deliveries(consumer, selector, wait_s)
+
+
+def is_pushed(broker: Broker) -> bool:
+    """Return whether the server sends messages to a worker before it takes them."""
+    return broker.wakeups is not None and broker.facts.lease == "connection"
+
+
+def _wait_for_deliveries(
+    consumer: BrokerConsumer, selector: selectors.BaseSelector, wait_s: float
+) -> Sequence[Delivery]:
+    """Run a node's loop. There is no claim at the deadline, because that would hide a lost wakeup."""
+    deadline = time.monotonic() + wait_s
+    while True:
+        consumer.wakeups.rearm()
+        pause_s = min(consumer.due_at, deadline) - time.monotonic()
+        if selector.select(max(0.0, pause_s)):
+            consumer.on_wakeup()
+        deliveries = _step(consumer)
+        if deliveries or time.monotonic() >= deadline:
+            return deliveries
+
+
+def _step(consumer: BrokerConsumer) -> Sequence[Delivery]:
+    for event in consumer.step():
+        if isinstance(event, Arrived):
+            return event.deliveries
+    if consumer.outage:
+        raise BrokerUnavailable(consumer.outage)
+    return ()
+
+
+def _take_without_wakeups(broker: Broker, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+    """Make the calls of a `BlockingConsumer` without its thread, which would go on claiming after `wait_s`."""
+    deliveries = broker.take(queues, limit, 0.0)
+    if deliveries or wait_s <= 0:
+        return deliveries
+    deliveries = broker.take(queues, 1, wait_s)
+    if 0 < len(deliveries) < limit:
+        return [*deliveries, *broker.take(queues, limit - len(deliveries), 0.0)]
+    return deliveries
+
+
+def _ignore_report(action: str, text: str, **fields: object) -> None:
+    """Stand in for a worker's log."""
