@@ -557,7 +557,9 @@ class RedisClaims:
         for at in range(0, len(answer.due), 2):
             queue_position, due_at = answer.due[at : at + 2]
             if queue_position != POLL_LATER:
-                self._publisher.note_due(queues[int(queue_position) - 1], float(due_at) + skew_s)
+                # A time before the step would count as covered by it, although the step has left that message.
+                local_due_at = max(float(due_at), answer.now) + skew_s
+                self._publisher.note_due(queues[int(queue_position) - 1], local_due_at)
 
     def return_unprocessed(self, deliveries: Sequence[Delivery]) -> None:
         """Return unprocessed deliveries without counting an attempt. If the server is down, the next step does it."""
