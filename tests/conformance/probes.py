@@ -1,5 +1,7 @@
 """What counts the round trips of the embedded stores, without their knowledge."""
 
+import threading
+
 
 class SqliteProbe:
     """Transactions of all connections of a store, as SQLite itself traces them: a statement outside of one is one."""
@@ -95,7 +97,9 @@ class AmqpBrokerProbe:
 
         def counted(*args, **kwargs):
             # A poll that does not wait asks for nothing.
-            self._count += name != "poll_events" or (bool(args) and args[0] > 0)
+            is_request = name != "poll_events" or (bool(args) and args[0] > 0)
+            # Maintenance runs on a timer, so its requests would be charged to whichever call they coincide with.
+            self._count += is_request and threading.current_thread().name != "amqp-maintenance"
             return verb(*args, **kwargs)
 
         setattr(part, name, counted)

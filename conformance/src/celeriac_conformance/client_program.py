@@ -21,7 +21,7 @@ from celeriac.model.message import Ack, Message, Receipt, Record, Release, Settl
 from celeriac.model.ports import SlotTableFile
 from celeriac.pools.slot_table import RECORD_BYTES
 from celeriac.system.files import write_at
-from celeriac_conformance.broker.taking import take_as_worker
+from celeriac_conformance.broker.taking import take_as_worker, ways_to_wait
 from celeriac_conformance.chords import loops
 from celeriac_conformance.kv import loops as kv_loops
 
@@ -181,10 +181,11 @@ class _CommandHandler:
                 raise CeleriacError(f"claims were lost while they were held: {stale}")
             self.send(ClientReply(ids))
 
-    def _pick_on(self, queue: str, count: int, wait_s: float) -> None:
+    def _pick_on(self, queue: str, count: int, wait_s: float, way: str) -> None:
         """Take and acknowledge messages one at a time, replying with each id and its monotonic arrival time."""
+        take = ways_to_wait(self._adapter)[way]
         for _ in range(count):
-            (got,) = take_as_worker(self._adapter, [queue], 1, wait_s)
+            (got,) = take([queue], 1, wait_s)
             here_at = time.monotonic()
             self._adapter.settle([Settlement(got.receipt, Ack())])
             self.send(ClientReply([got.message.id, here_at]))

@@ -12,7 +12,7 @@ from typing import ClassVar
 
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Release, Settlement, Verdict
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of, record
-from celeriac_conformance.broker.taking import is_pushed, take_as_worker
+from celeriac_conformance.broker.taking import is_pushed, ways_to_wait
 from celeriac_conformance.clients import BackgroundCall, ClientProcess, scale
 from celeriac_conformance.costs import (
     PICKUPS,
@@ -132,7 +132,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         probe = self.probe("q", "other")
         if self.facts.delays:
             self.publish("far", eta_at=time.time() + NEVER_S)
-        for take in self._ways_to_wait():
+        for take in ways_to_wait(self.broker).values():
             call = BackgroundCall(partial(take, ["q", "other"], 1, LONG_WAIT_S * scale()))
             self.assert_idle(probe, call)
             self.publish("end")
@@ -140,20 +140,19 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
 
     def test_a_consumer_is_woken_with_few_round_trips(self) -> None:
         probe = self.probe()
-        for take in self._ways_to_wait():
+        for take in ways_to_wait(self.broker).values():
             call = BackgroundCall(partial(take, ["q"], 1, LONG_WAIT_S * scale()))
             call.allow_to_block()
             self.assert_woken_cheaply(probe, call, lambda: self.publish("a"), _WAKE_TRIPS)
 
-    def _ways_to_wait(self) -> list[Callable[[Sequence[str], int, float], Sequence[Delivery]]]:
-        """Return a worker's take, and the blocking one unless the worker waits in that."""
-        as_worker = partial(take_as_worker, self.broker)
-        return [as_worker] if self.broker.wakeups is None else [self.broker.take, as_worker]
-
     def test_the_median_pickup_is_as_fast_as_a_push_and_needs_no_poll(self) -> None:
         client = self.client().ready() if self.facts.shared else None
+        for way in ways_to_wait(self.broker):
+            self._check_pickups(client, way)
+
+    def _check_pickups(self, client: ClientProcess | None, way: str) -> None:
         ping_s = measure_ping_s(client)
-        picked = _pickups(client) if client is not None else self._pickups_of_a_thread()
+        picked = _pickups(client, way) if client is not None else self._pickups_of_a_thread(way)
         wakes: list[tuple[float, float, float]] = []
         for number in range(PICKUPS):
             pause_before_wakeup(number)
@@ -167,17 +166,18 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
             client.answer()  # wait for the command to end, so that the client answers pings again
         summarize_wakeups(wakes, client, ping_s).check(self.pickup_polls_each_s)
 
-    def _pickups_of_a_thread(self) -> Callable[[], tuple[str, float]]:
+    def _pickups_of_a_thread(self, way: str) -> Callable[[], tuple[str, float]]:
         """Start a consumer thread and return a function that waits for its next pickup."""
         wakeups: queue.SimpleQueue[tuple[str, float]] = queue.SimpleQueue()
+        take = ways_to_wait(self.broker)[way]
 
-        def take() -> None:
+        def pick_up() -> None:
             for _ in range(PICKUPS):
-                (got,) = take_as_worker(self.broker, ["q"], 1, LONG_WAIT_S * scale())
+                (got,) = take(["q"], 1, LONG_WAIT_S * scale())
                 wakeups.put((got.message.id, time.monotonic()))
                 self.broker.settle([Settlement(got.receipt, Ack())])
 
-        threading.Thread(target=take, daemon=True).start()
+        threading.Thread(target=pick_up, daemon=True).start()
         return lambda: wakeups.get(timeout=LONG_WAIT_S * scale())
 
     def _held(self, count: int) -> list[Delivery]:
@@ -193,12 +193,12 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         return got
 
 
-def _pickups(client: ClientProcess) -> Callable[[], tuple[str, float]]:
+def _pickups(client: ClientProcess, way: str) -> Callable[[], tuple[str, float]]:
     """Start consuming in the client process and return a function that waits for its next pickup.
 
     The times are comparable because all processes share the monotonic clock.
     """
-    client.ask("pick_on", "q", PICKUPS, LONG_WAIT_S)
+    client.ask("pick_on", "q", PICKUPS, LONG_WAIT_S, way)
 
     def picked() -> tuple[str, float]:
         name, woken = client.next_reply("pick_on")

@@ -206,6 +206,7 @@ class BrokerSettlementTests(BrokerTestBase):
         sleep_for(max(0.0, began + SHORT_LEASE_S * scale() + 0.1 - time.monotonic()))
         if self.facts.lease == "connection":
             assert not back, "the claiming connection is still open"
+            self.sweep()
             self.assert_none(because="the claiming connection is still open")
             assert not self.broker.settle([Settlement(each, Ack()) for each in old.values()]).stale
             return

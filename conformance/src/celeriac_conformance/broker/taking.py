@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import selectors
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
+from functools import partial
 
 from celeriac.model.clock import SystemClock
 from celeriac.model.errors import BrokerUnavailable
@@ -13,6 +14,9 @@ from celeriac.model.message import Delivery
 from celeriac.model.ports import Broker
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import Arrived, BrokerConsumer
+
+Take = Callable[[Sequence[str], int, float], Sequence[Delivery]]
+"""The signature of `Broker.take`."""
 
 
 def take_as_worker(broker: Broker, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
@@ -35,6 +39,13 @@ def take_as_worker(broker: Broker, queues: Sequence[str], limit: int, wait_s: fl
         with closing(consumer):
             consumer.want(limit)
             return _step(consumer) or _wait_for_deliveries(consumer, selector, wait_s)
+
+
+def ways_to_wait(broker: Broker) -> dict[str, Take]:
+    """Return, by name, the blocking `take` and a worker's way to wait, if that is another."""
+    if broker.wakeups is None:
+        return {"blocking": broker.take}
+    return {"blocking": broker.take, "worker": partial(take_as_worker, broker)}
 
 
 def is_pushed(broker: Broker) -> bool:
