@@ -21,6 +21,7 @@ from celeriac.model.message import Ack, Message, Receipt, Record, Release, Settl
 from celeriac.model.ports import SlotTableFile
 from celeriac.pools.slot_table import RECORD_BYTES
 from celeriac.system.files import write_at
+from celeriac_conformance.broker.taking import take_as_worker, ways_to_wait
 from celeriac_conformance.chords import loops
 from celeriac_conformance.kv import loops as kv_loops
 
@@ -72,6 +73,7 @@ class _CommandHandler:
         self._slot_table: SlotTableFile | None = None
         self._own: Mapping[str, Callable[..., object]] = {
             "register_owner": self._register_owner,
+            "take": lambda *arguments: take_as_worker(adapter, *arguments),
             "mark": self._mark,
             "churn": self._churn,
             "publish_on": self._publish_on,
@@ -134,7 +136,7 @@ class _CommandHandler:
         done: list[tuple[str, int]] = []
         fresh = 0
         while True:
-            deliveries = self._adapter.take(queues, _CHURN_BATCH, idle_s)
+            deliveries = take_as_worker(self._adapter, queues, _CHURN_BATCH, idle_s)
             if not deliveries:
                 return done
             settlements: list[Settlement] = []
@@ -163,7 +165,7 @@ class _CommandHandler:
         Each message is acknowledged together with a record of its id and a follow-up ``<id>-next``.
         """
         while True:
-            deliveries = self._adapter.take([queue], _RELAY_BATCH, 0.1)
+            deliveries = take_as_worker(self._adapter, [queue], _RELAY_BATCH, 0.1)
             ids = [delivery.message.id for delivery in deliveries]
             batch = [
                 Settlement(
@@ -179,10 +181,11 @@ class _CommandHandler:
                 raise CeleriacError(f"claims were lost while they were held: {stale}")
             self.send(ClientReply(ids))
 
-    def _pick_on(self, queue: str, count: int, wait_s: float) -> None:
+    def _pick_on(self, queue: str, count: int, wait_s: float, way: str) -> None:
         """Take and acknowledge messages one at a time, replying with each id and its monotonic arrival time."""
+        take = ways_to_wait(self._adapter)[way]
         for _ in range(count):
-            (got,) = self._adapter.take([queue], 1, wait_s)
+            (got,) = take([queue], 1, wait_s)
             here_at = time.monotonic()
             self._adapter.settle([Settlement(got.receipt, Ack())])
             self.send(ClientReply([got.message.id, here_at]))

@@ -7,10 +7,12 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import ClassVar
 
 from celeriac.model.message import Ack, Bury, Claim, Delivery, Release, Settlement, Verdict
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of, record
+from celeriac_conformance.broker.taking import is_pushed, ways_to_wait
 from celeriac_conformance.clients import BackgroundCall, ClientProcess, scale
 from celeriac_conformance.costs import (
     PICKUPS,
@@ -64,7 +66,8 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         for count in (1, _MANY):
             self.publish(*(f"m{number}" for number in range(count)))
             before = probe.count()
-            got = self.broker.take(["q", "empty"], _MANY, 0.0)
+            # The claim alone, without the calls around it. What a server pushes may arrive in several parts.
+            got = self.take_all(count) if is_pushed(self.broker) else self.broker.take(["q", "empty"], _MANY, 0.0)
             cost = probe.count() - before
             assert len(got) == count, "one take should return all messages"
             assert cost <= _POLL_AND_CLAIM, f"a take of {count} cost {cost} round trips"
@@ -89,8 +92,8 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         """Use each verdict once, so that its one-time setup is not counted."""
         for verdict in verdicts:
             self.settle(self._held(1)[0].receipt, verdict)
-            for left in self.take():
-                self.settle(left.receipt)
+            if isinstance(verdict, Release) and not verdict.after_s:
+                self.settle(self.take_one().receipt)
 
     def test_records_and_follow_ups_are_in_the_round_trip_of_their_verdicts(self) -> None:
         self.needs(self.facts.atomic_commit, "does not commit records or follow-ups with a settlement")
@@ -129,19 +132,27 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         probe = self.probe("q", "other")
         if self.facts.delays:
             self.publish("far", eta_at=time.time() + NEVER_S)
-        call = BackgroundCall(lambda: self.broker.take(["q", "other"], 1, LONG_WAIT_S * scale()))
-        self.assert_idle(probe, call)
-        self.publish("end")
-        self.assert_woken(call, "end")
+        for take in ways_to_wait(self.broker).values():
+            call = BackgroundCall(partial(take, ["q", "other"], 1, LONG_WAIT_S * scale()))
+            self.assert_idle(probe, call)
+            self.publish("end")
+            self.assert_woken(call, "end")
 
     def test_a_consumer_is_woken_with_few_round_trips(self) -> None:
         probe = self.probe()
-        self.assert_woken_cheaply(probe, self.blocked_take(), lambda: self.publish("a"), _WAKE_TRIPS)
+        for take in ways_to_wait(self.broker).values():
+            call = BackgroundCall(partial(take, ["q"], 1, LONG_WAIT_S * scale()))
+            call.allow_to_block()
+            self.assert_woken_cheaply(probe, call, lambda: self.publish("a"), _WAKE_TRIPS)
 
     def test_the_median_pickup_is_as_fast_as_a_push_and_needs_no_poll(self) -> None:
         client = self.client().ready() if self.facts.shared else None
+        for way in ways_to_wait(self.broker):
+            self._check_pickups(client, way)
+
+    def _check_pickups(self, client: ClientProcess | None, way: str) -> None:
         ping_s = measure_ping_s(client)
-        picked = _pickups(client) if client is not None else self._pickups_of_a_thread()
+        picked = _pickups(client, way) if client is not None else self._pickups_of_a_thread(way)
         wakes: list[tuple[float, float, float]] = []
         for number in range(PICKUPS):
             pause_before_wakeup(number)
@@ -155,17 +166,18 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
             client.answer()  # wait for the command to end, so that the client answers pings again
         summarize_wakeups(wakes, client, ping_s).check(self.pickup_polls_each_s)
 
-    def _pickups_of_a_thread(self) -> Callable[[], tuple[str, float]]:
+    def _pickups_of_a_thread(self, way: str) -> Callable[[], tuple[str, float]]:
         """Start a consumer thread and return a function that waits for its next pickup."""
         wakeups: queue.SimpleQueue[tuple[str, float]] = queue.SimpleQueue()
+        take = ways_to_wait(self.broker)[way]
 
-        def take() -> None:
+        def pick_up() -> None:
             for _ in range(PICKUPS):
-                (got,) = self.broker.take(["q"], 1, LONG_WAIT_S * scale())
+                (got,) = take(["q"], 1, LONG_WAIT_S * scale())
                 wakeups.put((got.message.id, time.monotonic()))
                 self.broker.settle([Settlement(got.receipt, Ack())])
 
-        threading.Thread(target=take, daemon=True).start()
+        threading.Thread(target=pick_up, daemon=True).start()
         return lambda: wakeups.get(timeout=LONG_WAIT_S * scale())
 
     def _held(self, count: int) -> list[Delivery]:
@@ -181,12 +193,12 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
         return got
 
 
-def _pickups(client: ClientProcess) -> Callable[[], tuple[str, float]]:
+def _pickups(client: ClientProcess, way: str) -> Callable[[], tuple[str, float]]:
     """Start consuming in the client process and return a function that waits for its next pickup.
 
     The times are comparable because all processes share the monotonic clock.
     """
-    client.ask("pick_on", "q", PICKUPS, LONG_WAIT_S)
+    client.ask("pick_on", "q", PICKUPS, LONG_WAIT_S, way)
 
     def picked() -> tuple[str, float]:
         name, woken = client.next_reply("pick_on")
