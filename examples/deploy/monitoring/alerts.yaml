@@ -107,6 +107,13 @@ groups:
         annotations:
           summary: Nearly all runs of a task raise and are retried. The console's overview names it.
 
+      - alert: CeleriacTasksExpiring
+        expr: max(celeriac_warnings{kind="expiring_tasks"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Many calls of a task expire before they can run. The console's overview names it.
+
       - alert: CeleriacWorkerFailing
         expr: max(celeriac_warnings{kind="failing_worker"}) > 0
         for: 1m

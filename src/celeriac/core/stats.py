@@ -6,11 +6,14 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable
 from heapq import nlargest
 from math import ceil, floor, log2
+from typing import TypeVar
 
 from msgspec import Struct, field
 
 Histogram = dict[int, int]
 """The number of durations in each bin. The bins grow by a constant factor, so a percentile is within 6%."""
+
+_Key = TypeVar("_Key")
 
 _BINS_PER_DOUBLING = 6
 _SHORTEST_S = 1e-6
@@ -42,6 +45,8 @@ class Summary(Struct, array_like=True):
     split_by: str = ""
     """The parameters by whose values the task's runs are also summarized."""
     retries: int = 0
+    discarded: dict[str, int] = {}
+    """The calls that have ended without a run, by reason."""
 
     def add(self, other: Summary) -> None:
         """Add the runs of another summary, which is not changed."""
@@ -50,8 +55,9 @@ class Summary(Struct, array_like=True):
         self.retries += other.retries
         self.run_total_s += other.run_total_s
         self.run_max_s = max(self.run_max_s, other.run_max_s)
-        _add_bins(self.run_times, other.run_times)
-        _add_bins(self.waits, other.waits)
+        _add_counts(self.discarded, other.discarded)
+        _add_counts(self.run_times, other.run_times)
+        _add_counts(self.waits, other.waits)
         self.cpu_runs += other.cpu_runs
         self.cpu_s += other.cpu_s
         self.memory_runs += other.memory_runs
@@ -161,6 +167,6 @@ def _duration_s(index: float) -> float:
     return _SHORTEST_S * float(2 ** (index / _BINS_PER_DOUBLING))
 
 
-def _add_bins(histogram: Histogram, other: Histogram) -> None:
-    for index, count in other.items():
-        histogram[index] = histogram.get(index, 0) + count
+def _add_counts(counts: dict[_Key, int], other: dict[_Key, int]) -> None:
+    for key, count in other.items():
+        counts[key] = counts.get(key, 0) + count

@@ -14,6 +14,8 @@ from celeriac.model.ports import AtomicKvStore, KvStore
 
 INTERVALS_KEPT = {60: 60, 3600: 24, 6 * 3600: 28}
 """By the seconds of an interval, how many are kept."""
+_DISCARDED_SUFFIX = ":discarded"
+"""Discarded calls have keys of their own, because a worker of 0.1.0rc1 drops the fields that it does not know."""
 _ATTEMPTS_MAX = 10
 _WRITE_IDS_MAX = 32
 _WRITE_ID_BYTES = 6
@@ -53,11 +55,18 @@ class StatsWriter:
 
     def add(self, at: float, table: SummaryTable, task: str | None = None) -> None:
         """Prepare runs that ended at POSIX time `at` for `flush`: of all tasks, or with `task` by its values."""
+        self._add(at, table, _suffix_of(task), has_values=task is not None)
+
+    def add_discarded(self, at: float, table: SummaryTable) -> None:
+        """Prepare the calls of all tasks that ended without a run at POSIX time `at` for `flush`."""
+        self._add(at, table, _DISCARDED_SUFFIX, has_values=False)
+
+    def _add(self, at: float, table: SummaryTable, suffix: str, *, has_values: bool) -> None:
         for step_s, count in INTERVALS_KEPT.items():
-            key = _key(step_s, int(at // step_s * step_s), task)
+            key = _key(step_s, int(at // step_s * step_s), suffix)
             if key not in self._unwritten:
-                self._unwritten[key] = _Addition(key, ttl_s=step_s * (count + 1), has_values=task is not None)
-            _merge(self._unwritten[key].table, table, has_values=task is not None)
+                self._unwritten[key] = _Addition(key, ttl_s=step_s * (count + 1), has_values=has_values)
+            _merge(self._unwritten[key].table, table, has_values=has_values)
         while len(self._unwritten) > _UNWRITTEN_MAX:
             del self._unwritten[next(iter(self._unwritten))]
 
@@ -86,11 +95,21 @@ class StatsWriter:
 
 def read_tables(kv: KvStore, step_s: int, starts: Sequence[int], task: str | None = None) -> list[SummaryTable]:
     """Return a table for each interval that begins at one of `starts`: of all tasks, or with `task` by its values."""
-    return [_decode(data).table for data in kv.get_many([_key(step_s, at, task) for at in starts])]
+    keys = [_key(step_s, at, _suffix_of(task)) for at in starts]
+    if task is None:
+        keys += [_key(step_s, at, _DISCARDED_SUFFIX) for at in starts]
+    tables = [_decode(data).table for data in kv.get_many(keys)]
+    for index, discarded in enumerate(tables[len(starts) :]):
+        tables[index].add(discarded)
+    return tables[: len(starts)]
 
 
-def _key(step_s: int, at: int, task: str | None) -> str:
-    return f"stats:{step_s}:{at}" if task is None else f"stats:{step_s}:{at}:{digest_of(task)}"
+def _key(step_s: int, at: int, suffix: str) -> str:
+    return f"stats:{step_s}:{at}{suffix}"
+
+
+def _suffix_of(task: str | None) -> str:
+    return "" if task is None else f":{digest_of(task)}"
 
 
 def _merge(table: SummaryTable, other: SummaryTable, *, has_values: bool) -> None:

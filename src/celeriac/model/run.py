@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Literal, Protocol, TypeVar
 
 from msgspec import Struct
 
@@ -20,6 +20,11 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 
 _Result = TypeVar("_Result")
+
+DiscardReason = Literal[
+    "expired", "revoked", "superseded", "overlapped", "duplicate", "unregistered", "unfit", "undecodable"
+]
+"""Why a worker has ended a call without running it."""
 
 
 class ResultPolicy(Struct, frozen=True):
@@ -128,6 +133,8 @@ class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
     """The last lines that the run has logged, as `LogTail.data`."""
     durable_steps: tuple[tuple[str, float], ...] = ()
     """The first steps that the run has recorded, with their durations in seconds."""
+    discard_reason: DiscardReason | None = None
+    """Set if the child has decided that the call ends without a run."""
 
 
 class Usage(Struct, frozen=True, gc=False, array_like=True):
@@ -150,7 +157,7 @@ class JobResult(Struct, frozen=True, gc=False):
     records: tuple[Record, ...] = ()
     follow_ups: tuple[Message, ...] = ()
     summary: OutcomeSummary | None = None
-    """The summary for task events. Unless the job's frame requests it, it is None or has only `is_expected`."""
+    """The summary for task events. Unless the job's frame requests it, it is None or has no texts."""
     retires: bool = False
     """Whether the process must be replaced, because the job has left a blocked thread in it."""
     split: str | None = None

@@ -26,6 +26,7 @@ from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.lateness import Lateness, LongRun
 from celeriac.operations.queues import QueueOperations
+from celeriac.operations.stats import StatsOperations
 from celeriac.operations.workers import ActiveTask, WorkerOperations
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, unconsumed
 
@@ -35,6 +36,8 @@ _BASELINE_PARTS = 3
 """The usual rate is the median of this many parts, so that the beginning of an incident does not count as usual."""
 _FAILURES_MIN = 10
 _RISE_FACTOR = 3
+_EXPIRED_MIN = 10
+_EXPIRED_SHARE = 0.2
 _SAMPLE_MAX = 100
 _NAMED_MAX = 5
 _SLOW_STORE_S = 1.0
@@ -53,6 +56,7 @@ WarningKind = Literal[
     "late_queue",
     "parked_tasks",
     "long_run",
+    "expiring_tasks",
     "retry_storm",
     "failing_worker",
     "lost_worker",
@@ -80,6 +84,7 @@ class HealthOperations:
         self._connections = connections
         self._queues = queues
         self._workers = workers
+        self._stats = StatsOperations(connections)
         self._lateness = Lateness(connections, queues)
         self._succeeded: set[str] = set()
         """The last runs of schedules whose results, which may be large, need not be read again."""
@@ -97,6 +102,7 @@ class HealthOperations:
             "workers": lambda: [*self._of_workers(timeout_s), *self._of_errors()],
             "schedules": self.of_schedules,
             "failures": self._of_failures,
+            "statistics": self._of_expiries,
         }
         found, are_usable = self._of_stores()
         if not are_usable:  # each check would wait for the store, or take workers that cannot write for lost
@@ -265,6 +271,15 @@ class HealthOperations:
             return []
         names = list(dict.fromkeys(run.task.name for run in runs))
         return [HealthWarning("long_run", f"Tasks run too long: {_listed(list(map(_long_run, runs)))}.", names)]
+
+    def _of_expiries(self) -> Sequence[HealthWarning]:
+        details = {}
+        for task in self._stats.list("5m", sort="discarded"):
+            expired = task.discarded_by_reason.get("expired", 0)
+            calls = expired + task.runs
+            if expired >= _EXPIRED_MIN and expired / calls >= _EXPIRED_SHARE:
+                details[task.name] = f"{expired:,} of {calls:,} in the last 5 minutes"
+        return _warning("expiring_tasks", "Calls expire before they can run", details)
 
     def _of_failures(self) -> Sequence[HealthWarning]:
         store = self._connections.broker().failures

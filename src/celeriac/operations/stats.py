@@ -14,13 +14,16 @@ from celeriac.model.errors import InvalidArgument
 from celeriac.operations.activity import Period
 from celeriac.operations.connections import Connections
 
-SortOrder = Literal["time", "runs", "failures", "retries", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory"]
+SortOrder = Literal[
+    "time", "runs", "failures", "retries", "discarded", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory"
+]
 
 _SORT_FIELDS: Mapping[SortOrder, str] = {
     "time": "run_total_s",
     "runs": "runs",
     "failures": "failures",
     "retries": "retries",
+    "discarded": "discarded",
     "wait-p50": "wait_p50_s",
     "wait-p95": "wait_p95_s",
     "p50": "run_p50_s",
@@ -54,6 +57,10 @@ class RunStats(Struct, frozen=True, kw_only=True):
     """The runs that have failed without a retry, exceeded their time limit or lost their process."""
     retries: int
     """The runs that have ended with a retry."""
+    discarded: int
+    """The calls that workers have ended without running them. They are not among `runs`, and not split by value."""
+    discarded_by_reason: Mapping[str, int]
+    """The same calls by reason, such as ``expired`` or ``revoked``."""
     wait_p50_s: float | None
     """The median time from when a task could run to its start."""
     wait_p95_s: float | None
@@ -114,7 +121,7 @@ class StatsOperations:
         self._connections = connections
 
     def list(self, period: Period = "1h", *, sort: SortOrder = "time") -> Sequence[RunStats]:
-        """List the tasks that have run, with the greatest value of `sort` first. It takes one request to the store."""
+        """List the tasks with runs or discarded calls, the greatest value of `sort` first. It takes one request."""
         return _sorted(self._sum(period).rows, sort)
 
     def get(self, task: str, period: Period = "1h", *, value: str | None = None, sort: SortOrder = "p95") -> TaskStats:
@@ -187,6 +194,8 @@ def _stats_of(name: str, summary: Summary) -> RunStats:
         runs=summary.runs,
         failures=summary.failures,
         retries=summary.retries,
+        discarded=sum(summary.discarded.values()),
+        discarded_by_reason=summary.discarded,
         wait_p50_s=percentile_s(summary.waits, 0.5),
         wait_p95_s=percentile_s(summary.waits, 0.95),
         run_p50_s=summary.run_percentile_s(0.5),

@@ -202,6 +202,8 @@ class TaskOperations:
         state = state or self._final_state(task_id)  # it may have finished during the search
         if state == REVOKED and (later := successor_of(self._connections.app, task_id, has_run=True)):
             return Reason("finished", f"it was superseded by the later call {later} (debounce)")
+        if state == REVOKED and self._has_expired(task_id):
+            return Reason("finished", "it expired before it could start, and has finished with the state REVOKED")
         if state is not None:
             return Reason("finished", f"it has finished with the state {state}")
         if reason.text:
@@ -479,6 +481,15 @@ class TaskOperations:
             for run in self._connections.history().runs(task_id)[-1:]:
                 return run.state if run.state in {*READY_STATES, "IGNORED"} else None
         return None
+
+    def _has_expired(self, task_id: str) -> bool:
+        """Return whether the result or the last run of a revoked task gives its expiry as the cause."""
+        (record,) = self._connections.records([task_id])
+        outcomes = [run.outcome for run in self._connections.related_runs({task_id}) if run.id == task_id]
+        if record is not None:
+            with suppress(CeleriacError):  # a pickled result is not read
+                outcomes.append(saferepr(self._connections.decode(record).result))
+        return bool(outcomes) and outcomes[-1] == saferepr(TaskRevokedError("expired"))
 
     def _result_text(self, record: Record) -> ResultText:
         try:

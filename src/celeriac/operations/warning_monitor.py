@@ -60,6 +60,7 @@ _KINDS: dict[WarningKind, _Kind] = {
     "late_queue": _Kind("queues", "Tasks no longer wait too long in"),
     "parked_tasks": _Kind("queues", "Tasks are no longer parked in"),
     "long_run": _Kind("runs", "Tasks no longer run too long:"),
+    "expiring_tasks": _Kind("statistics", "Calls no longer keep expiring:"),
     "retry_storm": _Kind("workers", "Tasks no longer keep being retried:"),
     "failing_worker": _Kind("workers", "Workers no longer fail:"),
     "lost_worker": _Kind("workers", "Lost workers are back, replaced or dismissed:"),

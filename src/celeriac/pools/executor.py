@@ -293,7 +293,7 @@ class ThreadExecutor:
             # A second, late interrupt escaped all handlers.
             slot.guard.close()
             name = type(reported_error(error)).__name__
-            performed = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, (), False)))
+            performed = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, (), False, None)))
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)

@@ -18,7 +18,7 @@ from celeriac.model.chords import HeaderResult
 from celeriac.model.errors import DecodeError
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.policy import InterruptKind
-from celeriac.model.run import OutcomeSummary, Usage
+from celeriac.model.run import DiscardReason, OutcomeSummary, Usage
 
 _HEAD = struct.Struct("<II")
 _CHECK_MASK = 0xC31E_41AC
@@ -41,7 +41,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     """Whether the job passes the allow-list in `celeriac.core.engine.plain`."""
     ignore_result: bool | None = None
     """For a plain job, the header of this name."""
-    final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...], bool] | None = None
+    final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...], bool, DiscardReason | None] | None = None
     wants_summary: bool = False
     """Whether the outcome should also be reported as text, for monitors."""
     group: str | None = None

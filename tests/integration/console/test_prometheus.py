@@ -30,6 +30,7 @@ OF_WARNINGS = {
     "StoreFull": "store_full",
     "StoreSlow": "slow_store",
     "RetryStorm": "retry_storm",
+    "TasksExpiring": "expiring_tasks",
     "WorkerFailing": "failing_worker",
     "ScheduleFailing": "failing_schedule",
     "NotChecked": "not_checked",

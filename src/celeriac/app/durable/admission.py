@@ -44,10 +44,11 @@ from celeriac.model.errors import (
 from celeriac.model.hidden import hides_all
 from celeriac.model.ids import new_id
 from celeriac.model.message import Ack, Release
-from celeriac.model.run import JobResult
+from celeriac.model.run import JobResult, OutcomeSummary
 from celeriac.wire.headers import aware
 
 _DROP = JobResult(states.SKIPPED, Ack())
+_DROP_DUPLICATE = replace(_DROP, summary=OutcomeSummary(discard_reason="duplicate"))
 _REVOKE = JobResult(states.REVOKED, Ack())
 """Asks the node to end the task as a revoked one, with its failure path."""
 _DUPLICATE_S_MIN = 1.0
@@ -132,6 +133,9 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
         return None
     if claim.admission is not Admission.RUN:
         return _keep_waiting(stored, claim)
+    if stored.journal.owner is None:  # it has never begun
+        has_expired = is_expired and not job.is_cancelled
+        return replace(_REVOKE, summary=OutcomeSummary(discard_reason="expired" if has_expired else "revoked"))
     if stored.journal.token != claim.token:
         return _REVOKE
     durable_run = DurableRun(task, run, stored, job.on_record)
@@ -237,7 +241,7 @@ def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestField
         error = refusal
     if is_same_workflow:
         # The stored result may have expired. That of a failure is left alone, because it has the task's own error.
-        return Duplicate(value, error, "same") if needs_reply or error is None or journal.is_over else _DROP
+        return Duplicate(value, error, "same") if needs_reply or error is None or journal.is_over else _DROP_DUPLICATE
     return Duplicate(value, error, "of_caller" if claimant.has_caller else "other")
 
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from celeriac.operations.stats import SortOrder
 
 _PERIODS = ("5m", "1h", "24h", "7d")
-_ORDERS = ("time", "runs", "failures", "retries", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory")
+_ORDERS = ("time", "runs", "failures", "retries", "discarded", "wait-p50", "wait-p95", "p50", "p95", "cpu", "memory")
 _NUMBER_COLUMNS = ("runs", "failed", "retried", "wait p50", "wait p95", "run p50", "run p95", "time", "cpu", "memory")
 _NO_RUNS_HINT = (
     "Workers record statistics every five seconds, by default on SQLite, Redis and SQL databases (worker_task_stats)."
@@ -37,9 +37,10 @@ Examples:
   celeriac -A proj top proj.export             by the values of its stats_by or fair_by
 
 time, cpu and memory are sums over all runs. memory is what the runs have left in their processes.
+discarded counts the calls that ended without running, such as those that expired.
 
 \b
-Exit code: 0, or 1 if TASK has no run in the period.
+Exit code: 0, or 1 if TASK has no run and no discarded call in the period.
 """
 
 
@@ -61,30 +62,40 @@ def top(
             found = stats.get(task, period, sort=sort or "p95")
             _show_task(invocation, replace(found, values=found.values[shown]), period, wants_json)
             return
-        tasks = stats.list(period, sort=sort or "time")[shown]
+        tasks = stats.list(period, sort=sort or "time")
         outliers = stats.outliers(period)
     if wants_json:
-        click.echo(as_data.dump(to_builtins({"tasks": tasks, "outliers": outliers})))
+        click.echo(as_data.dump(to_builtins({"tasks": tasks[shown], "outliers": outliers})))
     elif not tasks:
         click.echo(f"No run is recorded in the last {period}. {_NO_RUNS_HINT}")
     else:
-        _print_table(invocation, "task", tasks)
+        _print_table(invocation, "task", tasks[shown])
+        _print_discarded(tasks)  # also beyond the limit: a task that never runs is last by time
         for outlier in outliers:
             click.echo(one_line(_describe(outlier)), err=True)
 
 
 def _show_task(invocation: Invocation, found: TaskStats, period: Period, wants_json: bool) -> None:
     total = found.total
-    if not total.runs:
+    if not (total.runs or total.discarded):
         hint = f"`{suggest_command('top --period 7d')}` lists the tasks that have run. {_NO_RUNS_HINT}"
         raise CommandError(f"No run of {total.name} is recorded in the last {period}.", hint)
     if wants_json:
         click.echo(as_data.dump(to_builtins(found)))
-    elif total.split_by is None:
+        return
+    if total.split_by is None:
         _print_table(invocation, "task", [total])
         click.echo("To see it for each customer or other argument, give the task the option stats_by.", err=True)
     else:
         _print_table(invocation, total.split_by, [replace(total, name="(all)"), *found.values])
+    _print_discarded([total])
+
+
+def _print_discarded(tasks: Sequence[RunStats]) -> None:
+    for task in tasks:
+        if task.discarded:
+            reasons = ", ".join(f"{count:,} {reason}" for reason, count in sorted(task.discarded_by_reason.items()))
+            click.echo(one_line(f"Calls of {task.name} ended without running: {reasons}."), err=True)
 
 
 def _print_table(invocation: Invocation, title: str, rows: Sequence[RunStats]) -> None:
@@ -92,7 +103,9 @@ def _print_table(invocation: Invocation, title: str, rows: Sequence[RunStats]) -
 
     from celeriac.cli.output.tables import count, make_display, table
 
-    made = table((title, False), *((name, True) for name in _NUMBER_COLUMNS))
+    has_discarded = any(row.discarded for row in rows)  # rare, and the table is wide
+    columns = (*_NUMBER_COLUMNS, "discarded") if has_discarded else _NUMBER_COLUMNS
+    made = table((title, False), *((name, True) for name in columns))
     for row in rows:
         times_s = (row.wait_p50_s, row.wait_p95_s, row.run_p50_s, row.run_p95_s, row.run_total_s, row.cpu_s)
         made.add_row(
@@ -102,6 +115,7 @@ def _print_table(invocation: Invocation, title: str, rows: Sequence[RunStats]) -
             count(row.retries, "yellow"),
             *map(_duration, times_s),
             "-" if row.memory_growth_bytes is None else f"{row.memory_growth_bytes / 2**20:+,.1f} MB",
+            *([count(row.discarded, "yellow")] if has_discarded else ()),
         )
     make_display(invocation, time.time()).console.print(made)
 

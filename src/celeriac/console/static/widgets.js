@@ -204,7 +204,7 @@ export function formAction(page, label, { title, fields, path, body, done }) {
   return h("button", { onclick }, label);
 }
 
-const WARNING_PAGES = { no_scheduler: "schedules", overdue_schedule: "schedules", lost_worker: "workers", no_consumer: "queues", late_queue: "queues", parked_tasks: "dead", long_run: "workers", failures_rising: "failures", retry_storm: "performance", failing_worker: "workers", failing_schedule: "schedules" };
+const WARNING_PAGES = { no_scheduler: "schedules", overdue_schedule: "schedules", lost_worker: "workers", no_consumer: "queues", late_queue: "queues", parked_tasks: "dead", long_run: "workers", failures_rising: "failures", retry_storm: "performance", expiring_tasks: "performance", failing_worker: "workers", failing_schedule: "schedules" };
 
 /** What is wrong now, with a link to the page that shows more. */
 export const warnings = (page, found = []) =>

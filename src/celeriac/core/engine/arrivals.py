@@ -183,7 +183,8 @@ def _end(
 
 def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
     reason = arrival.decode_error or "the head of the message could not be read"
-    settle_arrival(out, arrival, Bury(reason), FinalState(FAILURE, "DecodeError", (reason,)), task=None)
+    final = FinalState(FAILURE, "DecodeError", (reason,), discard_reason="undecodable")
+    settle_arrival(out, arrival, Bury(reason), final, task=None)
     message = arrival.delivery.message
     fields = {"id": message.id, "queue": message.queue, "reason": reason}
     label = f"{message.task[:_NAME_CHARS_MAX]}[{message.id[:_NAME_CHARS_MAX]}]"
@@ -204,7 +205,7 @@ def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: St
     name = head.task
     shown = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
     if state.policy.task_unknown == "fail":
-        final = FinalState(FAILURE, "NotRegistered", (name,))
+        final = FinalState(FAILURE, "NotRegistered", (name,), discard_reason="unregistered")
         _end(state, arrival, head, TaskPolicy(name), final, now, out)
     else:
         reason = f"no task {shown!r} is registered in this worker"

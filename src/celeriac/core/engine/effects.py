@@ -10,6 +10,7 @@ from celeriac.core.engine.events import Arrival
 from celeriac.core.keys import Key
 from celeriac.model.message import Head, Message, Receipt, Settlement
 from celeriac.model.policy import InterruptKind, SharedLimit
+from celeriac.model.run import DiscardReason
 
 
 class FinalState(Struct, frozen=True, gc=False):
@@ -26,6 +27,8 @@ class FinalState(Struct, frozen=True, gc=False):
     """Follow-ups that the broker has refused. If there are any, the state is theirs and not that of the job's task."""
     are_unsent_kept: bool = False
     """Whether they are stored as failures, so that a retry does not need the job's message."""
+    discard_reason: DiscardReason | None = None
+    """Set if this state takes the place of a run."""
 
 
 class Job(Protocol):

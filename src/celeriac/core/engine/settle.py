@@ -26,9 +26,11 @@ ACK = Ack()
 BACK = Release()
 """The verdict that requeues a message immediately, without counting a crash."""
 KEPT_FINAL = FinalState(FAILURE, "Terminated", ("on request, and kept for a retry",))
-REVOKED_FINAL = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
-_EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",))
-_SUPERSEDED = FinalState(REVOKED, "TaskRevokedError", ("superseded by a later call, or revoked",))
+REVOKED_FINAL = FinalState(REVOKED, "TaskRevokedError", ("revoked",), discard_reason="revoked")
+_EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",), discard_reason="expired")
+_SUPERSEDED = FinalState(
+    REVOKED, "TaskRevokedError", ("superseded by a later call, or revoked",), discard_reason="superseded"
+)
 """A cancellation does not record its cause."""
 SHUTDOWN_FINAL = FinalState(FAILURE, "WorkerLostError", ("the worker was shut down while the task was running",))
 """The final state of a job that a shutdown interrupts. It is recorded only if the job cannot return to the broker."""

@@ -67,7 +67,8 @@ def _park_or_fail(
 
 def _fail(state: EngineState, job: InFlightJob, text: str, now: Now, out: StepOutput) -> None:
     """Make the job a dead letter, because not every task and broker keeps failures."""
-    schedule_failure_path(state, out, now, job, Bury(text), FinalState(FAILURE, "TypeError", (text,)), again=True)
+    final = FinalState(FAILURE, "TypeError", (text,), discard_reason="unfit")
+    schedule_failure_path(state, out, now, job, Bury(text), final, again=True)
     fields = {"id": job.head.id, "task": job.head.task}
     line = f"Task {job.head.task}[{job.head.id}] fails and becomes a dead letter: {text}"
     out.effects.append(LogMessage("error", "message_dead_lettered", line, fields))

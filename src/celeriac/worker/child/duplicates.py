@@ -12,7 +12,7 @@ from celeriac.model import states
 from celeriac.model.durable import Duplicate
 from celeriac.model.errors import DecodeError, TaskError, TaskRevokedError
 from celeriac.model.message import Release
-from celeriac.model.run import JobResult, Outcome, Runnable
+from celeriac.model.run import JobResult, Outcome, OutcomeSummary, Runnable
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder
 
 
@@ -38,7 +38,8 @@ def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, dup
         builder.end_workflow(raised_outcome(TaskError(text)))
     if builder.requeue_after_s:
         return JobResult(states.SKIPPED, Release(builder.requeue_after_s))
-    return JobResult(states.SKIPPED, ACK, records=builder.records(), follow_ups=builder.messages())
+    summary = OutcomeSummary(discard_reason="duplicate")
+    return JobResult(states.SKIPPED, ACK, records=builder.records(), follow_ups=builder.messages(), summary=summary)
 
 
 def _open_workflow(tasks: Mapping[str, Runnable], builder: OutcomeBuilder) -> None:

@@ -79,7 +79,7 @@ from celeriac.model.errors import (
 from celeriac.model.hidden import hides_all
 from celeriac.model.message import Bury, Head, Message, Receipt, Record, Release
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.run import ExceptionInfo, JobResult, Outcome, Runnable
+from celeriac.model.run import ExceptionInfo, JobResult, Outcome, OutcomeSummary, Runnable
 from celeriac.model.shield import Guard
 from celeriac.model.task_exit import reported_error
 from celeriac.model.unfit import UNFIT_PROPERTY
@@ -99,7 +99,9 @@ from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
 _UNAVAILABLE_DELAY_S = 5.0
 """The delay before a message is redelivered when the blob store or result store is unavailable."""
 
-_SUPERSEDED = FinalState(states.REVOKED, "TaskRevokedError", ("superseded by a later call",))
+_SUPERSEDED = FinalState(
+    states.REVOKED, "TaskRevokedError", ("superseded by a later call",), discard_reason="superseded"
+)
 
 _HANDED_OVER = frozenset({states.IGNORED, states.SUSPENDED})
 """The states in which other messages may carry the task on."""
@@ -747,6 +749,7 @@ def _run_failure_path(builder: OutcomeBuilder, final: FinalState) -> JobResult:
         runtime_s=0.0,
         records=builder.records(),
         follow_ups=builder.messages(),
+        summary=OutcomeSummary(discard_reason=final.discard_reason) if final.discard_reason else None,
     )
 
 
@@ -825,7 +828,8 @@ def _unreadable(
     cause = error if final_state is None else exception_of(final_state)
     records = _bare_records(message, env, cause, state, None if task is None else task.policy)
     log_tasks.message_unreadable(message.id, message.task, error)
-    return JobResult(state, Bury(f"cannot be decoded: {reason_of(error)}", error=summarize_error(error)), 0.0, records)
+    verdict = Bury(f"cannot be decoded: {reason_of(error)}", error=summarize_error(error))
+    return JobResult(state, verdict, records=records, summary=OutcomeSummary(discard_reason="undecodable"))
 
 
 def _bare_records(

@@ -13,7 +13,7 @@ from celeriac.model.durable import COPY_BYTES, TIMER_S_MAX
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.message import Ack, Release
 from celeriac.model.ports import AtomicKvStore
-from celeriac.model.run import JobResult, Runnable
+from celeriac.model.run import JobResult, OutcomeSummary, Runnable
 from celeriac.model.ticks import TICK_HEADER, read_tick_headers
 from celeriac.wire.ipc import JobFrame
 
@@ -25,7 +25,9 @@ OVERLAP_LEASE_S = 10.0
 _WAIT_S = 5.0
 _SUSPENDED = ":suspended"
 """The suffix of the key that a durable task holds from its first suspension to its end."""
-_OVERLAPPED = FinalState(states.REVOKED, "TaskRevokedError", ("skipped: the previous run has not finished",))
+_OVERLAPPED = FinalState(
+    states.REVOKED, "TaskRevokedError", ("skipped: the previous run has not finished",), discard_reason="overlapped"
+)
 
 
 class OverlapLock(NamedTuple):
@@ -74,7 +76,7 @@ class TickGuard:
             is_first = kv.add_if_absent(mark.started_key, mark.copy.encode(), mark.keep_s)
             if not (is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)):
                 log_tasks.tick_left_out(message, "a scheduler or a gateway has sent this run twice")
-                return JobResult(states.IGNORED, Ack())
+                return JobResult(states.IGNORED, Ack(), summary=OutcomeSummary(discard_reason="duplicate"))
             may_run = self._take_lock(kv, is_durable=self._task.policy.is_durable)
         except (BackendError, ImproperlyConfigured) as error:
             return final_state if final_state is not None else self._without_store(error, can_wait=can_wait)

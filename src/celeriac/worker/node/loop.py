@@ -420,6 +420,7 @@ class Node:
             self._count_finished(job.head.task, 1)
             if frame.state != SUCCESS:
                 self._context.runs.add_unsuccessful(job, frame)
+                self._observers.unsuccessful(job, frame)
             if frame.header_result is not None and self._consumer.chords is not None:
                 self._consumer.chords.add(job.receipt, frame.header_result)
             if self._observers.watching:
@@ -586,7 +587,9 @@ class Node:
         self._consumer.settle(settlements, confirm)
 
     def _completed(self, item: fx.SettleItem) -> Settlement:
-        """Add the record of a final state that the engine has decided, and fit the verdict to the broker."""
+        """Report and record a final state that the engine has decided, and fit the verdict to the broker."""
+        if item.ended is not None and item.head is not None:
+            self._observers.decided(item.head.task, item.ended)
         records = item.records
         if item.final is not None and item.head is not None:
             record = final_record(item.final, item.head, item.reply_to, self._config.results, self._clock.wall())

@@ -12,6 +12,7 @@ from celeriac.core.engine.events import Arrival, StopRequested
 from celeriac.core.engine.state import InFlightJob
 from celeriac.model.durable import COPY_BYTES
 from celeriac.model.message import Delivery, Head, Release
+from celeriac.model.run import DiscardReason
 from celeriac.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
 from celeriac.pools.pool import ChildExit
 from celeriac.runtime.throttle import LogThrottle
@@ -20,6 +21,8 @@ from celeriac.worker.node.context import NodeContext
 
 log = logging.getLogger("celeriac.worker")
 
+UNREGISTERED = "unregistered"
+"""The name under which all unknown tasks are counted, so that messages cannot add rows or series."""
 _ERROR_LOG_S = 60.0
 _SET_ASIDE_MAX = 65_536
 """The number of returned messages that are remembered. Beyond it, some are reported as received twice."""
@@ -41,7 +44,7 @@ class NodeObserver:
     needs_summary = True
     """Whether children must fill in `DoneFrame.summary`, which costs a ``repr`` of each result."""
     reads_frames = False
-    """Whether `on_frames`, `on_successes` and `on_killed` are called, which costs far less than `watches_tasks`."""
+    """Whether `on_frames`, `on_successes`, `on_discarded` and `on_killed` are called. Far cheaper than `watches_tasks`."""
 
     # The life of the node.
 
@@ -92,6 +95,9 @@ class NodeObserver:
         `delivery` is None if the message was acknowledged early.
         """
 
+    def on_discarded(self, task: str, reason: DiscardReason) -> None:
+        """A call has ended without running. `task` is a registered name or `UNREGISTERED`."""
+
     def on_settled(self, item: SettleItem, delivery: Delivery | None) -> None:
         """A message is about to be acknowledged, released or made a dead letter, as `item.verdict` says."""
 
@@ -116,7 +122,7 @@ def _overrides(kind: type, methods: tuple[str, ...]) -> bool:
 class Observers:
     """The observers of one node. It translates what the event loop sees into their calls.
 
-    The loop calls the methods about tasks only while `watching` is not empty, so unobserved tasks cost nothing.
+    The loop calls most methods about tasks only while `watching` is not empty, so unobserved tasks cost nothing.
     """
 
     def __init__(self, context: NodeContext, observers: Sequence[NodeObserver]) -> None:
@@ -231,6 +237,27 @@ class Observers:
                     self._log_error(observer, "on_finished", error)
         if self._started:
             self._started.difference_update([done.seq for done in frames])
+
+    def unsuccessful(self, job: InFlightJob, done: DoneFrame) -> None:
+        """Report a job that has not succeeded, if it has ended without running."""
+        if job.lost or type(done.verdict) is Release:
+            return
+        if job.final_state is not None:
+            self.decided(job.head.task, job.final_state)
+        elif done.summary is not None:
+            self._discarded(job.head.task, done.summary.discard_reason)
+
+    def decided(self, task: str, final: FinalState) -> None:
+        """Report a final state that the node has decided, if it takes the place of a run."""
+        policy = self._context.state.tasks.get(task)
+        if final.state == REVOKED and policy is not None and policy.is_durable:
+            return  # only its journal shows whether it had begun, so the child has reported that
+        self._discarded(task, final.discard_reason)
+
+    def _discarded(self, task: str, reason: DiscardReason | None) -> None:
+        if reason is not None:
+            name = task if task in self._context.tasks else UNREGISTERED
+            self.tell([*self.watching, *self.reading], "on_discarded", name, reason)
 
     def returned(self, seqs: Collection[int]) -> None:
         """Forget jobs that a child has given back."""

@@ -13,14 +13,14 @@ from celeriac.control.queue_age import wait_of
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.model.message import Delivery, Head
+from celeriac.model.run import DiscardReason
 from celeriac.model.states import FAILURE, RETRY, SUCCESS
 from celeriac.system.readings import resident_bytes_of
 from celeriac.wire.ipc import DoneFrame
 from celeriac.worker.control.snapshot import pool_use
-from celeriac.worker.observers.base import NodeObserver
+from celeriac.worker.observers.base import UNREGISTERED, NodeObserver
 
 _BUCKETS_S = (0.005, 0.025, 0.1, 0.25, 1, 2.5, 10, 30, 60, 300, 900, 3600)
-_UNREGISTERED = "unregistered"
 
 
 class WorkerMetrics(NodeObserver):
@@ -38,8 +38,12 @@ class WorkerMetrics(NodeObserver):
         registry = CollectorRegistry()
         self._registry = registry
         self._outcomes = Counter("celeriac_tasks", "Task runs by outcome.", ("task", "state"), registry=registry)
+        self._discarded = Counter(
+            "celeriac_tasks_discarded", "Calls that ended without running.", ("task", "reason"), registry=registry
+        )
         # Prometheus sees no increase in a series that first appears with a value above 0.
-        for task in (*tasks, _UNREGISTERED):
+        for task in (*tasks, UNREGISTERED):
+            self._discarded.labels(task, "expired")
             for state in (SUCCESS, FAILURE, RETRY):
                 self._outcomes.labels(task, state)
         self._run_s, self._wait_s = (
@@ -76,6 +80,10 @@ class WorkerMetrics(NodeObserver):
         """Count a final state that the node has decided, such as REVOKED."""
         self._count(head.task, final.state)
 
+    def on_discarded(self, task: str, reason: DiscardReason) -> None:
+        """Count a call that has ended without running."""
+        self._discarded.labels(task, reason).inc()
+
     def _measure(self, job: InFlightJob, done: DoneFrame) -> None:
         head = job.head
         delivery = job.arrival.delivery
@@ -91,7 +99,7 @@ class WorkerMetrics(NodeObserver):
                 self._memory.labels(name).set(size)
 
     def _count(self, task: str, state: str) -> None:
-        self._outcomes.labels(task if task in self._tasks else _UNREGISTERED, state).inc()
+        self._outcomes.labels(task if task in self._tasks else UNREGISTERED, state).inc()
 
     def render(
         self, engine: EngineState | None, queues: Sequence[tuple[QueueCounts, ReadyAge | None]], *, is_ready: bool

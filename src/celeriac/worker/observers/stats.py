@@ -22,7 +22,7 @@ from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.policy import key_label
 from celeriac.model.ports import StateBackend
-from celeriac.model.run import Runnable, Usage
+from celeriac.model.run import DiscardReason, Runnable, Usage
 from celeriac.model.states import FAILURE, RETRY, SKIPPED, SUCCESS
 from celeriac.runtime.throttle import LogOnce
 from celeriac.wire.ipc import DoneFrame, FromChild
@@ -94,6 +94,7 @@ class StatsRecorder(NodeObserver):
         self._tasks = tasks
         self._writer = StatsWriter(store.kv)
         self._collected = _new_collected()
+        self._discarded = SummaryTable()
         self._lock = threading.Lock()
         self._log_once = LogOnce(log_server_error)
         self._stopping = threading.Event()
@@ -119,6 +120,8 @@ class StatsRecorder(NodeObserver):
                     continue
                 job = in_flight.get(frame.seq)
                 if job is None or job.is_failure_path or frame.state == SKIPPED:
+                    continue
+                if frame.summary is not None and frame.summary.discard_reason:
                     continue
                 runs = collected[job.head.task][frame.split]
                 runs.run_times_s.append(frame.runtime_s)
@@ -157,6 +160,12 @@ class StatsRecorder(NodeObserver):
             runs.summary.failures += is_at_fault(job)
             runs.add_wait(job, time.time() - runtime_s)
 
+    def on_discarded(self, task: str, reason: DiscardReason) -> None:
+        """Count a call that has ended without running."""
+        with self._lock:
+            counts = self._discarded.rows.setdefault(task, Summary()).discarded
+            counts[reason] = counts.get(reason, 0) + 1
+
     # The thread.
 
     def _run(self) -> None:
@@ -179,7 +188,11 @@ class StatsRecorder(NodeObserver):
         with self._lock:
             collected = self._collected
             self._collected = _new_collected()
+            discarded = self._discarded
+            self._discarded = SummaryTable()
         now = time.time()
+        if discarded.rows:
+            self._writer.add_discarded(now, discarded)
         totals = SummaryTable()
         for name in collected.keys() & self._tasks.keys():
             by_value = {value: runs.summarize() for value, runs in collected[name].items()}

@@ -22,7 +22,7 @@ def test_an_unreadable_message_is_buried_with_a_final_failure_under_the_id_of_th
     node.deliver("late", decode_error="not JSON")
     item = node.item()
     assert item.verdict == Bury("not JSON", error=ErrorSummary("DecodeError", "not JSON"))
-    assert item.final == FinalState(FAILURE, "DecodeError", ("not JSON",))
+    assert item.final == FinalState(FAILURE, "DecodeError", ("not JSON",), discard_reason="undecodable")
     assert item.head.id == "id1"
     assert item.reply_to == "me"
     assert not node.jobs()
@@ -31,13 +31,13 @@ def test_an_unreadable_message_is_buried_with_a_final_failure_under_the_id_of_th
 def test_a_cancelled_message_is_acknowledged_as_revoked(node):
     node.deliver("late", cancelled=True)
     assert node.item().verdict == Ack()
-    assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("revoked",))
+    assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("revoked",), discard_reason="revoked")
 
 
 def test_an_expired_message_is_acknowledged_as_revoked(node):
     node.deliver("late", expires_at=WALL + node.t)
     assert node.item().verdict == Ack()
-    assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("expired",))
+    assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("expired",), discard_reason="expired")
 
 
 def test_a_message_that_has_not_expired_runs(node):
@@ -73,7 +73,7 @@ def test_a_message_of_unknown_name_fails_at_once_where_that_is_set(driver):
     node.up()
     node.deliver("who")
     assert node.item().verdict == Ack()
-    assert node.item().final == FinalState(FAILURE, "NotRegistered", ("who",))
+    assert node.item().final == FinalState(FAILURE, "NotRegistered", ("who",), discard_reason="unregistered")
 
 
 def test_a_message_that_has_crashed_too_often_is_finalized_and_buried(node):

@@ -192,7 +192,7 @@ def test_a_cancelled_backlog_job_is_revoked_at_once(driver):
     node.deliver("late", "late")
     node.step(TasksCancelled(("id2",)))
     assert node.item().receipt == Receipt(2, 1)
-    assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("revoked",))
+    assert node.item().final == FinalState(REVOKED, "TaskRevokedError", ("revoked",), discard_reason="revoked")
 
 
 def test_a_cancelled_unstarted_job_is_recalled_and_revoked(node):

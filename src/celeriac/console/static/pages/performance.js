@@ -17,13 +17,15 @@ const MEASURES = {
   time: ["Total time", 96, "run_total_s", duration],
   cpu: ["CPU time", 92, "cpu_s", duration],
   memory: ["Memory kept", 120, "memory_growth_bytes", growth],
+  discarded: ["Discarded", 92, "discarded", amount],
 };
 
 const periodOf = (page) => page.params.period ?? "1h";
 const noRuns = () => empty("No runs in this period", "Workers record statistics every five seconds, by default on SQLite, Redis and SQL databases (", h("code", "worker_task_stats"), ").");
 
 function statsTable(page, first, rows, sort) {
-  const columns = Object.entries(MEASURES).map(([order, [label, width, field, format]]) => ({
+  const measures = Object.entries(MEASURES).filter(([order]) => order !== "discarded" || rows.some((row) => row.discarded));
+  const columns = measures.map(([order, [label, width, field, format]]) => ({
     label, width, class: "number", cell: (row) => format(row[field]),
     title: h("a.plain", { href: page.url({ sort: order }), title: "Sort by this column" }, order === sort ? h("b", `${label} ↓`) : label),
   }));
@@ -39,6 +41,13 @@ export const outliers = (found = [], period) =>
     return h("div.notice.busy", h("b", task), text, h("a", { href: url("task-stats", { name: task, period }) }, "Details"));
   }));
 
+/** Why calls of these tasks have ended without running. */
+const discarded = (tasks) =>
+  tasks.filter((task) => task.discarded).map(({ name, discarded_by_reason: counts }) => {
+    const reasons = Object.entries(counts).sort().map(([reason, calls]) => `${number(calls)} ${reason}`);
+    return h("p.note", "Calls of ", h("b", name), ` ended without running: ${reasons.join(", ")}.`);
+  });
+
 export const performance = {
   section: "performance",
   hasMovingRows: true,
@@ -52,6 +61,7 @@ export const performance = {
       outliers(page.data.outliers?.outliers, period),
       h("div.toolbar", periodTabs(page, periodOf(page))),
       card(null, tasks.length ? statsTable(page, { title: "Task", cell: link }, tasks, sort) : noRuns()),
+      tasks.some((task) => task.discarded) && card("Discarded calls", discarded(tasks)),
     ];
   },
 };
@@ -103,7 +113,7 @@ export const taskStats = {
     const runs = h("a", { href: url("tasks", { name, text: filter }) }, "Single runs");
     return [
       h("div.toolbar", periodTabs(page, periodOf(page)), value && h("a.button", { href: page.url({ value: null }) }, "All values")),
-      card(filter || "All runs", total.runs ? h("dl.facts", facts) : noRuns(), runs),
+      card(filter || "All runs", total.runs || total.discarded ? [h("dl.facts", facts), discarded([total])] : noRuns(), runs),
       total.runs > 0 && [charts(stats), !value && values(page, stats)],
     ];
   },
