@@ -121,6 +121,13 @@ groups:
         annotations:
           summary: A worker fails tasks that the others complete. The console's overview names it.
 
+      - alert: CeleriacMixedReleases
+        expr: max(celeriac_warnings{kind="mixed_releases"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Different releases have shared a queue for over an hour. The console's overview names the workers.
+
       - alert: CeleriacScheduleFailing
         expr: max(celeriac_warnings{kind="failing_schedule"}) > 0
         for: 2m

@@ -104,6 +104,7 @@ def worker_config(
         "logfile": logfile or None,
         "events": _event_options(conf, others),
         "history": _history_options(conf, others.pop("task_history", None)),
+        "release": conf["worker_release"] or None,
         "task_stats": conf["worker_task_stats"],
         "control_name": (conf["control_exchange"] or CONTROL_NAME) if conf["worker_enable_remote_control"] else None,
         "mails_failures": failure_mail_options(conf) is not None,

@@ -5,7 +5,7 @@ One key lists the names, and is changed only when a worker joins or leaves. Each
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 import msgspec
@@ -50,6 +50,9 @@ class WorkerRecord(Struct, frozen=True):
     """Its latest runs by task, oldest first."""
     outage: str = ""
     """The error that keeps it from claiming and committing, if any."""
+    release: str | None = None
+    mixed_since_at: dict[str, float] = {}
+    """For each of its queues that several releases consume, since when they do, in POSIX seconds."""
 
     @property
     def runs(self) -> dict[str, RunCounts]:
@@ -59,6 +62,27 @@ class WorkerRecord(Struct, frozen=True):
     def is_alive(self, since_at: float) -> bool:
         """Return whether the worker has not shut down, and was seen after this POSIX time."""
         return not self.has_stopped and self.seen_at > since_at
+
+
+class MixedQueue(Struct, frozen=True):
+    """A queue whose workers run different releases."""
+
+    workers: list[WorkerRecord]
+    since_at: float
+
+
+def mixed_queues(records: Iterable[WorkerRecord], now: float) -> dict[str, MixedQueue]:
+    """Return the queues that several releases consume, by name. The workers without a label count as one release."""
+    consumers: dict[str, list[WorkerRecord]] = {}
+    for record in records:
+        if record.seen_at > now - LOST_S:  # also one that has just shut down, because its successor may be starting
+            for queue in record.queues:
+                consumers.setdefault(queue, []).append(record)
+    return {
+        queue: MixedQueue(workers, since_at=min(worker.mixed_since_at.get(queue, now) for worker in workers))
+        for queue, workers in consumers.items()
+        if len({worker.release for worker in workers}) > 1
+    }
 
 
 class WorkerRegistry:

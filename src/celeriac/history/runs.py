@@ -76,6 +76,8 @@ class TaskRun(Struct, frozen=True, gc=False, array_like=True):
     """None for a coroutine, a greenlet, and a run that was measured together with very short ones."""
     memory_growth_bytes: int | None = None
     """The change of its process's resident memory. None like `cpu_s`, and if it has shared its process."""
+    release: str | None = None
+    """The `worker_release` of its worker."""
 
 
 class RunFilter(Struct, frozen=True, kw_only=True):
@@ -84,6 +86,9 @@ class RunFilter(Struct, frozen=True, kw_only=True):
     name: str | None = None
     state: str | None = None
     queue: str | None = None
+    worker: str | None = None
+    """A node name, such as ``celery@box``."""
+    release: str | None = None
     since_at: float | None = None
     """The earliest end of a run in POSIX seconds, inclusive."""
     before_at: float | None = None

@@ -83,7 +83,8 @@ class TaskHistory:
 
         Args:
             limit: The number of runs on a page. Runs that ended at the same moment are never split over two pages.
-            **conditions: The fields of `RunFilter`: `name`, `state`, `queue`, `since_at`, `before_at` and `text`.
+            **conditions: The fields of `RunFilter`: `name`, `state`, `queue`, `worker`, `release`, `since_at`,
+                `before_at` and `text`.
         """
         if limit < 1:
             raise ValueError(f"limit={limit} must be at least 1")
@@ -192,7 +193,7 @@ def _read_segments(store: SortedStore, keys: Sequence[bytes]) -> Iterator[list[T
 
 def _matching(runs: list[TaskRun], wanted: RunFilter, words: Search) -> list[TaskRun]:
     """Return the runs of one segment that match."""
-    for name in ("name", "state", "queue") if runs else ():
+    for name in ("name", "state", "queue", "worker", "release") if runs else ():
         if getattr(wanted, name) not in {None, "", getattr(runs[0], name)}:
             return []
     since_at = wanted.since_at or 0.0

@@ -17,7 +17,7 @@ from msgspec import Struct
 from celeriac.beat import EntryInfo, Schedules
 from celeriac.beat.store import BeatApp
 from celeriac.control.counts import QueueCounts
-from celeriac.control.worker_registry import LOST_S, WorkerRecord
+from celeriac.control.worker_registry import LOST_S, WorkerRecord, mixed_queues
 from celeriac.core.recent_runs import RECENT_S, RunCounts, runs_since
 from celeriac.model.errors import ImproperlyConfigured, RightMissing
 from celeriac.model.ports.adapter import Shortage, StoreAdapter
@@ -38,6 +38,7 @@ _FAILURES_MIN = 10
 _RISE_FACTOR = 3
 _EXPIRED_MIN = 10
 _EXPIRED_SHARE = 0.2
+_MIXED_RELEASES_S = 3600.0
 _SAMPLE_MAX = 100
 _NAMED_MAX = 5
 _SLOW_STORE_S = 1.0
@@ -60,6 +61,7 @@ WarningKind = Literal[
     "retry_storm",
     "failing_worker",
     "lost_worker",
+    "mixed_releases",
     "no_scheduler",
     "overdue_schedule",
     "failing_schedule",
@@ -99,7 +101,7 @@ class HealthOperations:
         checks: dict[str, Callable[[], Sequence[HealthWarning]]] = {
             "queues": lambda: self._of_queues(timeout_s, running),
             "runs": lambda: self._of_runs(running()),
-            "workers": lambda: [*self._of_workers(timeout_s), *self._of_errors()],
+            "workers": lambda: [*self._of_workers(timeout_s), *self._of_errors(), *self._of_releases()],
             "schedules": self.of_schedules,
             "failures": self._of_failures,
             "statistics": self._of_expiries,
@@ -220,6 +222,15 @@ class HealthOperations:
         lost = self._workers.lost(timeout_s=timeout_s)
         details = {each.name: f"last seen at {_time(each.seen_at)}" for each in lost}
         return _warning("lost_worker", "Workers were lost without shutting down", details)
+
+    def _of_releases(self) -> Sequence[HealthWarning]:
+        now = time.time()
+        details = {
+            name: _releases_of(queue.workers)
+            for name, queue in sorted(mixed_queues(self._workers.records(), now).items())
+            if now - queue.since_at >= _MIXED_RELEASES_S
+        }
+        return _warning("mixed_releases", "Different releases have shared queues for over an hour", details)
 
     def _of_queues(
         self, timeout_s: float | None, running: Callable[[], Sequence[ActiveTask]]
@@ -343,6 +354,13 @@ def _fault_of(worker: WorkerRecord, records: Sequence[WorkerRecord]) -> str | No
             if own.is_worse_than(others):
                 return f"{own.errors:,} of {own.runs:,} runs of {task}, against {others.errors:,} of {others.runs:,} elsewhere"
     return None
+
+
+def _releases_of(workers: Sequence[WorkerRecord]) -> str:
+    names = defaultdict[str, list[str]](list)
+    for worker in workers:
+        names[worker.release or "no label"].append(worker.name)
+    return "; ".join(f"{release} on {_listed(names[release])}" for release in sorted(names))
 
 
 def _warning(kind: WarningKind, statement: str, details: Mapping[str, str]) -> Sequence[HealthWarning]:

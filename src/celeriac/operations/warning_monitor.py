@@ -64,6 +64,7 @@ _KINDS: dict[WarningKind, _Kind] = {
     "retry_storm": _Kind("workers", "Tasks no longer keep being retried:"),
     "failing_worker": _Kind("workers", "Workers no longer fail:"),
     "lost_worker": _Kind("workers", "Lost workers are back, replaced or dismissed:"),
+    "mixed_releases": _Kind("workers", "Different releases no longer share"),
     "no_scheduler": _Kind("schedules", "Schedules no longer lack a scheduler", is_by_name=False),
     "overdue_schedule": _Kind("schedules", "Schedules are no longer overdue:"),
     "failing_schedule": _Kind("schedules", "Schedules no longer fail:"),

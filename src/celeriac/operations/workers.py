@@ -62,6 +62,8 @@ class WorkerStatus(Struct, frozen=True, kw_only=True):
     """The number of tasks since it started."""
     queues: Sequence[str] | None
     processes: Sequence[WorkerProcess] = ()
+    release: str | None = None
+    """Its `worker_release`."""
 
     @classmethod
     def from_stats(cls, name: str, stats: object) -> WorkerStatus | None:
@@ -83,6 +85,7 @@ class WorkerStatus(Struct, frozen=True, kw_only=True):
             reserved=stats.get("reserved"),
             done=sum((stats.get("total") or {}).values()),
             queues=stats.get("queues"),
+            release=stats.get("release"),
             processes=[
                 WorkerProcess(each.get("name", ""), each.get("pid", 0), each.get("resident_bytes"))
                 for each in _dicts(stats.get("processes"))

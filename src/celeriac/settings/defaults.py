@@ -62,6 +62,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("webhook_timeout_s", "secs", 5.0, "", _USED, "seconds that a webhook's whole request may take"),
     Setting("webhook_response_bytes_max", "positive", 1048576, "", _USED, "size limit of the response to a webhook task"),
     Setting("worker_log_json", "flag", False, "", _USED, "write log lines as JSON objects"),
+    Setting("worker_release", "text?", None, "", _USED, "label of the code that a worker runs, such as a version or a commit, for celeriac status and the task history; CELERY_WORKER_RELEASE overrides it"),
     Setting("worker_task_history", "flag?", None, "", _USED, "record each finished run in the state store, for the console and app.history; None: only if that store is SQLite"),
     Setting("worker_task_stats", "flag?", None, "", _USED, "keep a week of wait, run time, CPU and memory statistics in the state store, for the console and celeriac top; None: if that store is SQLite, Redis or a SQL database"),
     Setting("task_history_expires_s", "secs?", 604800.0, "", _USED, "seconds that runs stay in the task history; None: no limit"),
@@ -363,5 +364,6 @@ ENVIRONMENT = {
     "broker_read_url": ("CELERY_BROKER_READ_URL", "CELERIAC_BROKER_READ_URL"),
     "broker_write_url": ("CELERY_BROKER_WRITE_URL", "CELERIAC_BROKER_WRITE_URL"),
     "result_backend": ("CELERY_RESULT_BACKEND", "CELERIAC_RESULT_BACKEND"),
+    "worker_release": ("CELERY_WORKER_RELEASE", "CELERIAC_WORKER_RELEASE"),
 }
 """Environment variables that override all other configuration, as in Celery."""

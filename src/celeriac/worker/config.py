@@ -67,6 +67,8 @@ class WorkerConfig(Struct, frozen=True):
     events: EventOptions = EventOptions()
     history: HistoryOptions | None = None
     """None if the worker does not record the task history."""
+    release: str | None = None
+    """The label of the code that the worker runs."""
     task_stats: bool | None = None
     """Whether summaries of the runs are recorded. None records them if the state store is a database."""
     hidden: HiddenArguments | None = None

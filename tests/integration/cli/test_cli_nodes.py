@@ -150,7 +150,7 @@ def test_status_inspect_and_control_work_with_two_nodes(celeriac: Program, node:
     nodes = data(celeriac("status", "--json"))
     assert list(nodes) == ["w1@h", "w2@h"]
     assert set(nodes["w2@h"]) == {
-        *("ok", "pid", "uptime_s", "pool", "concurrency", "pools", "active", "reserved", "done", "queues"),
+        *("ok", "pid", "uptime_s", "pool", "concurrency", "pools", "active", "reserved", "done", "queues", "release"),
     }
     assert (nodes["w2@h"]["ok"], nodes["w2@h"]["queues"], nodes["w2@h"]["done"]) == ("pong", ["other"], 0)
 

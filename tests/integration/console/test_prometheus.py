@@ -31,6 +31,7 @@ OF_WARNINGS = {
     "StoreSlow": "slow_store",
     "RetryStorm": "retry_storm",
     "TasksExpiring": "expiring_tasks",
+    "MixedReleases": "mixed_releases",
     "WorkerFailing": "failing_worker",
     "ScheduleFailing": "failing_schedule",
     "NotChecked": "not_checked",

@@ -116,7 +116,7 @@ def test_why_tells_an_expiry_from_a_revocation(aftermath):
     assert why("ignored-0").text.startswith("it expired")
 
 
-@pytest.mark.parametrize("broker", ["redis", "rabbit"])
+@pytest.mark.parametrize("broker", ["redis", pytest.param("rabbit", marks=pytest.mark.proof)])
 def test_a_worker_without_history_or_metrics_counts_and_warns(request, broker, redis_url, tmp_path, capsys):
     url = request.getfixturevalue(f"{broker}_url")
     with closing(Site(tmp_path, APPS / "discarded_jobs.py", url, redis_url)) as site:

@@ -38,6 +38,8 @@ Exit code: 0, or 1 if ID has no run.
 @click.option("--task", "name", metavar="NAME", help="List only this task.")
 @click.option("--state", type=click.Choice(_STATES, case_sensitive=False), help="List only runs that ended so.")
 @click.option("--queue", metavar="QUEUE", help="List only runs from this queue.")
+@click.option("--worker", metavar="NODE", help="List only runs on this worker.")
+@click.option("--release", metavar="LABEL", help="List only runs of this release (worker_release).")
 @click.option(
     "--match", "text", metavar="WORDS", help="Words in the id, name, arguments, result or error, and KEY=VALUE."
 )
@@ -83,9 +85,8 @@ def _show(invocation: Invocation, runs: Sequence[TaskRun], *, is_full: bool) -> 
         call = one_line(run.name + run.args + ("" if run.kwargs in {"", "{}"} else f" {run.kwargs}"), chars_max)
         click.echo(f"{ended}  {click.style(run.id, bold=True)}  {run.state}  {call}", color=invocation.color)
         runtime = [] if run.runtime_s is None else [f"{run.runtime_s:.3f} s"]
-        lines = [
-            f"{run.outcome or '-'}"[:chars_max] + f"  ({', '.join(filter(None, [run.queue, run.worker, *runtime]))})"
-        ]
+        facts = [run.queue, run.worker, run.release and f"release {run.release}", *runtime]
+        lines = [f"{run.outcome or '-'}"[:chars_max] + f"  ({', '.join(filter(None, facts))})"]
         for line in [*lines, *((run.traceback or "").splitlines() if is_full else ())]:
             click.secho(
                 f"    {one_line(line, 30_000)}", fg="red" if run.state == "FAILURE" else None, color=invocation.color

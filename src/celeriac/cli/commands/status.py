@@ -49,6 +49,7 @@ pool      pool type and concurrency
 running   tasks that are running now
 claimed   further tasks that it holds for its next free slots
 done      tasks finished since the node started
+release   its worker_release, if any node has one
 
 \b
 Exit code: 0, or 69 if no nodes replied. With --warnings: 1 if there are any.
@@ -145,5 +146,5 @@ def _node(name: str, stats: Any) -> dict[str, Any]:
     worker = WorkerStatus.from_stats(name, stats)
     if worker is None:
         return {"error": str(stats.get("error", stats)) if isinstance(stats, dict) else str(stats)}
-    keys = ("pid", "uptime_s", "pool", "concurrency", "pools", "active", "reserved", "done", "queues")
+    keys = ("pid", "uptime_s", "pool", "concurrency", "pools", "active", "reserved", "done", "queues", "release")
     return {"ok": "pong", **{key: getattr(worker, key) for key in keys}}

@@ -17,6 +17,7 @@ _CALL_MAX = 80
 
 def show_nodes(display: Display, nodes: Mapping[str, Mapping[str, Any]]) -> None:
     """Print one row per node."""
+    has_release = any(node.get("release") for node in nodes.values())
     rows = table(
         ("node", False),
         ("pid", True),
@@ -26,6 +27,7 @@ def show_nodes(display: Display, nodes: Mapping[str, Mapping[str, Any]]) -> None
         ("claimed", True),
         ("done", True),
         ("queues", False),
+        *([("release", False)] if has_release else ()),
     )
     for name, node in nodes.items():
         if "error" in node:
@@ -40,6 +42,7 @@ def show_nodes(display: Display, nodes: Mapping[str, Mapping[str, Any]]) -> None
             count(node["reserved"] or 0),
             count(node["done"]),
             Text(", ".join(shorten(queue) for queue in node["queues"] or ())),
+            *([Text(shorten(node["release"] or "-"))] if has_release else ()),
         )
     display.console.print(rows)
 

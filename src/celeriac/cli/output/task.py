@@ -63,7 +63,7 @@ def task_to_dict(task: TaskDetails) -> dict[str, Any]:
 
 
 def _attempt_to_dict(attempt: TaskAttempt) -> dict[str, Any]:
-    names = ("state", "worker", "pid", "started_at", "ended_at", "runtime_s", "outcome", "traceback")
+    names = ("state", "worker", "release", "pid", "started_at", "ended_at", "runtime_s", "outcome", "traceback")
     run = {name: getattr(attempt.run, name) for name in names}
     return {"number": attempt.number, **run, "log": list(map(asdict, attempt.run.log))}
 
@@ -96,6 +96,7 @@ def task_lines(task: TaskDetails) -> Iterator[str]:
             ("CPU time", run.cpu_s is not None and f"{run.cpu_s:.3f} s"),
             ("Memory", run.memory_growth_bytes is not None and f"{run.memory_growth_bytes / 2**20:+.1f} MB"),
             ("Worker", _process(run.worker, run.pid)),
+            ("Release", run.release),
             ("Outcome", run.outcome),
         )
         yield from _log_lines(run.log)

@@ -24,6 +24,8 @@ def runs(
     name: Name | None = None,
     state: Literal["SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRUPTED", "SUSPENDED"] | None = None,
     queue: Name | None = None,
+    worker: Name | None = None,
+    release: Name | None = None,
     since_at: Time | None = None,
     before_at: Time | None = None,
     text: Name | None = None,
@@ -31,7 +33,15 @@ def runs(
 ) -> dict[str, Any]:
     """Return a page of the task history."""
     page = cluster.app.history.search(
-        name=name, state=state, queue=queue, since_at=since_at, before_at=before_at, text=text, limit=limit
+        name=name,
+        state=state,
+        queue=queue,
+        worker=worker,
+        release=release,
+        since_at=since_at,
+        before_at=before_at,
+        text=text,
+        limit=limit,
     )
     return {
         "runs": [_run_to_dict(run, LISTED_CHARS_MAX) for run in page.runs],
@@ -117,5 +127,5 @@ def _kept_ids(cluster: Cluster, ids: list[str]) -> list[str]:
 
 def _run_to_dict(run: TaskRun, chars_max: int) -> dict[str, Any]:
     texts = {"args": run.args, "kwargs": run.kwargs, "outcome": run.outcome or ""}
-    same = ("id", "name", "state", "queue", "worker", "ended_at", "runtime_s", "retries", "parent_id")
+    same = ("id", "name", "state", "queue", "worker", "release", "ended_at", "runtime_s", "retries", "parent_id")
     return {name: getattr(run, name) for name in same} | {name: text[:chars_max] for name, text in texts.items()}

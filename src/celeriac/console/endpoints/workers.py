@@ -36,6 +36,7 @@ def workers(cluster: Cluster) -> dict[str, Any]:
                 "name": worker.name,
                 "pid": worker.pid,
                 "uptime_s": worker.uptime_s,
+                "release": worker.release,
                 "pool": worker.pool,
                 "slots": worker.concurrency,
                 "busy": len(own),

@@ -112,14 +112,16 @@ export function searchBox(placeholder, value, onSearch) {
   return h("form.search", { onsubmit, role: "search" }, icon("search"), h("input", { type: "search", placeholder, "aria-label": placeholder, value }));
 }
 
-/** A field for the key of a lane. It is no search box, so that a page still has only one. */
-export function laneBox(value, onChange) {
+/** A field for an exact value. It is no search box, so that a page still has only one. */
+export function filterBox(label, value, onChange, placeholder = label) {
   const onsubmit = (event) => {
     event.preventDefault();
     onChange(event.target.elements[0].value.trim());
   };
-  return h("form", { onsubmit }, h("input", { placeholder: "Lane, such as tenant=acme", "aria-label": "Lane", value }));
+  return h("form", { onsubmit }, h("input", { placeholder, "aria-label": label, value }));
 }
+
+export const laneBox = (value, onChange) => filterBox("Lane", value, onChange, "Lane, such as tenant=acme");
 
 export const meter = (share, tone = "busy") =>
   h("div.meter", { class: tone }, h("div", { style: { width: `${Math.min(100, share * 100)}%` } }));
@@ -204,7 +206,7 @@ export function formAction(page, label, { title, fields, path, body, done }) {
   return h("button", { onclick }, label);
 }
 
-const WARNING_PAGES = { no_scheduler: "schedules", overdue_schedule: "schedules", lost_worker: "workers", no_consumer: "queues", late_queue: "queues", parked_tasks: "dead", long_run: "workers", failures_rising: "failures", retry_storm: "performance", expiring_tasks: "performance", failing_worker: "workers", failing_schedule: "schedules" };
+const WARNING_PAGES = { no_scheduler: "schedules", overdue_schedule: "schedules", lost_worker: "workers", no_consumer: "queues", late_queue: "queues", parked_tasks: "dead", long_run: "workers", failures_rising: "failures", retry_storm: "performance", expiring_tasks: "performance", failing_worker: "workers", mixed_releases: "workers", failing_schedule: "schedules" };
 
 /** What is wrong now, with a link to the page that shows more. */
 export const warnings = (page, found = []) =>

@@ -269,6 +269,7 @@ class CommandHandlers:
             "broker": broker_facts(facts.name, facts.store_id),
             "prefetch_count": snapshot.prefetch_count,
             "queues": list(self.queues),
+            "release": config.release,
             "rusage": resource_usage(),
             "processes": [
                 {"name": name, "pid": pid, "resident_bytes": resident_bytes_of(pid)}

@@ -90,6 +90,7 @@ class NodeContext:
             awaits_slot=awaits_slot,
             periods=self.runs.latest(),
             outage=outage,
+            release=self.config.release,
         )
 
     def _holdings(self) -> dict[str, Holding]:

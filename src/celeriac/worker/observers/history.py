@@ -82,6 +82,7 @@ class HistoryRecorder(NodeObserver):
     ) -> None:
         self._hidden_in = partial(hidden_in_worker, config, tasks)
         self._hostname = config.hostname
+        self._release = config.release
         self._accept = safe_formats(config)
         self._options = options
         self._store = store
@@ -184,6 +185,7 @@ class HistoryRecorder(NodeObserver):
             state=state,
             queue="" if delivery is None else delivery.message.queue,
             worker=self._hostname,
+            release=self._release,
             runtime_s=runtime_s,
             args=head.argsrepr[:_TEXT_CHARS_MAX],
             kwargs=head.kwargsrepr[:_TEXT_CHARS_MAX],

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from celeriac.control.worker_registry import LOST_S, RENEW_S, WorkerRecord, WorkerRegistry
+from celeriac.control.worker_registry import LOST_S, RENEW_S, WorkerRecord, WorkerRegistry, mixed_queues
 from celeriac.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac.model.ports import StateBackend
 from celeriac.worker.config import WorkerApp
@@ -19,6 +19,8 @@ from celeriac.worker.observers.base import NodeObserver
 log = logging.getLogger("celeriac.worker")
 
 _STOP_S = 2.0
+_COMPARE_S = 300.0
+"""The time between two comparisons of releases, each of which reads the records of all workers."""
 
 
 class PresenceWriter(NodeObserver):
@@ -33,6 +35,8 @@ class PresenceWriter(NodeObserver):
         self._registry = WorkerRegistry(store.kv)
         self._started_at = time.time()
         self._seeks_predecessor = True
+        self._compare_at = 0.0
+        self._mixed_since_at: dict[str, float] = {}
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="presence", daemon=True)
 
@@ -58,11 +62,19 @@ class PresenceWriter(NodeObserver):
         record = replace(self._describe(), has_stopped=has_stopped)
         try:
             self._store.open()
-            self._registry.write(record)
+            if record.release is not None and time.monotonic() >= self._compare_at:
+                self._compare_releases(record)
+            self._registry.write(replace(record, mixed_since_at=self._mixed_since_at))
             if self._seeks_predecessor and not has_stopped:
                 self._replace_predecessor(record)
         except Exception as exc:  # noqa: BLE001 - it must not end the node, which reports outages itself
             log.debug("The worker's record was not written: %s", exc, extra={"action": "presence_not_written"})
+
+    def _compare_releases(self, own: WorkerRecord) -> None:
+        """Note since when its queues have several releases. Workers copy that time, so it outlasts their restarts."""
+        mixed = mixed_queues([*self._registry.read(), own], own.seen_at)
+        self._mixed_since_at = {queue: mixed[queue].since_at for queue in own.queues if queue in mixed}
+        self._compare_at = time.monotonic() + _COMPARE_S
 
     def _replace_predecessor(self, own: WorkerRecord) -> None:
         """Remove one lost worker that differs only in its host, so that restarted containers do not pile up."""

@@ -81,6 +81,7 @@ function facts(task) {
     ["CPU time", run?.cpu_s > 0 && duration(run.cpu_s)],
     ["Memory kept", run?.memory_growth_bytes && growth(run.memory_growth_bytes)],
     [task.running ? "Worker" : "Last worker", run?.worker],
+    ["Release", run?.release],
     ["Process", run?.pid],
     ["Sent by", task.parent_id && idLink(task.parent_id)],
   ];
@@ -169,7 +170,7 @@ function attempt(run, index, newestFirst) {
       h("span.number", time(run.ended_at)),
     ),
     isUnrecorded && h("p.note", `It was started ${count(run.earlier_starts, "time")} before without an outcome: ${run.earlier_cause}.`),
-    run.started_at && h("p.note", `Started ${dateTime(run.started_at)} on ${run.worker}${run.pid ? `, process ${run.pid}` : ""}.`),
+    run.started_at && h("p.note", `Started ${dateTime(run.started_at)} on ${run.worker}${run.release ? `, release ${run.release}` : ""}${run.pid ? `, process ${run.pid}` : ""}.`),
     run.log.length > 0 && logLines(run.log),
     h("pre.traceback", run.traceback ?? run.outcome),
   );

@@ -1,7 +1,7 @@
 import { now } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, number, span } from "../format.js";
-import { action, badge, card, empty, formAction, meter, progressBar, queueLink, table, taskCell, time } from "../widgets.js";
+import { action, badge, card, empty, formAction, meter, progressBar, queueLink, table, taskCell, time, url } from "../widgets.js";
 
 const COLUMNS = [
   { title: "Running task", cell: taskCell },
@@ -49,15 +49,16 @@ function silentWorker(page, { name, queues, seen_at: seenAt, is_lost: isLost }) 
 
 const memoryOf = ({ name, pid, resident_bytes: size }) => h("div", { title: `Resident memory of process ${pid}` }, h("dt", `Memory of ${name}`), h("dd", bytes(size)));
 
-function worker(page, { name, pid, uptime_s: uptime, pool, pools, busy, reserved, processed, latest, queues, running, processes }) {
+function worker(page, { name, release, pid, uptime_s: uptime, pool, pools, busy, reserved, processed, latest, queues, running, processes }) {
   const facts = [
     ...pools.map((each) => [pools.length > 1 ? `Busy ${each.name} slots` : "Busy slots", busySlots(each)]),
     ["Claimed, not started", reserved === null ? "–" : number(reserved)],
-    ["Processed", number(processed)],
+    ["Processed", h("a", { href: url("tasks", { worker: name }) }, number(processed))],
     ["Errors in latest runs", latest.runs ? h(latest.errors ? "span.toned.bad" : "span", `${number(latest.errors)} of ${number(latest.runs)}`) : "–"],
     ["Pool", pool],
     ["Uptime", span(uptime ?? 0)],
     ["Process", String(pid)],
+    ...(release ? [["Release", h("a", { href: url("tasks", { release }) }, release)]] : []),
   ];
   return card(null, [
     h(
