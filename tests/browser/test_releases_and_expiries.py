@@ -36,8 +36,7 @@ def shop(tmp_path_factory) -> Iterator[Celeriac]:
 def test_the_warning_leads_to_the_task_that_never_ran(page):
     page.goto("")
     page.locator(".notice").filter(has_text="Calls expire").get_by_role("link").click()
-    page.get_by_role("link", name="Discarded").click()
-    expect(page.locator("tbody tr").first).to_contain_text("plain")
+    expect(page.get_by_text("Calls of plain ended without running: 12 expired.")).to_be_visible()
     look(page, "discarded")
     page.get_by_role("link", name="plain").click()
     expect(page.locator("h1")).to_have_text("plain")

@@ -17,15 +17,13 @@ const MEASURES = {
   time: ["Total time", 96, "run_total_s", duration],
   cpu: ["CPU time", 92, "cpu_s", duration],
   memory: ["Memory kept", 120, "memory_growth_bytes", growth],
-  discarded: ["Discarded", 92, "discarded", amount],
 };
 
 const periodOf = (page) => page.params.period ?? "1h";
 const noRuns = () => empty("No runs in this period", "Workers record statistics every five seconds, by default on SQLite, Redis and SQL databases (", h("code", "worker_task_stats"), ").");
 
 function statsTable(page, first, rows, sort) {
-  const measures = Object.entries(MEASURES).filter(([order]) => order !== "discarded" || rows.some((row) => row.discarded));
-  const columns = measures.map(([order, [label, width, field, format]]) => ({
+  const columns = Object.entries(MEASURES).map(([order, [label, width, field, format]]) => ({
     label, width, class: "number", cell: (row) => format(row[field]),
     title: h("a.plain", { href: page.url({ sort: order }), title: "Sort by this column" }, order === sort ? h("b", `${label} ↓`) : label),
   }));
