@@ -107,12 +107,26 @@ groups:
         annotations:
           summary: Nearly all runs of a task raise and are retried. The console's overview names it.
 
+      - alert: CeleriacTasksExpiring
+        expr: max(celeriac_warnings{kind="expiring_tasks"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Many calls of a task expire before they can run. The console's overview names it.
+
       - alert: CeleriacWorkerFailing
         expr: max(celeriac_warnings{kind="failing_worker"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
           summary: A worker fails tasks that the others complete. The console's overview names it.
+
+      - alert: CeleriacMixedReleases
+        expr: max(celeriac_warnings{kind="mixed_releases"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Different releases have shared a queue for over an hour. The console's overview names the workers.
 
       - alert: CeleriacScheduleFailing
         expr: max(celeriac_warnings{kind="failing_schedule"}) > 0

@@ -17,7 +17,7 @@ from msgspec import Struct
 from celeriac.beat import EntryInfo, Schedules
 from celeriac.beat.store import BeatApp
 from celeriac.control.counts import QueueCounts
-from celeriac.control.worker_registry import LOST_S, WorkerRecord
+from celeriac.control.worker_registry import LOST_S, WorkerRecord, mixed_queues
 from celeriac.core.recent_runs import RECENT_S, RunCounts, runs_since
 from celeriac.model.errors import ImproperlyConfigured, RightMissing
 from celeriac.model.ports.adapter import Shortage, StoreAdapter
@@ -26,6 +26,7 @@ from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.lateness import Lateness, LongRun
 from celeriac.operations.queues import QueueOperations
+from celeriac.operations.stats import StatsOperations
 from celeriac.operations.workers import ActiveTask, WorkerOperations
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, unconsumed
 
@@ -35,6 +36,9 @@ _BASELINE_PARTS = 3
 """The usual rate is the median of this many parts, so that the beginning of an incident does not count as usual."""
 _FAILURES_MIN = 10
 _RISE_FACTOR = 3
+_EXPIRED_MIN = 10
+_EXPIRED_SHARE = 0.2
+_MIXED_RELEASES_S = 3600.0
 _SAMPLE_MAX = 100
 _NAMED_MAX = 5
 _SLOW_STORE_S = 1.0
@@ -53,9 +57,11 @@ WarningKind = Literal[
     "late_queue",
     "parked_tasks",
     "long_run",
+    "expiring_tasks",
     "retry_storm",
     "failing_worker",
     "lost_worker",
+    "mixed_releases",
     "no_scheduler",
     "overdue_schedule",
     "failing_schedule",
@@ -80,6 +86,7 @@ class HealthOperations:
         self._connections = connections
         self._queues = queues
         self._workers = workers
+        self._stats = StatsOperations(connections)
         self._lateness = Lateness(connections, queues)
         self._succeeded: set[str] = set()
         """The last runs of schedules whose results, which may be large, need not be read again."""
@@ -94,9 +101,10 @@ class HealthOperations:
         checks: dict[str, Callable[[], Sequence[HealthWarning]]] = {
             "queues": lambda: self._of_queues(timeout_s, running),
             "runs": lambda: self._of_runs(running()),
-            "workers": lambda: [*self._of_workers(timeout_s), *self._of_errors()],
+            "workers": lambda: [*self._of_workers(timeout_s), *self._of_errors(), *self._of_releases()],
             "schedules": self.of_schedules,
             "failures": self._of_failures,
+            "statistics": self._of_expiries,
         }
         found, are_usable = self._of_stores()
         if not are_usable:  # each check would wait for the store, or take workers that cannot write for lost
@@ -215,6 +223,15 @@ class HealthOperations:
         details = {each.name: f"last seen at {_time(each.seen_at)}" for each in lost}
         return _warning("lost_worker", "Workers were lost without shutting down", details)
 
+    def _of_releases(self) -> Sequence[HealthWarning]:
+        now = time.time()
+        details = {
+            name: _releases_of(queue.workers)
+            for name, queue in sorted(mixed_queues(self._workers.records(), now).items())
+            if now - queue.since_at >= _MIXED_RELEASES_S
+        }
+        return _warning("mixed_releases", "Different releases have shared queues for over an hour", details)
+
     def _of_queues(
         self, timeout_s: float | None, running: Callable[[], Sequence[ActiveTask]]
     ) -> Sequence[HealthWarning]:
@@ -265,6 +282,15 @@ class HealthOperations:
             return []
         names = list(dict.fromkeys(run.task.name for run in runs))
         return [HealthWarning("long_run", f"Tasks run too long: {_listed(list(map(_long_run, runs)))}.", names)]
+
+    def _of_expiries(self) -> Sequence[HealthWarning]:
+        details = {}
+        for task in self._stats.list("5m", sort="discarded"):
+            expired = task.discarded_by_reason.get("expired", 0)
+            calls = expired + task.runs
+            if expired >= _EXPIRED_MIN and expired / calls >= _EXPIRED_SHARE:
+                details[task.name] = f"{expired:,} of {calls:,} in the last 5 minutes"
+        return _warning("expiring_tasks", "Calls expire before they can run", details)
 
     def _of_failures(self) -> Sequence[HealthWarning]:
         store = self._connections.broker().failures
@@ -328,6 +354,13 @@ def _fault_of(worker: WorkerRecord, records: Sequence[WorkerRecord]) -> str | No
             if own.is_worse_than(others):
                 return f"{own.errors:,} of {own.runs:,} runs of {task}, against {others.errors:,} of {others.runs:,} elsewhere"
     return None
+
+
+def _releases_of(workers: Sequence[WorkerRecord]) -> str:
+    names = defaultdict[str, list[str]](list)
+    for worker in workers:
+        names[worker.release or "no label"].append(worker.name)
+    return "; ".join(f"{release} on {_listed(names[release])}" for release in sorted(names))
 
 
 def _warning(kind: WarningKind, statement: str, details: Mapping[str, str]) -> Sequence[HealthWarning]:

@@ -30,6 +30,8 @@ OF_WARNINGS = {
     "StoreFull": "store_full",
     "StoreSlow": "slow_store",
     "RetryStorm": "retry_storm",
+    "TasksExpiring": "expiring_tasks",
+    "MixedReleases": "mixed_releases",
     "WorkerFailing": "failing_worker",
     "ScheduleFailing": "failing_schedule",
     "NotChecked": "not_checked",

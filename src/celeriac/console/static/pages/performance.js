@@ -39,6 +39,13 @@ export const outliers = (found = [], period) =>
     return h("div.notice.busy", h("b", task), text, h("a", { href: url("task-stats", { name: task, period }) }, "Details"));
   }));
 
+/** Why calls of these tasks have ended without running. */
+const discarded = (tasks) =>
+  tasks.filter((task) => task.discarded).map(({ name, discarded_by_reason: counts }) => {
+    const reasons = Object.entries(counts).sort().map(([reason, calls]) => `${number(calls)} ${reason}`);
+    return h("p.note", "Calls of ", h("b", name), ` ended without running: ${reasons.join(", ")}.`);
+  });
+
 export const performance = {
   section: "performance",
   hasMovingRows: true,
@@ -52,6 +59,7 @@ export const performance = {
       outliers(page.data.outliers?.outliers, period),
       h("div.toolbar", periodTabs(page, periodOf(page))),
       card(null, tasks.length ? statsTable(page, { title: "Task", cell: link }, tasks, sort) : noRuns()),
+      tasks.some((task) => task.discarded) && card("Discarded calls", discarded(tasks)),
     ];
   },
 };
@@ -103,7 +111,7 @@ export const taskStats = {
     const runs = h("a", { href: url("tasks", { name, text: filter }) }, "Single runs");
     return [
       h("div.toolbar", periodTabs(page, periodOf(page)), value && h("a.button", { href: page.url({ value: null }) }, "All values")),
-      card(filter || "All runs", total.runs ? h("dl.facts", facts) : noRuns(), runs),
+      card(filter || "All runs", total.runs || total.discarded ? [h("dl.facts", facts), discarded([total])] : noRuns(), runs),
       total.runs > 0 && [charts(stats), !value && values(page, stats)],
     ];
   },
