@@ -1,24 +1,34 @@
-"""Pid files, which hold the id of a running program and keep it from being started twice."""
+"""Pid files, which hold the id of a running program and keep it from being started twice.
+
+A program locks its file for as long as it runs. Celery and 0.1.0rc1 do not, and a restart drops the lock for a moment. A file
+without a lock is therefore stale only if its process has ended, or is too young to have written it. The age alone would not
+do, because it is wrong after the clock was set.
+"""
 
 from __future__ import annotations
 
 import atexit
 import os
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import click
 
 from celeriac.cli.failure import EXIT_CANNOT_CREATE, CommandError
 from celeriac.runtime.restart import is_restarting
-from celeriac.system.files import EXCLUSIVE, lock_file, open_or_create
+from celeriac.system.files import TRY_EXCLUSIVE, TRY_SHARED, lock_file, open_or_create
+from celeriac.system.fork import after_fork
 from celeriac.system.processes import is_running
+from celeriac.system.readings import started_at
 from celeriac.worker.launcher import public_pid
 
 _PID_DIGITS_MAX = 9
+_TIME_RESOLUTION_S = 1.0
+"""Some file systems round the time of a write down to whole seconds."""
 
-_created: dict[Path, tuple[int, int]] = {}
-"""The pid files that this process or an ancestor has created, with the creator and the id in the file."""
+_created: dict[Path, int] = {}
+"""The pid files that this process has created, with the id in each."""
+_locked_files = ExitStack()
 
 
 def _pid_in(text: str) -> int:
@@ -26,14 +36,30 @@ def _pid_in(text: str) -> int:
     return int(text) if text.isdecimal() and len(text) <= _PID_DIGITS_MAX else 0
 
 
+def _try_lock(fd: int, mode: int) -> bool:
+    try:
+        lock_file(fd, mode)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def _is_younger_than_file(pid: int, fd: int) -> bool:
+    process_started_at = started_at(pid)
+    return process_started_at is not None and process_started_at > os.fstat(fd).st_mtime + _TIME_RESOLUTION_S
+
+
 def running_pid(path: str) -> int:
-    """Return the process id in a pid file, or 0 if there is no such file or that process has ended.
+    """Return the process id in a pid file, or 0 if there is no such file or it is stale.
 
     Raises:
         CommandError: The file cannot be read.
     """
     try:
-        pid = _pid_in(Path(path).read_text(encoding="ascii", errors="replace"))
+        with Path(path).open(encoding="ascii", errors="replace") as file:
+            pid = _pid_in(file.read())
+            if _is_younger_than_file(pid, file.fileno()) and _try_lock(file.fileno(), TRY_SHARED):
+                return 0
     except FileNotFoundError:
         return 0
     except OSError as exc:
@@ -42,7 +68,7 @@ def running_pid(path: str) -> int:
 
 
 def create_pidfile(name: str) -> None:
-    """Write this program's process id to a file that is removed at exit. A file whose process has ended is replaced.
+    """Write this program's process id to a file that is removed at exit. A stale file is replaced.
 
     Raises:
         CommandError: Another process holds the file, or it cannot be written.
@@ -50,33 +76,43 @@ def create_pidfile(name: str) -> None:
     path = Path(name).absolute()
     own_pid = public_pid()
     try:
-        with os.fdopen(open_or_create(path, 0o644, follow_symlinks=False), "r+", errors="replace") as file:
-            # Of two programs that start at once, the second sees the first one's id.
-            lock_file(file.fileno(), EXCLUSIVE)
+        with ExitStack() as stack:
+            fd = open_or_create(path, 0o644, follow_symlinks=False)
+            file = stack.enter_context(os.fdopen(fd, "r+", errors="replace"))
+            has_lock = _try_lock(fd, TRY_EXCLUSIVE)
             text = file.read()
             pid = _pid_in(text)
             if text.strip() and not pid:
                 message = f"--pidfile {name}: the file exists and holds no process id."
                 raise CommandError(message, "Remove the file, or choose another path.", EXIT_CANNOT_CREATE)
             # The file holds this process's own id after SIGHUP, and in a container that was restarted.
-            if pid not in (0, own_pid):
-                if is_running(pid):
-                    message = f"--pidfile {name}: process {pid} is already running."
+            if pid != own_pid:
+                if not has_lock or (pid and is_running(pid) and not _is_younger_than_file(pid, fd)):
+                    owner = f"process {pid}" if pid else "another process"
+                    message = f"--pidfile {name}: {owner} is already running."
                     raise CommandError(message, "Stop that process, or choose another path.", EXIT_CANNOT_CREATE)
-                click.echo(f"Replacing the stale pid file {name}.", err=True)
+                if pid:
+                    click.echo(f"Replacing the stale pid file {name}.", err=True)
             file.seek(0)
             file.write(f"{own_pid}\n")
             file.truncate()
+            _locked_files.enter_context(stack.pop_all())
     except OSError as exc:
         hint = "Choose a file in a directory that exists and that this user may write to."
         raise CommandError(f"--pidfile {name}: {exc.strerror}.", hint, EXIT_CANNOT_CREATE) from exc
-    _created[path] = (os.getpid(), own_pid)
+    _created[path] = own_pid
     atexit.register(remove_pidfiles)
 
 
 def remove_pidfiles() -> None:
     """Remove the pid files of this process, unless it is restarting. Call it before `os._exit`."""
-    for path, (creator, pid) in _created.items():
+    _locked_files.close()  # Windows does not remove an open file
+    for path, pid in _created.items():
         with suppress(OSError):  # already removed
-            if creator == os.getpid() and pid == _pid_in(path.read_text(errors="replace")) and not is_restarting():
+            if pid == _pid_in(path.read_text(errors="replace")) and not is_restarting():
                 path.unlink()
+
+
+# A forked child must not remove the files, or keep them locked after the program was killed.
+after_fork(_created.clear)
+after_fork(_locked_files.close)

@@ -61,6 +61,14 @@ def is_zombie(pid: int) -> bool:
         return False
 
 
+def started_at(pid: int) -> float | None:
+    """Return the POSIX time at which a process started, or None if it has exited or psutil is missing."""
+    if psutil := load_psutil():
+        with suppress(psutil.Error, OSError):  # it has exited, or the system hides it
+            return float(psutil.Process(pid).create_time())
+    return None
+
+
 def mounts() -> list[Mount]:
     """Return the file systems in the order in which they were mounted. Without psutil, the list is empty."""
     if psutil := load_psutil():

@@ -17,8 +17,10 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
+from celeriac.cli.pidfile import running_pid
 from celeriac.exceptions import TaskRevokedError
 from support.paths import APPS
+from support.processes import run_python
 from support.waiting import WAIT_S, eventually
 from support.workers import is_alive, lines, running
 
@@ -66,6 +68,8 @@ def test_a_detached_worker_holds_its_pid_file_until_it_stops(folder: Path, clien
     assert os.getsid(pid) == pid
     assert (folder / "w1.log").stat().st_mode & 0o777 == 0o640
 
+    os.utime(pidfile, (0, 0))  # as if the clock had been set forward
+    assert running_pid(str(pidfile)) == pid
     second = celeriac(folder, *options)
     assert (second.returncode, f"process {pid} is already running" in second.stderr) == (73, True)
 
@@ -77,6 +81,18 @@ def test_a_detached_worker_holds_its_pid_file_until_it_stops(folder: Path, clien
     os.kill(pid, signal.SIGTERM)
     eventually(lambda: not is_alive(pid), 20)
     assert not pidfile.exists()
+
+
+@pytest.mark.parametrize("is_stale", [True, False])
+def test_a_pid_file_without_a_lock_is_stale_if_its_process_is_younger(tmp_path: Path, is_stale: bool) -> None:
+    pidfile = tmp_path / "w.pid"
+    pidfile.write_text(f"{os.getpid()}\n")
+    if is_stale:
+        os.utime(pidfile, (0, 0))
+    assert running_pid(str(pidfile)) == (0 if is_stale else os.getpid())
+    start = run_python(["-c", "from celeriac.cli.pidfile import create_pidfile; create_pidfile('w.pid')"], cwd=tmp_path)
+    assert (start.returncode == 0) == is_stale
+    assert ("Replacing the stale" if is_stale else "is already running") in start.stderr
 
 
 def test_an_error_at_start_reaches_the_terminal_in_spite_of_detach(folder: Path) -> None:
