@@ -73,7 +73,7 @@ class Producer:
             EncodeError: The body cannot be serialized.
             BrokerUnavailable: The broker cannot be reached.
         """
-        broker = self._producer.broker()
+        broker = self._producer.checked_broker()
         entities = self._conf.derived(make_entities)
         for entity in declare:
             if isinstance(entity, str) or hasattr(entity, "routing_key"):

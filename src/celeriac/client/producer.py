@@ -14,10 +14,12 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
+from math import inf
 from typing import TYPE_CHECKING, TypeVar
 
 from celeriac.client.opening import OpenAttempts
 from celeriac.client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries
+from celeriac.control.move_marks import refuse_moved_broker
 from celeriac.model.blobs import PublishTarget
 from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import BrokerRejected, BrokerUnavailable
@@ -41,6 +43,9 @@ _generations = itertools.count(0, 1 << 20)
 
 _ADDRESSES_MAX = 64
 """The number of other brokers to which a process stays connected."""
+
+_MARK_INTERVAL_S = 30.0
+"""How long a sender relies on having seen that ``celeriac migrate`` has not moved its broker."""
 
 
 class Batch:
@@ -290,6 +295,7 @@ class MessageProducer:
         self._attempts = OpenAttempts()
         self._broker: Broker | None = None
         self._facts: BrokerFacts | None = None
+        self._mark_due_at = -inf
         self.origin = f"gen{os.getpid()}@{platform.node()}"
         self.generation = next(_generations)
         self._async_producer: AsyncProducer | None = None
@@ -312,6 +318,22 @@ class MessageProducer:
                     broker = self._make_broker()
                     self._attempts.run(broker.open, called_at)
                     self._broker = broker
+        return broker
+
+    def checked_broker(self, *, has_transaction: bool = False) -> Broker:
+        """Return the broker for a send. Raises as `broker` does, and BrokerMisconfigured if it was moved."""
+        broker = self.broker()
+        now = time.monotonic()
+        if now >= self._mark_due_at:
+            try:
+                refuse_moved_broker(broker)
+            except BrokerUnavailable:
+                self._mark_due_at = now + _MARK_INTERVAL_S
+                # The send would wait for the same server again, unless it has the caller's connection.
+                if not has_transaction and self.open_transaction() is None:
+                    raise
+            else:
+                self._mark_due_at = now + _MARK_INTERVAL_S
         return broker
 
     def at(self, address: BrokerAddress) -> MessageProducer:
@@ -348,7 +370,7 @@ class MessageProducer:
         Raises:
             BrokerUnavailable: The broker was still unavailable after all retries.
             BrokerRejected: The broker refused the message.
-            BrokerMisconfigured: The broker's URL or options are invalid.
+            BrokerMisconfigured: The broker's URL or options are invalid, or it was moved.
         """
         batch = current_batch()
         if batch is not None:
@@ -364,7 +386,9 @@ class MessageProducer:
             try:
                 if guard.pending_interrupt is not None:
                     guard.raise_if_sent()
-                broker = self._broker or self.broker()
+                broker = self._broker
+                if broker is None or began_at >= self._mark_due_at:
+                    broker = self.checked_broker()
                 if self.on_sending is not None:
                     self.on_sending()
                 broker.publish((message,) if self.offload_bodies is None else self.offload_bodies((message,)))
@@ -538,8 +562,8 @@ class MessageProducer:
         if not is_asynchronous(batch.transaction):
             self.send_batch(batch)  # the caller's connection must stay on the caller's thread
         elif messages:
-            if self._broker is None:
-                await self.run_sync(self.broker)
+            if self._broker is None or time.monotonic() >= self._mark_due_at:
+                await self.run_sync(self._transaction_writer)
             await unscoped(batch.transaction).run_sync(self._publish_in, messages)
             _call_all(batch.on_published)
 
@@ -552,6 +576,7 @@ class MessageProducer:
             broker = self._broker
             self._broker = None
             self._facts = None
+            self._mark_due_at = -inf
             self.generation = next(_generations)
         if broker is not None:
             broker.close()
@@ -571,7 +596,7 @@ class MessageProducer:
 
     def _transaction_writer(self) -> Callable[[object, Sequence[Message]], None]:
         """Return the function that stores messages in a transaction. Raises BrokerRejected if there is none."""
-        broker = self.broker()
+        broker = self.checked_broker(has_transaction=True)
         if broker.transactions is None:
             raise transaction_refused(broker.facts.name)
         return broker.transactions.publish_in
@@ -597,9 +622,9 @@ class MessageProducer:
     def _prepare_target(self) -> PublishTarget:
         """Open the broker, run `on_sending` and return the publish target.
 
-        Raises as `broker` does, or BackendUnavailable.
+        Raises as `checked_broker` does, or BackendUnavailable.
         """
-        broker = self.broker()
+        broker = self.checked_broker()
         if self.on_sending is not None:
             self.on_sending()
         return broker if self.offload_bodies is None else BlobOffloadingBroker(broker, self.offload_bodies)

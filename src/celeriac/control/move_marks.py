@@ -1,4 +1,4 @@
-"""The mark with which ``celeriac migrate`` keeps workers and schedulers away from a store."""
+"""The mark with which ``celeriac migrate`` keeps workers, schedulers and senders away from a store."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import msgspec
 
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, CeleriacError, ImproperlyConfigured
 from celeriac.model.ports import Backend, Broker
 from celeriac.model.ports.transfer import StoredKey, Transfer
 
@@ -60,3 +60,18 @@ def refuse_marked(*stores: Broker | Backend | None) -> None:
                 mark = read_mark(store.transfer())
         if mark is not None:
             raise ImproperlyConfigured(mark.refusal())
+
+
+def refuse_moved_broker(broker: Broker) -> None:
+    """Raise BrokerMisconfigured if an open broker is the source of a move. Also raises BrokerUnavailable.
+
+    A destination may be sent to before its move is complete, because workers will come there.
+    """
+    if not broker.facts.is_movable:
+        return
+    try:
+        mark = read_mark(broker.transfer())
+    except (BrokerMisconfigured, BrokerRejected):  # a sender needs no right to read keys
+        return
+    if mark is not None and mark.is_on_source:
+        raise BrokerMisconfigured(mark.refusal())

@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import sys
 import time
 import tracemalloc
 from contextlib import ExitStack, closing
+from types import SimpleNamespace
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
 import pytest
+import sqlalchemy as sa
 from msgspec.structs import replace
+from sqlalchemy.ext.asyncio import create_async_engine
 
-from celeriac import Celeriac
+from celeriac import Celeriac, group
 from celeriac.beat.service import Service
 from celeriac.cli import main
+from celeriac.client import producer
 from celeriac.control.limit_table import LimitTable
 from celeriac.control.move_marks import read_mark, write_mark
 from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac.exceptions import ImproperlyConfigured
 from celeriac.model.chords import ChordHeader, HeaderResult
+from celeriac.model.errors import BrokerMisconfigured
 from celeriac.model.message import Ack, Bury, Message, Record, Settlement
 from celeriac.model.ports import Broker, StateBackend
 from celeriac.model.ports.transfer import StoredCompletion
@@ -287,6 +293,83 @@ def test_the_source_keeps_its_data_and_is_refused_until_it_is_unmarked(store, ca
         assert result.get(60) == 1
     assert migrate(old, new) == 1
     assert "data of an earlier move" in capsys.readouterr().err
+
+
+def send_in_batch(task):
+    with task.app.batch():
+        task.delay()
+
+
+def send_raw(task):
+    with task.app.producer_or_acquire() as raw_producer:
+        raw_producer.publish({}, "celery")
+
+
+def database_of(task):
+    return sa.make_url(task.app.conf.broker_url).set(drivername="postgresql+psycopg")
+
+
+def send_in_transaction(task):
+    with sa.create_engine(database_of(task), poolclass=sa.NullPool).begin() as connection:
+        task.apply_async(transaction=connection)
+
+
+async def send_in_async_transaction(task):
+    engine = create_async_engine(database_of(task), poolclass=sa.NullPool)
+    async with engine.begin() as connection, task.app.batch(transaction=connection):
+        await task.adelay()
+
+
+SENDS = (
+    lambda task: task.delay(),
+    lambda task: asyncio.run(task.adelay()),
+    lambda task: group([task.s()]).delay(),
+    send_in_batch,
+    send_raw,
+)
+SQL_SENDS = (*SENDS, send_in_transaction, lambda task: asyncio.run(send_in_async_transaction(task)))
+
+
+@pytest.mark.parametrize(("kind", "sends"), [("sqlite", SENDS), ("redis", SENDS), ("postgres", SQL_SENDS)])
+def test_a_sender_refuses_a_moved_broker_at_its_first_send_or_within_a_minute(store, monkeypatch, kind, sends):
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr(producer, "time", clock)
+    old = store(kind)
+    task = old.app.task(name="one", shared=False)(lambda: 1)
+    task.delay()
+    assert migrate(old, store()) == 0
+    for send in sends:
+        send(task)  # none of them reads the mark
+    clock.monotonic = lambda: 60.0
+    for is_connected, send in itertools.product([True, False], sends):
+        if not is_connected:
+            old.app.producer.close()
+        with pytest.raises(BrokerMisconfigured, match="was moved to"):
+            send(task)
+    assert len(old.drain("celery")) == 1 + len(sends)
+    assert main(["migrate", "--unmark", old.url], app=old.app) == 0
+    assert [task.delay().id] == old.drain("celery")
+
+
+@pytest.mark.parametrize("kind", ["redis", "postgres"])
+def test_a_sender_needs_no_right_to_read_the_mark_and_no_other_store(store, request, kind):
+    target = store(kind)
+    url = sa.make_url(target.url)
+    if kind == "redis":
+        with request.getfixturevalue("redis_server").client() as client:
+            client.execute_command("ACL", "SETUSER", "only_sends", "on", ">secret", "~*", "&*", "+@all", "-mget")
+    else:
+        with sa.create_engine(url.set(drivername="postgresql+psycopg"), poolclass=sa.NullPool).begin() as connection:
+            connection.exec_driver_sql(
+                "DROP ROLE IF EXISTS only_sends; CREATE ROLE only_sends LOGIN PASSWORD 'secret';"
+                "GRANT ALL ON ALL TABLES IN SCHEMA celeriac TO only_sends;"
+                "GRANT ALL ON ALL SEQUENCES IN SCHEMA celeriac TO only_sends;"
+                "GRANT USAGE ON SCHEMA celeriac TO only_sends;"
+                "REVOKE ALL ON celeriac.celeriac_kv FROM only_sends"
+            )
+    restricted_url = url.set(username="only_sends", password="secret").render_as_string(hide_password=False)
+    with Celeriac("sender", broker=restricted_url, backend="redis://127.0.0.1:1", set_as_current=False) as app:
+        assert [app.send_task("one", ignore_result=True, retry=False).id] == target.drain("celery")
 
 
 def test_the_databases_of_one_redis_server_are_told_apart(store, capsys):

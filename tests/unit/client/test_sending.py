@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac
+from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.client.options import resolve_options_by_name
 from celeriac.exceptions import (
     BrokerUnavailable,
@@ -415,6 +416,8 @@ def test_a_batch_of_one_app_does_not_hold_what_another_sends(app, add, peek):
 
 class Broken:
     """A broker that is unavailable for so many publishes."""
+
+    facts = MemoryBroker("memory://", {}).facts
 
     def __init__(self, times: int) -> None:
         self.times = times

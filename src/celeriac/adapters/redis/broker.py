@@ -228,7 +228,9 @@ class RedisBroker(Broker):
 
     def transfer(self) -> BrokerTransfer:
         """Return the access to all of its contents."""
-        from celeriac.adapters.redis.transfer import RedisBrokerTransfer  # imported lazily: senders do not need it
+        from celeriac.adapters.redis.transfer import (
+            RedisBrokerTransfer,  # imported lazily: only an open broker needs it
+        )
 
         return RedisBrokerTransfer(self._shared, self._keys, self._publisher)
 

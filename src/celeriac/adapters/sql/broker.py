@@ -203,7 +203,7 @@ class SqlBroker(Broker):
 
     def transfer(self) -> BrokerTransfer:
         """Return the access to all of its contents."""
-        from celeriac.adapters.sql.transfer import SqlBrokerTransfer  # imported lazily: senders do not need it
+        from celeriac.adapters.sql.transfer import SqlBrokerTransfer  # imported lazily: only an open broker needs it
 
         return SqlBrokerTransfer(self.database)
 

@@ -119,7 +119,7 @@ class SqliteBroker(Broker):
 
     def transfer(self) -> BrokerTransfer:
         """Return the access to all of its contents."""
-        from celeriac.adapters.sqlite.transfer import SqliteTransfer  # imported lazily: senders do not need it
+        from celeriac.adapters.sqlite.transfer import SqliteTransfer  # imported lazily: only an open broker needs it
 
         return SqliteTransfer(self._handle)
 
