@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -16,8 +17,13 @@ from celeriac.control.messages import Reply, Request
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
 
+log = logging.getLogger("celeriac.control")
+
 TIMEOUT_S = 1.0
 """Celery's default reply timeout in seconds. The full time is spent only if a subscribed node does not reply."""
+
+_NEEDS_NO_WORKER = frozenset({"revoke", "enable_events", "heartbeat"})
+"""A revocation is stored, and monitors repeat the others whether or not a worker runs."""
 
 Matcher = str | Callable[[str, str], bool]
 
@@ -131,9 +137,10 @@ class Control:
                 connection=connection,
             )
             return [_as_dict(one) for one in answers.replies]
-        send_request(
-            self._channel(connection), self._request(command, given, destination, pattern, matcher, connection)
-        )
+        request = self._request(command, given, destination, pattern, matcher, connection)
+        listener_count = send_request(self._channel(connection), request)
+        if listener_count == 0 and command not in _NEEDS_NO_WORKER:
+            _log_unheard(command)
         return None
 
     def ping(
@@ -228,6 +235,8 @@ class Control:
             on_reply=on_reply,
             life_s=NO_REPLY_TTL_S,
         )
+        if not answers.replies:
+            _log_unheard(request.command)
         return [_as_dict(one) for one in answers.replies] if options.get("reply") else None
 
     def time_limit(
@@ -385,6 +394,11 @@ def _check_matcher(pattern: str, matcher: str) -> str:
     if matcher == "pcre":
         re.compile(pattern)
     return matcher
+
+
+def _log_unheard(command: str) -> None:
+    text = "No worker is known to have received the command %s, and it is not stored; send it again when one runs."
+    log.warning(text, command, extra={"action": "command_unheard"})
 
 
 def _as_dict(reply: Reply) -> dict[str, Any]:

@@ -288,7 +288,7 @@ def migrate_tasks(
         BrokerRejected: The destination refused a message. That message and all later ones stay in the source.
     """
     app = app or get_current_app()
-    renamed = _queue_map(queues)
+    renamed = _queue_map(app, queues)
     names = _source_queues(app, kwargs.get("consume_from") or queues)
     options = {"base_dir": app.conf.resolve_path(), **app.conf["broker_transport_options"]}
     kombu = find_kombu_tables(source, options) if isinstance(source, str) else None
@@ -469,11 +469,12 @@ def _names(value: str | Iterable[Any] | None) -> list[str]:
     return [name for item in items if (name := str(getattr(item, "name", item)).strip())]
 
 
-def _queue_map(queues: str | Iterable[Any] | None) -> dict[str, str]:
-    if isinstance(queues, Mapping):
-        return {old: new or old for old, new in queues.items()}
-    return {old: new or old for old, _, new in (name.partition(":") for name in _names(queues))}
+def _queue_map(app: Celeriac, queues: str | Iterable[Any] | None) -> dict[str, str]:
+    if not isinstance(queues, Mapping):
+        queues = {old: new for old, _, new in (name.partition(":") for name in _names(queues))}
+    name_of = app.router().name_of
+    return {name_of(old): name_of(new or old) for old, new in queues.items()}
 
 
 def _source_queues(app: Celeriac, queues: str | Iterable[Any] | None) -> list[str]:
-    return list(_queue_map(queues) or app.router().queues)
+    return list(_queue_map(app, queues) or app.router().queues)

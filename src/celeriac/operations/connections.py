@@ -81,6 +81,10 @@ class Connections:
             names.update(queue for each in records for queue in each.queues)
         return names
 
+    def queue_name(self, queue: str) -> str:
+        """Return the name of a queue that is given by name or alias."""
+        return self.app.router().name_of(queue)
+
     def configured_queues(self) -> set[str]:
         """Return the queues in the settings, and those to which the app's tasks are routed."""
         router = self.app.router()

@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.client.protocols import AppLike
 from celeriac.core.durations import Since, since_at
@@ -85,6 +86,8 @@ class LetterQuery:
             if isinstance(selection, FailureFilter)
             else FailureFilter(queue=selection.queue, task=selection.task, search=selection.search, lane=selection.lane)
         )
+        if wanted.queue is not None:
+            wanted = replace(wanted, queue=connections.queue_name(wanted.queue))
         self.wanted = wanted
         self.calls = CallMatcher(connections, wanted.lane, wanted.search)
         self.unreadable = 0

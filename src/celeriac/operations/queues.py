@@ -139,6 +139,7 @@ class QueueOperations:
     """Queues and the tasks that wait in them.
 
     The actions accept any name, so a queue can be paused before it is first used. `get` shows whether a name is known.
+    A queue's alias stands for its name.
 
     A durable task leaves a spent timer behind when a wait ends early. `list`, `get`, `stats` and `lanes` count messages,
     and so include those. `peek`, `search`, `count` and the reports of actions leave them out.
@@ -171,7 +172,8 @@ class QueueOperations:
     ) -> Sequence[Depth]:
         admin = self._connections.admin()
         count = admin.depth if exact else partial(self._connections.depths.get, periodic=periodic)
-        found = {depth.queue: depth for depth in count(one_or_many(names))}
+        queues = [self._connections.queue_name(name) for name in one_or_many(names)]
+        found = {depth.queue: depth for depth in count(queues)}
         if configured and (missing := sorted(self._connections.configured_queues() - found.keys())):
             found |= {depth.queue: depth for depth in admin.depth(missing)}
         if not names and found.get(DELETING_QUEUE) == Depth(DELETING_QUEUE):
@@ -184,6 +186,7 @@ class QueueOperations:
         Raises:
             NotFound: Neither the broker nor the app's settings know the queue.
         """
+        queue = self._connections.queue_name(queue)
         known = {depth.queue for depth in self._connections.admin().depth_up_to((), CountLimits(ready=1))}
         if queue not in known and queue not in self._connections.configured_queues():
             raise NotFound("queue", f"there is no queue named {queue[:100]!r}")
@@ -203,6 +206,7 @@ class QueueOperations:
         Raises:
             InvalidArgument: `state` or `limit` is invalid.
         """
+        queue = self._connections.queue_name(queue)
         if state is not None and state not in get_args(MessageState):
             raise InvalidArgument("state", f"expected one of {', '.join(get_args(MessageState))}, not {state!r}")
         wanted = listing_limit(limit)
@@ -227,6 +231,7 @@ class QueueOperations:
             InvalidArgument: `limit` is not between 1 and 1,000, or `lane` is invalid.
             NotImplementedError: The broker keeps no lanes.
         """
+        queue = self._connections.queue_name(queue)
         if not 1 <= limit <= _LANES_MAX:
             raise InvalidArgument("limit", f"expected 1 to {_LANES_MAX:,}, not {limit!r}")
         lanes = self._lanes("listed")
@@ -253,6 +258,7 @@ class QueueOperations:
 
     def paused_lanes(self, queue: str) -> Sequence[str]:
         """List what is paused in a queue, each as `resume` takes it. A key that is hidden or encrypted is a lane's name."""
+        queue = self._connections.queue_name(queue)
         lanes = self._connections.broker().lanes
         return [] if lanes is None else sorted(set(lanes.paused_lanes(queue).values()))
 
@@ -350,6 +356,7 @@ class QueueOperations:
         Raises:
             InvalidArgument: The filter, `limit` or `cursor` is invalid.
         """
+        queue = self._connections.queue_name(queue)
         matches = Matcher(self._connections, selection)
         wanted = listing_limit(limit)
         tasks = list[WaitingTask]()
@@ -391,6 +398,7 @@ class QueueOperations:
         Raises:
             InvalidArgument: The filter or `by` is invalid.
         """
+        queue = self._connections.queue_name(queue)
         if by is not None and not by.isidentifier():
             raise InvalidArgument("by", f"expected the name of an argument, such as tenant, not {by[:50]!r}")
         matches = Matcher(self._connections, selection)
@@ -468,6 +476,8 @@ class QueueOperations:
         Raises:
             InvalidArgument: The filter is invalid, or no other queue can have the name `to`.
         """
+        queue = self._connections.queue_name(queue)
+        to = self._connections.queue_name(to)
         if not to.strip() or to == queue:
             raise InvalidArgument("to", f"expected the name of a queue other than {queue!r}")
         try:
@@ -483,6 +493,7 @@ class QueueOperations:
         Raises:
             NotImplementedError: The broker is not Redis, the only one with lanes that Celery's workers can share.
         """
+        queue = self._connections.queue_name(queue)
         if (name := self._connections.broker().facts.name) != "redis":
             raise NotImplementedError(f"queues can be flattened only on Redis, not on the {name} broker")
         return Flatten(self._connections, queue, WaitingFilter())
@@ -497,6 +508,7 @@ class QueueOperations:
         Raises:
             InvalidArgument: The filter is invalid.
         """
+        queue = self._connections.queue_name(queue)
         return Delete(self._connections, self._tasks, queue, selection)
 
     def running_now(self, queue: str, selection: str | Sequence[str] | WaitingFilter) -> BulkAction:
@@ -505,6 +517,7 @@ class QueueOperations:
         Raises:
             InvalidArgument: The filter is invalid.
         """
+        queue = self._connections.queue_name(queue)
         return RunNow(self._connections, queue, selection)
 
     def pause(self, queue: str, *, lane: str | None = None) -> Sequence[str]:
@@ -523,6 +536,7 @@ class QueueOperations:
             InvalidArgument: `lane` is invalid.
             NotImplementedError: `lane` is given, and the broker keeps no lanes.
         """
+        queue = self._connections.queue_name(queue)
         if lane is None:
             self._connections.admin().pause(queue, True)
             self._connections.depths.forget()
@@ -535,6 +549,7 @@ class QueueOperations:
 
     def resume(self, queue: str, *, lane: str | None = None) -> None:
         """Undo `pause`, and raise as that does. Resuming a queue leaves its paused lanes paused."""
+        queue = self._connections.queue_name(queue)
         if lane is None:
             self._connections.admin().pause(queue, False)
             self._connections.depths.forget()
@@ -583,6 +598,7 @@ class QueueOperations:
         A deleted unique task can be sent again at once. If the broker `can_search`, durable tasks and their calls end as
         with `deleting`. For that, each message is read while any durable task is waiting, which takes longer.
         """
+        queue = self._connections.queue_name(queue)
         app = self._connections.app
         admin = self._connections.admin()
         if self.can_search() and queue != DELETING_QUEUE and may_have_waiting_tasks(app):

@@ -109,7 +109,9 @@ class ServerOperations:
         topic = control_topic(app.conf["control_exchange"] or CONTROL_NAME)
         results = self.backend_facts()
         usage = BrokerUsage(
-            queues=sorted(self._connections.configured_queues().union(routed, queues)),
+            queues=sorted(
+                self._connections.configured_queues().union(routed, map(self._connections.queue_name, queues))
+            ),
             exchanges=sorted({address.exchange for address in addresses if address.exchange}),
             has_direct_queues=app.conf["worker_direct"],
             control_topic=topic if app.conf["worker_enable_remote_control"] else "",

@@ -418,6 +418,9 @@ class TaskOperations:
             raise NotImplementedError(
                 f"the {broker.facts.name} broker supports neither cancellations nor broadcast; set state_backend"
             )
+        if not broker.facts.cancels:
+            text = "The revocation is not stored, so only workers that run now will know of it; set state_backend."
+            log.warning(text, extra={"action": "revocation_not_stored"})
         begun = self._revoke_durable(ids, terminate=terminate)
         _cancel(broker.admin, ids)
         if broker.bus is not None:

@@ -9,6 +9,7 @@ from typing import Any, Literal, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.core.route import Router
 from celeriac.logs.setup import LogOptions, file_pattern_in
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.logical_clock import LogicalClock
@@ -219,6 +220,10 @@ class WorkerApp(Protocol):
     @property
     def steps(self) -> Mapping[str, Iterable[Any]]:
         """The bootsteps of the ``worker`` and of its ``consumer``."""
+        ...
+
+    def router(self) -> Router:
+        """Return the router, which knows the aliases of queues."""
         ...
 
     def bugreport(self) -> str:

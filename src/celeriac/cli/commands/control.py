@@ -48,7 +48,7 @@ Examples:
 
 \b
 Exit code: 0 success, 1 a node reported an error or a task to terminate is not running, 69 no nodes replied.
-A revocation is stored and applies even if no node replied.
+A revocation is stored and applies even if no node replied. On RabbitMQ, that needs a state store.
 """
 
 
@@ -76,7 +76,12 @@ def _run(invocation: Invocation, command: Command, arguments: dict[str, Any], re
             click.echo(f"{click.style(node, bold=True)}: {text}")
     warn_missing_replies(invocation, received, remote)
     if missed:
-        effect = "It is not revoked." if keeps else "The revocation is stored, so it will not start."
+        if keeps:
+            effect = "It is not revoked."
+        elif app.operations.servers.broker_facts().cancels:
+            effect = "The revocation is stored, so it will not start."
+        else:
+            effect = "Only those workers know of the revocation."
         raise CommandError(
             f"No worker has terminated {', '.join(missed)}: "
             + ("none that has answered is running it." if received.replies else "none has answered in time."),
@@ -115,6 +120,9 @@ def _revoke(
         raise CommandError(f"{exc}.", "Correct --signal.", EXIT_USAGE) from exc
     except NotImplementedError as exc:
         raise CommandError(f"{exc}.", NO_REMOTE_CONTROL_HINT, EXIT_CONFIG) from exc
+    if not replies and not app.operations.servers.broker_facts().cancels:
+        hint = "Set state_backend, or try again when a worker runs."
+        raise CommandError("No nodes replied, and the revocation is not stored.", hint, EXIT_UNAVAILABLE)
     if not (replies or terminate or remote.wants_json):
         click.echo("Marked as revoked. No nodes replied; workers that start later will see the revocation.", err=True)
     found = {node: answer for reply in replies or () for node, answer in reply.items()}

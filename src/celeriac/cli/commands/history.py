@@ -52,6 +52,8 @@ def history(invocation: Invocation, /, task_id: str | None, limit: int, wants_js
     with closing(load_app(invocation)) as app, cwd_in_path():
         if task_id is None:
             before_at = conditions.pop("before_at")
+            if conditions["queue"]:
+                conditions["queue"] = app.router().name_of(conditions["queue"])
             pages = read_pages(
                 lambda size, at: app.history.search(limit=size, before_at=at, **conditions), limit, before_at
             )

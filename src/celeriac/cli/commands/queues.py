@@ -469,11 +469,21 @@ def resume(
     operations = open_operations(load_app(invocation))
     for name in names:
         _warn_if_unknown(operations, name)
+        pauses = _pauses_of(operations, name)
         operations.queues.resume(name, lane=lane)
+        if _pauses_of(operations, name) == pauses:
+            subject = name if lane is None else f"The lane {lane} of {name}"
+            click.echo(f"{subject} was not paused.", err=True)
         _show_paused_lanes(operations, name)
     _show_paused_tasks(operations)
     _report_pause(names, lane, is_paused=False, wants_json=wants_json)
     return 0
+
+
+def _pauses_of(operations: Operations, queue: str) -> tuple[bool, Sequence[str]]:
+    """Return whether a queue is paused, and its paused lanes."""
+    is_paused = any(counts.paused for counts in operations.queues.list(queue))
+    return is_paused, operations.queues.paused_lanes(queue)
 
 
 def _set_tasks_paused(

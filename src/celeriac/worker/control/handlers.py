@@ -390,10 +390,14 @@ class CommandHandlers:
         return {"ok": f"autoscale now max={most} min={least}"}
 
     def _add_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
-        queue: str = arguments["queue"]
+        queue = self._worker_app.router().name_of(arguments["queue"])
         if not queue or len(queue) > _QUEUE_CHARS_MAX or not queue.isprintable():
             raise BadArguments(f"add_consumer: queue={queue[:80]!r} is not a valid queue name")
-        bound = any(arguments[name] not in {None, "", queue} for name in ("exchange", "routing_key"))
+        bound = any(
+            arguments[name] not in {None, "", queue, arguments["queue"]} for name in ("exchange", "routing_key")
+        )
+        if queue in self.queues and not bound:
+            return {"ok": f"already consuming from {queue}"}
         topology = self._broker.topology
         if bound and topology is None:
             given = arguments["exchange"] or arguments["routing_key"]
@@ -414,9 +418,10 @@ class CommandHandlers:
         return Queue(queue, Exchange(queue), queue) if topology is None else topology.queue_declaration(queue)
 
     def _cancel_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
-        queue = arguments["queue"]
-        if queue in self.queues:
-            self._take_from(tuple(name for name in self.queues if name != queue))
+        queue = self._worker_app.router().name_of(arguments["queue"])
+        if queue not in self.queues:  # no error, because the command usually goes to all workers
+            return {"ok": f"was not consuming from {queue}"}
+        self._take_from(tuple(name for name in self.queues if name != queue))
         return {"ok": f"no longer consuming from {queue}"}
 
     def _take_from(self, queues: tuple[str, ...]) -> None:

@@ -315,12 +315,12 @@ def test_queues_are_added_and_cancelled_and_shown(control_node: ControlNode):
         "ok": "add consumer late"
     }
     assert control_node.ask("add_consumer", queue="late", exchange="late", routing_key="late") == {
-        "ok": "add consumer late"
+        "ok": "already consuming from late"
     }
     assert [record["name"] for record in control_node.ask("active_queues")] == ["celery", "late"]
     assert control_node.ask("stats")["queues"] == ["celery", "late"]
     assert control_node.ask("cancel_consumer", queue="celery") == {"ok": "no longer consuming from celery"}
-    assert control_node.ask("cancel_consumer", queue="unknown") == {"ok": "no longer consuming from unknown"}
+    assert control_node.ask("cancel_consumer", queue="unknown") == {"ok": "was not consuming from unknown"}
     assert control_node.posted == [SetQueues(("celery", "late")), SetQueues(("late",))]
     assert "does not support exchange bindings" in control_node.ask("add_consumer", queue="q", exchange="ex2")["error"]
     assert (

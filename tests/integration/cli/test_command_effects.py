@@ -1,0 +1,80 @@
+"""A command finds a queue by its alias, and says so if it had no effect."""
+
+from __future__ import annotations
+
+import pytest
+
+from celeriac import Celeriac, Exchange, Queue
+from celeriac.cli import main
+from celeriac.testing import start_worker
+from support.waiting import WAIT_S
+
+NAME = "prod.v2"
+
+
+@pytest.fixture
+def app(tmp_path):
+    with Celeriac("effects", broker=f"sqlite:///{tmp_path}/store.db", set_as_current=False) as app:
+        app.conf.task_queues = [Queue("celery"), Queue(NAME, Exchange(NAME), NAME, alias="mail")]
+        app.conf.worker_task_history = True
+        app.task(name="divide", shared=False)(lambda: 1 // 0)
+        yield app
+
+
+def test_a_worker_adds_and_cancels_a_queue_by_its_alias_and_its_runs_are_found_by_that(app, capsys):
+    def ask(command):
+        (reply,) = app.control.ask(command, {"queue": "mail"}, timeout=WAIT_S, limit=1).replies
+        return reply.answer["ok"]
+
+    with start_worker(app, queues=["celery"]):
+        assert ask("add_consumer") == f"add consumer {NAME}"
+        assert ask("add_consumer") == f"already consuming from {NAME}"
+        assert isinstance(app.send_task("divide", queue="mail").get(WAIT_S, propagate=False), ZeroDivisionError)
+        assert ask("cancel_consumer") == f"no longer consuming from {NAME}"
+        assert ask("cancel_consumer") == f"was not consuming from {NAME}"
+    for command in ("failures", "history"):
+        capsys.readouterr()
+        assert main([command, "--queue", "mail", "--json"], app=app) == 0
+        assert "divide" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("command", "field", "expected"),
+    [
+        ("queues pause mail", "paused", True),
+        ("queues run-now mail later", "ready", 1),
+        ("queues delete mail later", "delayed", 0),
+        ("queues move mail later --to celery", "delayed", 0),
+        ("queues move celery other --to mail", "ready", 1),
+        ("purge -f -Q mail", "delayed", 0),
+        ("migrate -a -t 0 -Q celery:mail {url} {url}", "ready", 1),
+    ],
+)
+def test_a_command_changes_the_queue_that_has_the_alias(app, command, field, expected):
+    app.send_task("divide", queue="mail", task_id="later", countdown=3600)
+    app.send_task("divide", task_id="other")
+    assert main(command.format(url=app.conf.broker_url).split(), app=app) == 0
+    counts = app.operations.queues.get("mail")
+    assert (counts.queue, getattr(counts, field)) == (NAME, expected)
+
+
+def test_resuming_a_queue_that_is_not_paused_says_so(app, capsys):
+    app.operations.queues.pause(NAME)
+    for is_repeated in (False, True):
+        assert main(["queues", "resume", "mail"], app=app) == 0
+        assert ("was not paused" in capsys.readouterr().err) == is_repeated
+
+
+def test_a_command_that_reaches_no_worker_and_is_not_stored_warns_its_caller(app, caplog):
+    app.control.revoke("stored")
+    app.control.rate_limit("divide", "1/s")
+    app.control.revoke_by_stamped_headers({"customer": "acme"})
+    commands = [record.args[0] for record in caplog.records if "not stored" in record.message]
+    assert commands == ["rate_limit", "revoke_by_stamped_headers"]
+
+
+def test_a_revocation_that_cannot_be_stored_says_so(rabbit_url, caplog):
+    with Celeriac("effects", broker=rabbit_url, set_as_current=False) as app:
+        app.control.revoke("one")
+        assert "revocation is not stored" in caplog.text
+        assert main(["control", "revoke", "one", "--timeout", "0.1"], app=app) == 69
