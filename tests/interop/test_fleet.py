@@ -235,6 +235,7 @@ def test_an_eta_is_honoured_when_the_other_side_takes_over(
     task_id = client.send("when", countdown=6)
     eventually(lambda: not stored.llen(queue), what="it was taken")
     assert before.stop() == 0
+    assert stored.llen(queue) == 1  # the task, or our placeholder
     stage.start(then, "-c", "1", name="after", queues=queue).ready()
     if then == THEIRS:
         # What ours has parked needs one of ours.

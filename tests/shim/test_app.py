@@ -181,6 +181,11 @@ CONNECTION = """
         fair.delay("a"), fair.delay("b")
         with app.connection() as connection:
             assert connection.default_channel.queue_declare(queue="laned", passive=True).message_count == 2
+            from celeriac.model.message import Release, Settlement
+            app.send_task("x", queue="due")
+            (delivery,) = connection.broker.take(["due"], 1, 0)
+            connection.broker.settle([Settlement(delivery.receipt, Release(1e-6))])
+            assert connection.default_channel.queue_declare(queue="due", passive=True).message_count == 1
     if driver != "sqlite":
         pytest.raises(OperationalError, app.connection(f"{driver}://127.0.0.1:1").ensure_connection, max_retries=0)
 """

@@ -82,7 +82,7 @@ from celeriac.model.clock import AppClock, SystemClock
 from celeriac.model.errors import AlwaysEagerIgnored, BrokerMisconfigured, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import as_text
 from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.message import Record
+from celeriac.model.message import PeekedMessage, Record
 from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.tolerance import convert_or_raise
 from celeriac.model.unsupported import MissingAttributeHints
@@ -875,6 +875,10 @@ class Celeriac(MissingAttributeHints):
         from celeriac.operations import Operations  # imported lazily: rarely needed
 
         return Operations(self, self.make_broker)
+
+    def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
+        """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
+        return self.operations.queues.needs_worker(views)
 
     def monitor_warnings(self) -> AbstractContextManager[object]:
         """Return a context manager in which a thread announces warnings and their ends.

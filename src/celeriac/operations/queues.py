@@ -552,12 +552,13 @@ class QueueOperations:
         queue = self._connections.queue_name(queue)
         if lane is None:
             self._connections.admin().pause(queue, False)
-            self._connections.depths.forget()
-            return
-        selection = select_lanes(self._connections, lane)
-        lanes = self._lanes("resumed")
-        paused = lanes.paused_lanes(queue)
-        lanes.resume_lanes(queue, [name for name in paused if selection.has(name) or paused[name] == selection.label])
+        else:
+            selection = select_lanes(self._connections, lane)
+            lanes = self._lanes("resumed")
+            paused = lanes.paused_lanes(queue)
+            names = [name for name in paused if selection.has(name) or paused[name] == selection.label]
+            lanes.resume_lanes(queue, names)
+        self._connections.broker().advertise_work([queue], self.needs_worker)
         self._connections.depths.forget()
 
     def pause_task(self, task: str) -> None:
@@ -572,10 +573,18 @@ class QueueOperations:
     def resume_task(self, task: str) -> None:
         """Undo `pause_task`, and raise as that does. A paused task can be resumed although it no longer exists."""
         self._set_task_paused(task, is_paused=False)
+        self._connections.broker().advertise_work((), self.needs_worker)
 
     def paused_tasks(self) -> Sequence[str]:
         """List the names of the paused tasks. The list is empty while no state store answers."""
         return sorted(known_pauses(self._connections.app.state_store.open))
+
+    def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
+        """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
+        paused_tasks = self.paused_tasks()
+        unpaused = [view for view in views if view.message.task not in paused_tasks]
+        has_ready = any(view.state == "ready" for view in unpaused)  # even a spent timer holds up its lane
+        return has_ready or bool(without_spent_timers(self._connections.app, unpaused))
 
     def _set_task_paused(self, task: str, *, is_paused: bool) -> None:
         app = self._connections.app

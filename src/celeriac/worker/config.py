@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Literal, Protocol
 
@@ -13,6 +13,7 @@ from celeriac.core.route import Router
 from celeriac.logs.setup import LogOptions, file_pattern_in
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.logical_clock import LogicalClock
+from celeriac.model.message import PeekedMessage
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.run import ResultPolicy, Runnable
@@ -239,6 +240,10 @@ class WorkerApp(Protocol):
 
     def monitor_warnings(self) -> AbstractContextManager[object]:
         """Return a context manager in which a thread announces warnings."""
+        ...
+
+    def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
+        """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
         ...
 
     def make_broker(self) -> Broker:

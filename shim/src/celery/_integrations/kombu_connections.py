@@ -78,14 +78,13 @@ class KombuConnection(kombu.Connection):
     def _declare_with_lanes(
         self, declare: Callable[..., Any], queue: str | None = None, passive: bool = False, **options: Any
     ) -> Any:
-        """Call kombu's ``queue_declare``, which counts only the queue's lists, and add the tasks that wait in lanes."""
-        lanes = self.broker.lanes if queue and "make_own" in vars(self) else None
-        if not queue or lanes is None or not lanes.count_lanes(queue, 0).total:
+        """Call kombu's ``queue_declare``, which counts only the queue's lists, and add the ready tasks in other keys."""
+        ready_count = self.broker.admin.depth([queue])[0].ready if queue and "make_own" in vars(self) else 0
+        if not ready_count:
             return declare(queue, passive, **options)
-        reply = declare(
-            queue, False, **options
-        )  # kombu takes a queue whose lists are empty for one that does not exist
-        return QueueInfo(reply.queue, self.broker.admin.depth([queue])[0].ready, reply.consumer_count)
+        # Not passive, because kombu takes a queue whose lists are empty for one that does not exist.
+        reply = declare(queue, False, **options)
+        return QueueInfo(reply.queue, max(ready_count, reply.message_count), reply.consumer_count)
 
     @property
     def default_channel(self) -> Any:

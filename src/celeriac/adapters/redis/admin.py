@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from itertools import count
+from itertools import count, filterfalse
 from math import ceil, inf
 from typing import Any, NamedTuple
 
@@ -19,6 +19,7 @@ from celeriac.adapters.redis.dead_letters import FailureKeys, RedisDeadLetters
 from celeriac.adapters.redis.exchanges import RedisBindings, scan_bindings
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lanes import RedisLanes
+from celeriac.adapters.redis.placeholders import is_placeholder
 from celeriac.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac.model.ports import BrokerAdmin
 from celeriac.model.ports.admin import CLAIMED_MAX
@@ -84,7 +85,7 @@ class RedisAdmin(BrokerAdmin):
 
     def depth_up_to(self, queues: Sequence[str], limits: CountLimits) -> list[Depth]:
         """Return all counts, but search a long list for delayed messages only until enough ready ones are found."""
-        list_queues = self._own_queues if limits == CountLimits() else self._known_queues
+        list_queues = self.own_queues if limits == CountLimits() else self._known_queues
         names = sorted(set(queues)) or list_queues()
         if queues and limits == CountLimits(ready=limits.ready, in_lanes=limits.in_lanes):
             names = self._maybe_ready(names)
@@ -118,7 +119,7 @@ class RedisAdmin(BrokerAdmin):
             claimed.update(dict.fromkeys(queues_of, claims[kind]))
         found: list[Depth] = []
         for name, response in zip(names, counted, strict=True):
-            due, later, dead, parked, paused, elsewhere, failed, *lengths = response
+            due, later, dead, parked, paused, elsewhere, failed, placeholders, *lengths = response
             ready_max = inf
             if limits is not None and (not limits.delayed or sum(lengths) > SCANNED_MAX):
                 ready_max = limits.ready
@@ -126,7 +127,7 @@ class RedisAdmin(BrokerAdmin):
             found.append(
                 Depth(
                     name,
-                    ready=due + elsewhere + sum(lengths) - late,
+                    ready=due + elsewhere + sum(lengths) - late - placeholders,
                     delayed=later + late,
                     claimed=claimed[name],
                     dead=dead,
@@ -153,7 +154,7 @@ class RedisAdmin(BrokerAdmin):
 
     def dead(self, queue: str | None, limit: int) -> list[DeadLetter]:
         """Return dead and parked letters, newest first. If `queue` is None, include all queues."""
-        return self._dead_letters.list_newest(self._own_queues() if queue is None else [queue], limit)
+        return self._dead_letters.list_newest(self.own_queues() if queue is None else [queue], limit)
 
     # ---------------------------------------------------------------- changes
 
@@ -161,7 +162,7 @@ class RedisAdmin(BrokerAdmin):
         """Delete the ready and delayed messages of a queue and return their number."""
         keys = self._keys
         names = [keys.due(queue), *keys.lanes(queue), *keys.lists_of(queue), *keys.turns(queue), keys.high(queue)]
-        return int(self._shared.eval(script("purge"), names, [len(keys.steps)]))
+        return int(self._shared.eval(script("purge"), names, [len(keys.steps), queue]))
 
     def revive(
         self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None
@@ -197,7 +198,8 @@ class RedisAdmin(BrokerAdmin):
         """Run commands in one round trip and raise the first error."""
         return check_replies(self._shared.run(commands))
 
-    def _own_queues(self) -> list[str]:
+    def own_queues(self) -> list[str]:
+        """Return the queues that Celeriac has used."""
         return sorted(_text(name) for name in self._shared.call("SMEMBERS", self._keys.queues))
 
     def _known_queues(self) -> list[str]:
@@ -207,7 +209,7 @@ class RedisAdmin(BrokerAdmin):
             (size,) = self._shared.run([("DBSIZE",)])  # an error if the user may not ask
             if isinstance(size, int) and size >= _MANY_KEYS:
                 self._rescan_at = time.monotonic() + _RESCAN_S
-        return sorted(self._bound_queues.union(self._own_queues()))
+        return sorted(self._bound_queues.union(self.own_queues()))
 
     def _count_not_due(self, queue: str, lengths: Sequence[int], ready_max: float) -> tuple[int, int]:
         """Return how many messages in a queue's lists are not due yet, and how many were inspected."""
@@ -283,7 +285,7 @@ class RedisAdmin(BrokerAdmin):
             while len(views) < limit:
                 size = min(max(limit - len(views), _PEEK_CHUNK_MIN), _PEEK_CHUNK_MAX)
                 raws = self._shared.call("LRANGE", keys.list_of(queue, step), last - size + 1, last)
-                for raw in reversed(raws):
+                for raw in filterfalse(is_placeholder, reversed(raws)):
                     view = _view(raw, queue, "ready")
                     if raw not in listed and (view.message.eta_at is None or view.message.eta_at <= now):
                         views.append(view)

@@ -14,6 +14,7 @@ import secrets
 from bisect import bisect_left
 from collections.abc import Sequence
 from hashlib import sha1
+from itertools import filterfalse
 from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
@@ -25,6 +26,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys, sent_at_of
 from celeriac.adapters.redis.lanes import RedisLanes, Stored, has_entry, with_entry
+from celeriac.adapters.redis.placeholders import is_placeholder
 from celeriac.model.ids import created_at
 from celeriac.model.message import WaitingState
 from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
@@ -66,6 +68,9 @@ class _Entry(NamedTuple):
     step: int
     view: ScannedMessage
 
+    def is_task_in(self, state: WaitingState | None) -> bool:
+        return state in {None, self.view.state} and not is_placeholder(self.raw)
+
 
 class RedisBacklog(Backlog):
     """The `Backlog` operations for one store. Thread-safe."""
@@ -82,7 +87,7 @@ class RedisBacklog(Backlog):
             entries, after = in_lanes
         else:
             _, entries, after = self._read(queue, state, cursor, limit)
-        views = [each.view for each in entries if state in {None, each.view.state}]
+        views = [each.view for each in entries if each.is_task_in(state)]
         return ScanStep(views, after, len(entries) - len(views))
 
     def change(
@@ -168,7 +173,7 @@ class RedisBacklog(Backlog):
             # Deep reads go one at a time, so that the server can serve other clients in between.
             replies = [self._shared.call(*read) for read in reads] if run > 1 else self._run(reads)
             entries += self._list_entries(queue, _Cursor(part), [raw for reply in replies for raw in reply], now)
-        return [each.view for each in entries if each.view.state == state]
+        return [each.view for each in entries if each.is_task_in(state)]
 
     def fronts(self, queue: str) -> Sequence[ScannedMessage]:
         """Return the first ready message of the due set, of each list, and of the next lane of each priority."""
@@ -181,8 +186,9 @@ class RedisBacklog(Backlog):
         found = [each.view for each in _due_entries(queue, due, now) if each.view.state == "ready"]
         for key, first in zip(lists, firsts, strict=True):
             views = [_view(first, queue, None, now, "")] if first else []
-            if views and views[0].state == "delayed":  # no worker has put it aside yet
-                views = [_view(raw, queue, None, now, "") for raw in self._shared.call("LRANGE", key, -_SLACK, -1)]
+            if views and (views[0].state == "delayed" or is_placeholder(first)):  # no worker has put it aside yet
+                raws = filterfalse(is_placeholder, self._shared.call("LRANGE", key, -_SLACK, -1))
+                views = [_view(raw, queue, None, now, "") for raw in raws]
             found += [view for view in views if view.state == "ready"][-1:]
         if has_lanes:
             stored = [each for step in self._keys.lane_steps for each in self._lanes.in_turn(queue, step, 1)]
@@ -328,7 +334,7 @@ class RedisBacklog(Backlog):
 
 def _choose(entries: Sequence[_Entry], state: WaitingState | None, change: Change) -> list[tuple[_Entry, Any]]:
     """Return the entries in this state that `change` does not keep, each with its replacement or "delete"."""
-    rewritten = [(each, change.rewrite(each.view)) for each in entries if state in {None, each.view.state}]
+    rewritten = [(each, change.rewrite(each.view)) for each in entries if each.is_task_in(state)]
     return [(each, new) for each, new in rewritten if new != "keep"]
 
 

@@ -40,6 +40,7 @@ from celeriac.adapters.redis.options import (
     parse_publish_replicas,
     parse_visibility_timeout,
 )
+from celeriac.adapters.redis.placeholders import WorkSearch
 from celeriac.adapters.redis.probe import RedisProbe
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.sweep import RedisJanitor
@@ -56,6 +57,7 @@ from celeriac.model.message import (
 )
 from celeriac.model.ports import Broker
 from celeriac.model.ports.adapter import Shortage
+from celeriac.model.ports.broker import WorkTest
 from celeriac.model.ports.transfer import BrokerTransfer
 from celeriac.model.server_clock import ServerClock
 
@@ -108,6 +110,7 @@ class RedisBroker(Broker):
         self._replicas = parse_publish_replicas(options)
         self._queue_order = QueueOrder(options.get("queue_order_strategy"))
         self._consumed: set[str] = set()
+        self._work_test: WorkTest | None = None
         self._is_open = False
         self._enable_connections(False)
 
@@ -209,6 +212,8 @@ class RedisBroker(Broker):
             # An autoscaler that reads only the list would otherwise start too few workers for what is left.
             if self.lanes.has_skipped:
                 self.lanes.list_backlog(list(self._consumed), self._claims.step_timeout_s)
+            if self._work_test is not None and self._consumed:
+                self.advertise_work(list(self._consumed), self._work_test)
         with suppress(*STORE_ERRORS):
             self._janitor.leave()
         self.bus.close()
@@ -216,6 +221,16 @@ class RedisBroker(Broker):
         self._shared.close()
         self._bulk.close()
         self._maintenance.close()
+
+    def advertise_work(self, queues: Sequence[str], has_work: WorkTest) -> None:
+        """Put a placeholder into the empty list of each queue that has work elsewhere."""
+        search = WorkSearch(self._shared, self._keys, has_work, self._claims.step_timeout_s)
+        for queue in queues or self.admin.own_queues():
+            search.advertise(queue)
+
+    def advertise_work_at_close(self, has_work: WorkTest) -> None:
+        """Make `close` call `advertise_work`, once no connection of this broker can take the placeholder."""
+        self._work_test = has_work
 
     def _enable_connections(self, is_enabled: bool) -> None:
         self._shared.is_enabled = is_enabled

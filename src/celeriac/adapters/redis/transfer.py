@@ -24,6 +24,7 @@ from celeriac.adapters.redis.exchanges import scan_bindings
 from celeriac.adapters.redis.keys import RedisKeys, escape_glob
 from celeriac.adapters.redis.kv import KV_PREFIX, expiry_arguments
 from celeriac.adapters.redis.lease_scripts import BuryVerdict
+from celeriac.adapters.redis.placeholders import is_placeholder
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.results import RecordLayout, milliseconds
 from celeriac.model.message import Bury, Priority, Record
@@ -156,7 +157,7 @@ class RedisBrokerTransfer(_RedisTransfer, BrokerTransfer):
             for key in self._keys.lists_of(queue):
                 last = -1  # senders add at the other end
                 while raws := self._shared.call("LRANGE", key, last - _PAGE + 1, last):
-                    yield from (_stored(queue, raw) for raw in reversed(raws))
+                    yield from (_stored(queue, raw) for raw in reversed(raws) if not is_placeholder(raw))
                     last -= _PAGE
 
     def _pages(self, key: str, *options: str) -> Iterator[list[bytes]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import ClassVar, NamedTuple
 
@@ -13,6 +13,7 @@ from celeriac.model.message import (
     Claim,
     Delivery,
     Message,
+    PeekedMessage,
     Receipt,
     Settlement,
     SettleResult,
@@ -30,6 +31,9 @@ from celeriac.model.ports.transfer import BrokerTransfer
 from celeriac.model.ports.wakeups import Wakeups
 from celeriac.model.requirements import BrokerUsage, Requirements
 from celeriac.model.server_clock import ServerClock
+
+WorkTest = Callable[[Sequence[PeekedMessage]], bool]
+"""Returns whether a worker is needed for one of some waiting messages."""
 
 
 class SlotTableFile(NamedTuple):
@@ -178,6 +182,12 @@ class Broker(StoreAdapter):
 
         Messages that have arrived but were not taken return to their queues soon. Claims stay valid.
         """
+
+    def advertise_work(self, queues: Sequence[str], has_work: WorkTest) -> None:
+        """Show autoscalers that these queues, or all if none is given, have work that the server's count leaves out."""
+
+    def advertise_work_at_close(self, has_work: WorkTest) -> None:
+        """Make `close` do as `advertise_work` does, for the queues that this broker has consumed."""
 
     def push_delay_s(self) -> float:
         """Return the seconds from a settlement to the arrival of the next message, if the server pushes messages.

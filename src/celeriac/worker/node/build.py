@@ -114,6 +114,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         if backend is not None:
             stores.callback(backend.close)
         stores.callback(broker.close)
+        broker.advertise_work_at_close(app.needs_worker)
         attempt(lambda: open_stores(broker, backend))
         refuse_moved_stores(app, broker, backend)
         pool: HostedPool = attempt(lambda: host.make_pool(broker))

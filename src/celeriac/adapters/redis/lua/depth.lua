@@ -1,9 +1,10 @@
 -- Count the messages of a queue. Claims are not counted, and the lists are not inspected for delayed messages.
 -- KEYS: the prefix of Celeriac's own keys; the global prefix. ARGV: the queue; the priority separator; the steps.
 -- Returns the counts of due, not yet due, dead and parked messages, 1 if paused, the count of unclaimed messages in
--- inboxes and of ready ones in lanes, the count of failures, and then the length of each step's list.
+-- inboxes and of ready ones in lanes, the count of failures, that of placeholders, and then the length of each step's list.
 --@include clock
 --@include envelopes
+--@include placeholder
 local own = KEYS[1]
 local prefix = KEYS[2]
 local queue = ARGV[1]
@@ -23,6 +24,7 @@ local result = {
   redis.call('SISMEMBER', own .. 'paused', queue),
   in_inboxes + redis.call('HLEN', own .. 'lanes-ready:' .. queue),
   tonumber(redis.call('HGET', own .. 'index:totals', 'queue:' .. queue) or 0),
+  count_placeholder(list_key(prefix, sep, queue, ARGV[3]), queue),
 }
 for place = 3, #ARGV do
   result[#result + 1] = redis.call('LLEN', list_key(prefix, sep, queue, ARGV[place]))

@@ -1,11 +1,12 @@
 -- Delete the waiting messages of a queue. Returns their number.
 -- KEYS: its due set; the entries, ready messages and other messages of its lanes; then its lists and its other keys.
--- ARGV: the number of lists.
+-- ARGV: the number of lists; the queue.
+--@include placeholder
 local due = KEYS[1]
 local entries = KEYS[2]
 local ready = KEYS[3]
 local held_key = KEYS[4]
-local count = redis.call('ZCARD', due) + redis.call('HLEN', ready)
+local count = redis.call('ZCARD', due) + redis.call('HLEN', ready) - count_placeholder(KEYS[5], ARGV[2])
 for place = 5, 4 + ARGV[1] do
   count = count + redis.call('LLEN', KEYS[place])
 end

@@ -2,6 +2,7 @@
 -- and the statements that call them are at the end.
 
 local FRESH_PLAIN = '{"celeriac": [1, null, 0, 0, 0], "b' -- the beginning of a new message without a lane
+local PLACEHOLDER_START = '{"celeriac_placeholder": ' -- as in placeholder.lua
 local MANY_CLAIMS = 48
 local KEEP_CANCELLED_S = 86400
 -- The maximum number of messages examined per step, even if none is due, because a script blocks the server. A
@@ -99,7 +100,7 @@ local function belongs_to_lane(queue, raw)
 end
 
 -- Claim these envelopes of one queue and step, and move those that are not due yet to the due set. `entries` has the
--- entry of each that comes from a lane. Return the fields and values for `lanes-held`.
+-- entry of each that comes from a lane. Return the fields and values for `lanes-held`. A placeholder is dropped.
 local function claim(position, step, raws, entries)
   local queue = queues[position]
   local tag_start = 'celeriac:' .. owner .. ':'
@@ -119,7 +120,7 @@ local function claim(position, step, raws, entries)
     elseif is_rare and belongs_to_lane(queue, raw) then
       to_lane(OWN, queue, raw, (entry_of(raw)))
       is_cut_short = true
-    else
+    elseif not (is_rare and string.sub(raw, 1, #PLACEHOLDER_START) == PLACEHOLDER_START) then
       local count = #envelopes + 1
       envelopes[count] = raw
       bytes = bytes + #raw
