@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Literal, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.core.route import Router
 from celeriac.logs.setup import LogOptions, file_pattern_in
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.logical_clock import LogicalClock
+from celeriac.model.message import PeekedMessage
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.run import ResultPolicy, Runnable
@@ -223,6 +225,10 @@ class WorkerApp(Protocol):
         """The bootsteps of the ``worker`` and of its ``consumer``."""
         ...
 
+    def router(self) -> Router:
+        """Return the router, which knows the aliases of queues."""
+        ...
+
     def bugreport(self) -> str:
         """Return versions and settings as text, for the remote ``report`` command."""
         ...
@@ -236,6 +242,10 @@ class WorkerApp(Protocol):
 
     def monitor_warnings(self) -> AbstractContextManager[object]:
         """Return a context manager in which a thread announces warnings."""
+        ...
+
+    def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
+        """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
         ...
 
     def make_broker(self) -> Broker:

@@ -121,6 +121,9 @@ def _revoke(
         raise CommandError(f"{exc}.", "Correct --signal.", EXIT_USAGE) from exc
     except NotImplementedError as exc:
         raise CommandError(f"{exc}.", NO_REMOTE_CONTROL_HINT, EXIT_CONFIG) from exc
+    if not replies and not app.operations.servers.broker_facts().cancels:
+        hint = "Set state_backend, or try again when a worker runs."
+        raise CommandError(f"No nodes replied. {_effect_of_revocation(app)}", hint, EXIT_UNAVAILABLE)
     if not (replies or terminate or remote.wants_json):
         click.echo(f"No nodes replied. {_effect_of_revocation(app)}", err=True)
     found = {node: answer for reply in replies or () for node, answer in reply.items()}
