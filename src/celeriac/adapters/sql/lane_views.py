@@ -14,7 +14,7 @@ from celeriac.adapters.sql.backlog import read_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
-from celeriac.adapters.sql.lanes import LaneClaims
+from celeriac.adapters.sql.lanes import LaneClaims, unindexed_queue
 from celeriac.adapters.sql.messages import decode_message, in_state, m, notify_queues
 from celeriac.adapters.sql.schema import (
     CLAIMED,
@@ -120,7 +120,7 @@ def _lane(conn: sa.Connection, queue: str, name: str) -> Lane | None:
     values = {"source": queue, "name": name}
     parts = [(key, count) for key, count in zip(conn.execute(_FIRST_IDS, values).one(), _COUNTS, strict=True) if key]
     counts = [conn.execute(count, values).scalar_one() for _, count in parts]
-    first = conn.execute(_FIRST.where(m.held_lane == name, m.queue + "" == queue)).first()
+    first = conn.execute(_FIRST.where(m.held_lane == name, unindexed_queue == queue)).first()
     if first is None:
         keys = [key for key, _ in parts]
         firsts = conn.execute(_FIRST.where(m.id.in_(keys))).all() if keys else ()
@@ -160,7 +160,7 @@ def _count_lanes(conn: sa.Connection, queue: str, limit: int) -> LaneCounts:
 def _held_up(conn: sa.Connection, queue: str, first_ids: Mapping[str, int]) -> set[str]:
     """Return those ordered lanes in which a claimed, parked or delayed message precedes the first ready one."""
     names = list(first_ids)
-    holders = sa.select(m.held_lane).where(m.held_lane.in_(names), m.queue + "" == queue, m.state != IN_LANE)
+    holders = sa.select(m.held_lane).where(m.held_lane.in_(names), unindexed_queue == queue, m.state != IN_LANE)
     delayed = sa.select(m.lane, sa.func.min(m.id)).where(in_state(DELAYED), m.queue == queue, m.lane.in_(names))
     earliest = conn.execute(delayed.where(m.precedence == ORDERED_PRECEDENCE).group_by(m.lane))
     return {name for name, key in earliest if key < first_ids[name]}.union(conn.scalars(holders))

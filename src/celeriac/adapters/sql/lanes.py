@@ -46,6 +46,8 @@ from celeriac.runtime.batches import batched
 
 m = message.c
 
+unindexed_queue = sa.func.coalesce(m.queue, "")
+"""An operator would imply that the queue is not NULL, and let PostgreSQL read the whole index with that condition."""
 PASSED_MAX = 500
 """A claim that passes over more lanes than this makes a shortlist."""
 SHORTLIST_PER_LANE_S = 0.0002
@@ -306,7 +308,7 @@ class LaneClaims:
 
         is_first = db.among(m.id, "first_ids")
         # Adding to a column keeps the planner from using an index on it.
-        is_waiting = (m.state + 0 == IN_LANE, m.queue + "" == sa.bindparam("source"))
+        is_waiting = (m.state + 0 == IN_LANE, unindexed_queue == sa.bindparam("source"))
         self._firsts = sa.select(m.id).where(is_first, *is_waiting).with_for_update(skip_locked=True)
         mark = mark.values(held_lane=sa.case((is_first, m.lane), else_=m.held_lane))
         firsts = sa.func.array(self._firsts.correlate(None).scalar_subquery())
@@ -491,7 +493,7 @@ def _names(db: Database) -> dict[str, str]:
     return names | {
         "lock": "FOR UPDATE SKIP LOCKED" if db.family in {POSTGRESQL, MYSQL} else "",
         "position": "(id + 0)" if db.family == POSTGRESQL else "id",
-        "unindexed_queue": "queue || ''" if db.family == POSTGRESQL else "queue",
+        "unindexed_queue": "coalesce(queue, '')" if db.family == POSTGRESQL else "queue",
     }
 
 
