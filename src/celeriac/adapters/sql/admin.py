@@ -11,6 +11,7 @@ from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.backlog import locate
+from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_matching
 from celeriac.adapters.sql.counts import IS_DUE, count_all, count_up_to
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
 from celeriac.adapters.sql.deadlines import BULK, Timeout
@@ -158,7 +159,7 @@ def _peeked(row: Any, state: MessageState) -> PeekedMessage:
 
 
 def _purge(conn: sa.Connection, queue: str) -> int:
-    return conn.execute(message.delete().where(m.state.in_((IN_LANE, READY, DELAYED)), m.queue == queue)).rowcount
+    return delete_matching(conn, m.id, m.state.in_((IN_LANE, READY, DELAYED)), m.queue == queue)
 
 
 def _dead(conn: sa.Connection, queue: str | None, limit: int) -> list[DeadLetter]:
@@ -216,7 +217,7 @@ def _cancel_on_postgresql(conn: sa.Connection, ids: Sequence[str], keep_s: float
 
 def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> Sequence[Any]:
     found = sa.select(m.id, m.state, m.queue, m.task_id, m.lane_rank, m.due_at).where(condition)
-    rows = conn.execute(found.with_for_update()).all()
+    rows = lock_matching(conn, found, m.id)
     last = {row.id: row for row in rows if row.state != PARKED and row.lane_rank not in {None, UNORDERED}}
     for keys in batched([row.id for row in rows if row.id not in last], BATCH_ROWS):
         conn.execute(_REQUEUE.where(m.id.in_(keys)))
@@ -225,6 +226,6 @@ def _requeue(conn: sa.Connection, condition: sa.ColumnElement[bool]) -> Sequence
     copies = sa.select(*kept, sa.literal(IN_LANE), sa.literal(ORDERED)).order_by(m.due_at, m.id)
     for keys in batched(sorted(last, key=lambda key: (last[key].due_at, key)), BATCH_ROWS):
         conn.execute(message.insert().from_select([*kept, m.state, m.lane_rank], copies.where(m.id.in_(keys))))
-        conn.execute(message.delete().where(m.id.in_(keys)))
+        delete_rows(conn, m.id, keys)
     notify_queues(conn, (row.queue for row in rows))
     return rows

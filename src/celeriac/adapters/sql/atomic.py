@@ -22,7 +22,8 @@ import sqlalchemy as sa
 from sqlalchemy import event
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
-from celeriac.adapters.sql.database import Database, delete_some
+from celeriac.adapters.sql.by_key import delete_some
+from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.dialects import MYSQL, NOW, POSTGRESQL, is_aborted_by_conflict
 from celeriac.adapters.sql.messages import m
 from celeriac.adapters.sql.schema import CLAIMED, completion, message

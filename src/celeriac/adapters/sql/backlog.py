@@ -11,6 +11,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
+from celeriac.adapters.sql.by_key import delete_rows, lock_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
@@ -120,8 +121,8 @@ def _change(
         old_by_key[key] = old
         new_by_key[key] = new
     # Only the primary key is named, so that no other index is read or locked.
-    query = sa.select(m.id, m.state, m.queue, m.lane).where(m.id.in_(old_by_key)).order_by(m.id)
-    locked = conn.execute(query.with_for_update()).all()
+    query = sa.select(m.id, m.state, m.queue, m.lane).order_by(m.id)
+    locked = lock_rows(conn, query, m.id, old_by_key)
     if any(row.lane for row in locked):
         notify_queues(conn, [queue])  # an ordered lane may have a new first message
     allowed = (DELAYED,) if makes_ready else _WAITING
@@ -135,8 +136,7 @@ def _change(
         else:
             state = DELAYED if row.state == DELAYED and not makes_ready else READY
             replaced[state].append({"key": row.id, "queue": new["queue"], "data": new["data"]})
-    if deleted:
-        conn.execute(message.delete().where(m.id.in_(deleted)))
+    delete_rows(conn, m.id, deleted)
     for state, rows in replaced.items():
         if rows:
             _replace(conn, queue, rows, state)

@@ -15,6 +15,7 @@ from contextlib import suppress
 import sqlalchemy as sa
 
 from celeriac.adapters.base.errors import STORE_ERRORS
+from celeriac.adapters.sql.by_key import delete_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.dialects import BYTES, NOW
 from celeriac.adapters.sql.listener import Listener
@@ -143,7 +144,7 @@ class SqlSubscription:
     def _take(self, conn: sa.Connection) -> list[tuple[str, bytes]]:
         rows = conn.execute(_RECEIVE, {"subscriber_id": self._id}).all()
         if rows:
-            conn.execute(broadcast.delete().where(broadcast.c.id.in_([row.id for row in rows])))
+            delete_rows(conn, broadcast.c.id, [row.id for row in rows])
         return [(row.topic, row.data) for row in rows]
 
     def close(self) -> None:

@@ -23,6 +23,7 @@ from celeriac.adapters.base.chords import (
     results_ttl_s,
     stored_result,
 )
+from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.dialects import NEVER, NOW, POSTGRESQL, SECONDS, expiry
 from celeriac.adapters.sql.expiring import ExpiringTables
@@ -364,7 +365,7 @@ def delete_expired(conn: sa.Connection) -> int:
     is_expired = chord.c.expires_at <= NOW
     ids = conn.scalars(sa.select(chord.c.id).where(is_expired).limit(BATCH_ROWS)).all()
     if ids:
-        ids = conn.scalars(sa.select(chord.c.id).where(chord.c.id.in_(ids), is_expired).with_for_update()).all()
+        ids = [row.id for row in lock_rows(conn, sa.select(chord.c.id).where(is_expired), chord.c.id, ids)]
         _expire(conn, ids)
     return len(ids)
 
@@ -398,7 +399,7 @@ def _add_part(conn: sa.Connection, **values: Any) -> bool:
 
 def _expire(conn: sa.Connection, ids: Sequence[str]) -> None:
     """Delete these expired chords. The row of a completed one stays for a while longer, without its results."""
-    conn.execute(chord_part.delete().where(chord_part.c.chord_id.in_(ids)))
+    delete_rows(conn, chord_part.c.chord_id, ids)
     had_results = chord.update().where(chord.c.id.in_(ids), chord.c.completed_by.is_not(None), chord.c.counted > 0)
     conn.execute(had_results.values(counted=0, saved=None, expires_at=chord.c.expires_at + COMPLETED_CHORD_TTL_S))
-    conn.execute(chord.delete().where(chord.c.id.in_(ids), chord.c.expires_at <= NOW))
+    delete_matching(conn, chord.c.id, chord.c.id.in_(ids), chord.c.expires_at <= NOW)

@@ -342,12 +342,6 @@ class Database:
 _databases = after_fork_each(Database.reset_after_fork)
 
 
-def delete_some(conn: sa.Connection, key: sa.Column[Any], *conditions: sa.ColumnElement[bool]) -> int:
-    """Delete up to `BATCH_ROWS` rows of the table of `key` that meet the conditions, and return their number."""
-    keys = conn.scalars(sa.select(key).where(*conditions).limit(BATCH_ROWS)).all()
-    return conn.execute(sa.delete(key.table).where(key.in_(keys), *conditions)).rowcount if keys else 0
-
-
 def cleanup_pause_s(deleted: int) -> float:
     """Return the seconds until the next removal of expired rows, given the largest batch of the last one."""
     if deleted >= BATCH_ROWS:

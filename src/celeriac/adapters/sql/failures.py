@@ -13,6 +13,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.base import failures as base
+from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_matching
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.schema import (
@@ -144,7 +145,7 @@ def unindex(conn: sa.Connection, keys: Sequence[int]) -> None:
     counted = sa.select(entry.group_id, entry.failed, entry.queue, entry.size_bytes)
     for some in batched(keys, BATCH_ROWS):
         if entries := conn.execute(counted.where(entry.message_id.in_(some))).mappings().all():
-            conn.execute(dead_letter.delete().where(entry.message_id.in_(some)))
+            delete_rows(conn, entry.message_id, some)
             _count(conn, entries, -1)
 
 
@@ -154,7 +155,7 @@ def delete_where(conn: sa.Connection, condition: sa.ColumnElement[bool], limit: 
     if conn.scalar(query.limit(1)) is None:
         return 0
     lock_index(conn)
-    keys = conn.scalars(query.with_for_update()).all()
+    keys = [row.id for row in lock_matching(conn, query, m.id)]
     _delete(conn, keys)
     return len(keys)
 
@@ -162,7 +163,7 @@ def delete_where(conn: sa.Connection, condition: sa.ColumnElement[bool], limit: 
 def _delete(conn: sa.Connection, keys: Sequence[int]) -> None:
     unindex(conn, keys)
     for some in batched(keys, BATCH_ROWS):
-        conn.execute(message.delete().where(m.id.in_(some), IS_BURIED))
+        delete_matching(conn, m.id, m.id.in_(some), IS_BURIED)
 
 
 FAILED_BY_QUEUE = sa.select(counts.name, sa.literal(FAILED), counts.total).where(counts.kind == _QUEUE)

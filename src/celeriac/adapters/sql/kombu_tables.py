@@ -9,6 +9,7 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac.adapters.base.errors import StoreRejected
+from celeriac.adapters.sql.by_key import delete_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.schema import has_table
 from celeriac.model.facts import BrokerFacts
@@ -95,7 +96,7 @@ class KombuTables(Broker):
         """Delete the acknowledged messages. The others stay as they are."""
         keys = [each.receipt.key for each in settlements if each.receipt and isinstance(each.verdict, Ack)]
         for ids in batched(keys, BATCH_ROWS):
-            self._db.write(sa.engine.Connection.execute, self._message.delete().where(self._message.c.id.in_(ids)))
+            self._db.write(delete_rows, self._message.c.id, ids)
         return SettleResult()
 
     def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:

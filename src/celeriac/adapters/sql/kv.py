@@ -9,7 +9,8 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
-from celeriac.adapters.sql.database import BATCH_ROWS, Row, delete_some, put
+from celeriac.adapters.sql.by_key import delete_rows, delete_some
+from celeriac.adapters.sql.database import BATCH_ROWS, Row, put
 from celeriac.adapters.sql.dialects import NOW, ORACLE, POSTGRESQL, expiry
 from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import kv
@@ -171,8 +172,7 @@ def set_value(conn: sa.Connection, key: str, value: bytes, ttl_s: float | None) 
 
 def delete_many(conn: sa.Connection, keys: Sequence[str]) -> None:
     """Delete keys."""
-    for some in batched([key.encode() for key in keys], BATCH_ROWS):
-        conn.execute(kv.delete().where(kv.c.name.in_(some)))
+    delete_rows(conn, kv.c.name, [key.encode() for key in keys])
 
 
 def scan_after(conn: sa.Connection, prefix: str, last: str | None) -> list[str]:

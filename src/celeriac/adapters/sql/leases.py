@@ -14,12 +14,14 @@ from typing import NamedTuple, TypeAlias
 import sqlalchemy as sa
 
 from celeriac.adapters.sql import atomic, failures
-from celeriac.adapters.sql.database import BATCH_ROWS, Database, delete_some, put
+from celeriac.adapters.sql.by_key import delete_some
+from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import in_state, m, release_or_bury
 from celeriac.adapters.sql.schema import CLAIMED, DEAD, broadcast, cancellation, lease, subscription
 from celeriac.model.attempts import Cause
 from celeriac.model.message import Receipt, Release
+from celeriac.runtime.batches import batched
 
 log = logging.getLogger("celeriac.sql")
 
@@ -123,7 +125,10 @@ def expire_cancellations(conn: sa.Connection) -> None:
     """Delete the cancellations that have ended, except that one whose message still exists is renewed."""
     has_message = sa.exists().where(m.task_id == cancellation.c.task_id)
     renewal = cancellation.update().values(expires_at=NOW + cancellation.c.keep_s)
-    conn.execute(renewal.where(_CANCELLATION_ENDED, has_message))
+    # Read first, because in an UPDATE, MySQL's subquery would wait for a message that is not committed.
+    needed_ids = conn.scalars(sa.select(cancellation.c.task_id).where(_CANCELLATION_ENDED, has_message)).all()
+    for ids in batched(needed_ids, BATCH_ROWS):
+        conn.execute(renewal.where(cancellation.c.task_id.in_(ids)))
     delete_some(conn, cancellation.c.task_id, _CANCELLATION_ENDED, ~has_message)
 
 

@@ -21,6 +21,7 @@ from celeriac.adapters.base.lanes import is_lane_name
 from celeriac.adapters.base.priorities import LEVELS, validate_message
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.bounds import ScanBounds
+from celeriac.adapters.sql.by_key import delete_rows, lock_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
 from celeriac.adapters.sql.lanes import LaneClaims
@@ -196,6 +197,7 @@ _LANES = sa.select(
 """One row. ``in_lane`` is NULL unless the queue has a ready message in a lane."""
 
 
+_HELD = sa.select(m.id, m.attempt, m.queue, m.precedence, m.lane, m.crashes, m.history)
 _DELIVERY_ORDER = attrgetter("precedence", "id")
 
 
@@ -270,10 +272,9 @@ class Messages:
         self._mark = mark.where(db.among(m.id, "ids"))
         self._delivered = sa.select(*delivered).where(db.among(m.id, "ids"))
         mine = (db.among(m.id, "ids"), m.owner == sa.bindparam("owner_id"))
-        held = sa.select(m.id, m.attempt, m.queue, m.precedence, m.lane, m.crashes, m.history)
-        self._held = held.where(*mine).with_for_update()
-        self._delete = message.delete().where(*mine, m.attempt == sa.bindparam("held_attempt"))
-        self._delete_all = _all_or_error(self._delete)
+        # These two are for PostgreSQL, whose pipeline needs long-lived statements.
+        self._held = _HELD.where(*mine).with_for_update()
+        self._delete_all = _all_or_error(message.delete().where(*mine, m.attempt == sa.bindparam("held_attempt")))
 
     def insert(self, conn: sa.Connection, rows: Sequence[Row]) -> None:
         """Add the rows of new messages and wake their consumers."""
@@ -357,17 +358,17 @@ class Messages:
             by_attempt[attempt].append(key)
         for attempt, keys in by_attempt.items():
             for ids in batched(keys, BATCH_ROWS):
-                values = {"ids": ids, "owner_id": owner, "held_attempt": attempt}
                 if self.claims_in_one_statement:
-                    submit(conn, self._delete_all, values | {"count": len(ids)})
-                elif conn.execute(self._delete, values).rowcount != len(ids):
+                    values = {"ids": ids, "owner_id": owner, "held_attempt": attempt, "count": len(ids)}
+                    submit(conn, self._delete_all, values)
+                elif delete_rows(conn, m.id, ids, owner=owner, attempt=attempt) != len(ids):
                     raise StoreRejected(_STALE)
 
     def apply(self, conn: sa.Connection, owner: str, verdicts: Sequence[tuple[Receipt, Verdict]]) -> list[bool]:
         """Apply verdicts, and return for each whether its receipt was still held."""
         held: dict[Receipt, Any] = {}
         for ids in batched([receipt.key for receipt, _ in verdicts], BATCH_ROWS):
-            for row in fetch(conn, self._held, {"ids": ids, "owner_id": owner}):
+            for row in self._lock_held(conn, owner, ids):
                 held[Receipt(row.id, row.attempt)] = row
         were_held: list[bool] = []
         acked: list[Receipt] = []
@@ -386,6 +387,11 @@ class Messages:
         self.acknowledge(conn, owner, acked)
         release_or_bury(conn, returned)
         return were_held
+
+    def _lock_held(self, conn: sa.Connection, owner: str, ids: Sequence[int | str]) -> Sequence[Any]:
+        if self.claims_in_one_statement:
+            return fetch(conn, self._held, {"ids": ids, "owner_id": owner})
+        return lock_rows(conn, _HELD.where(m.owner == owner), m.id, ids)
 
 
 _NEW_STATE = sa.bindparam("new_state", type_=sa.Integer)

@@ -22,7 +22,8 @@ from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql import chords, schema
-from celeriac.adapters.sql.database import BATCH_ROWS, CLEAN_EACH_S, Database, Row, cleanup_pause_s, delete_some
+from celeriac.adapters.sql.by_key import delete_some
+from celeriac.adapters.sql.database import BATCH_ROWS, CLEAN_EACH_S, Database, Row, cleanup_pause_s
 from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
 from celeriac.adapters.sql.rows import columns_of, done_at, record_of
 from celeriac.adapters.sql.statements import BulkInsert, fetch, notify

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.base.priorities import priority_level
 from celeriac.adapters.sql import chords, failures, kv, schema
+from celeriac.adapters.sql.by_key import delete_matching, delete_rows
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import MYSQL, NEVER, NOW, POSTGRESQL
@@ -106,7 +107,7 @@ class _SqlTransfer(Transfer):
     def clear(self, role: Role) -> None:
         def delete(conn: sa.Connection) -> None:
             for table in self._cleared_tables(conn, role):
-                conn.execute(table.delete())
+                delete_matching(conn, next(iter(table.primary_key)))
 
         self._db.write(delete, timeout=BULK)
 
@@ -174,7 +175,7 @@ class SqlBrokerTransfer(_SqlTransfer, BrokerTransfer):
         table = schema.completion
 
         def load(conn: sa.Connection) -> None:
-            conn.execute(table.delete().where(table.c.name.in_([each.name for each in completions])))
+            delete_rows(conn, table.c.name, [each.name for each in completions])
             conn.execute(table.insert(), [each._asdict() for each in completions])
 
         self._db.write(load, timeout=BULK)
