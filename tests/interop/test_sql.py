@@ -10,7 +10,7 @@ from celeriac import Celeriac
 from celeriac.contrib.migrate import migrate_tasks
 from celeriac.result import GroupResult
 from interop.stage import PROGRAMS
-from support.databases import new_url, variants, working
+from support.databases import clean_url, variants, working
 from support.paths import celery_python
 from support.reruns import never_rerun
 from support.servers.sql import sql
@@ -20,7 +20,7 @@ from support.workers import lines
 
 @pytest.mark.parametrize("database", variants("sqlite"))
 def test_each_reads_the_others_results_and_celerys_chords_complete(request, database, redis_url, tmp_path):
-    backend = "db+" + new_url(request, database, tmp_path)
+    backend = "db+" + clean_url(request, database, tmp_path)
     app = Celeriac("client", broker=redis_url, backend=backend, set_as_current=False)
     request.addfinalizer(app.close)
     with subprocess.Popen(
@@ -49,7 +49,7 @@ def test_each_reads_the_others_results_and_celerys_chords_complete(request, data
 
 @pytest.mark.parametrize("database", variants("sqlite"))
 def test_migrate_empties_kombus_tables_into_ours_in_the_same_database(request, database, tmp_path):
-    plain = new_url(request, database, tmp_path)
+    plain = clean_url(request, database, tmp_path)
     url = f"sqla+{plain}"
     send = f"import celery; app = celery.Celery(broker={url!r}); "
     send += "app.send_task('add', (1, 2), task_id='now'); app.send_task('add', task_id='later', countdown=3600)"

@@ -8,7 +8,7 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.exceptions import ContentDisallowed
-from support.databases import new_url, working
+from support.databases import clean_url, working
 from support.paths import ROOT
 from support.waiting import WAIT_S
 
@@ -39,7 +39,7 @@ def older():
 
 @pytest.mark.parametrize("database", ["postgres", "sqlite"])
 def test_results_are_shared_with_celery_5_6_as_pickles(request, older, database, redis_url, tmp_path, monkeypatch):
-    backend = "db+" + new_url(request, database, tmp_path)
+    backend = "db+" + clean_url(request, database, tmp_path)
 
     def in_celery(code):
         start = f"import celery; app = celery.Celery(broker={redis_url!r}, backend={backend!r})"

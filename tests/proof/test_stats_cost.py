@@ -9,7 +9,7 @@ from statistics import median
 import pytest
 
 from celeriac import Celeriac
-from support.databases import new_url
+from support.databases import clean_url
 from support.paths import APPS
 from support.waiting import eventually
 from support.workers import Worker
@@ -28,7 +28,7 @@ def cpu_ns(worker: Worker) -> int:
 @pytest.mark.parametrize("server", ["redis", "sqlite", "postgres"])
 def test_empty_tasks_keep_their_rate(request, tmp_path, server):
     urls = {"redis": lambda: request.getfixturevalue("redis_url"), "sqlite": lambda: f"sqlite:///{tmp_path}/c.db"}
-    url = urls[server]() if server in urls else new_url(request, server, tmp_path)
+    url = urls[server]() if server in urls else clean_url(request, server, tmp_path)
     shutil.copy(APPS / "stats_jobs.py", tmp_path)
     workers = {}
     for queue, is_off in (("on", ""), ("off", "1")):

@@ -10,7 +10,7 @@ from contextlib import suppress
 import sqlalchemy as sa
 
 from celeriac.adapters.sql.deadlines import BULK
-from support.databases import new_url
+from support.databases import clean_url, keep_send_open
 from support.paths import APPS
 from support.processes import run_python
 from support.servers.sql import sql
@@ -31,7 +31,7 @@ class Bank(Site):
     def __init__(self, request, kind, folder, accounts=2, **settings):
         super().__init__(folder, APPS / "atomic_jobs.py")
         self.is_django = kind.startswith("django-")
-        self.url = new_url(request, kind.removeprefix("django-"), folder)
+        self.url = clean_url(request, kind.removeprefix("django-"), folder)
         self.is_postgresql = self.url.startswith("postgresql")
         self.settings = settings
         sql(self.url, "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint)")
@@ -45,6 +45,7 @@ class Bank(Site):
         self.message_table = "celeriac.celeriac_message" if has_own_schema else "celeriac_message"
         self.app.conf.broker_url = self.url + ("?schema=public" if self.is_postgresql and self.is_django else "")
         self.app.conf.update(settings)
+        self.open_send = keep_send_open(request, self.app.conf.broker_url)
 
     def variables(self, port=None):
         url = sa.make_url(self.url)

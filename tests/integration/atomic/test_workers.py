@@ -257,6 +257,7 @@ def test_an_ordinary_user_ends_its_session_also_after_it_has_assumed_a_role(make
 
 def test_a_run_on_postgresql_needs_no_second_connection_and_locks_no_table_of_the_broker(make_bank):
     bank = make_bank("postgres")
+    bank.open_send.rollback()  # it has a lock on the table of messages
     broker, call, others = bank.app.producer.broker(), claimed_call(bank), []
     transaction = broker.transactions.task_transaction()
     transaction.begin(call)

@@ -15,7 +15,7 @@ import pytest
 
 from celeriac import __version__
 from integration.upgrades import dumps
-from support.deploy import url_of
+from support.databases import clean_url
 from support.paths import SOURCE
 from support.processes import run_python
 from support.reruns import never_rerun
@@ -30,6 +30,10 @@ STORES = {
     "redis": ("redis.jsonl", dumps.dump_redis, dumps.load_redis),
 }
 WORKER = ("-c", "1", "-Q", "celery,held", "-n", "worker@shop")
+
+
+def clean_store(request, store, folder):
+    return request.getfixturevalue("redis_url") if store == "redis" else clean_url(request, store, folder)
 
 
 def call(site: Site, function: str) -> None:
@@ -62,7 +66,7 @@ def test_this_version_has_its_stores():
 @pytest.mark.parametrize("version", VERSIONS)
 def test_the_work_in_a_store_of_a_released_version_is_finished(version, store, request, tmp_path):
     name, _, load = STORES[store]
-    url = url_of(request, store, tmp_path)
+    url = clean_store(request, store, tmp_path)
     load(url, (HERE / version / name).read_text())
     finish(version, tmp_path, url)
 
@@ -71,7 +75,7 @@ def test_the_work_in_a_store_of_a_released_version_is_finished(version, store, r
 @pytest.mark.parametrize("store", STORES)
 def test_this_version_leaves_work_of_every_kind_in_a_store(store, request, tmp_path):
     name, dump, _ = STORES[store]
-    url = url_of(request, store, tmp_path)
+    url = clean_store(request, store, tmp_path)
     app = HERE / __version__ / "stored_shop.py"
     with (
         TemporaryDirectory(prefix="shop-") as folder,

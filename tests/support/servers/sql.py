@@ -150,13 +150,13 @@ class PostgresServer(SqlServer):
 class MariaDbServer(SqlServer):
     """MariaDB, with its default limits. With `tls`, it offers TLS with a certificate of that authority."""
 
-    def __init__(self, tls: Authority | None = None) -> None:
+    def __init__(self, tls: Authority | None = None, options: Sequence[str] = ()) -> None:
         server, install = program_path("mariadbd"), program_path("mariadb-install-db")
         folder, self.port = _folder(), free_port()
         self.root = f"mysql://root@127.0.0.1:{self.port}/mysql"
         # A starting server deletes the temporary tables in its tmpdir, also those of another server.
         shared = ["--no-defaults", f"--datadir={folder}/data", f"--tmpdir={folder}", "--innodb-log-file-size=64M"]
-        fast = ["--innodb-flush-log-at-trx-commit=2", "--innodb-file-per-table=0", "--debug-no-sync"]
+        fast = ["--innodb-flush-log-at-trx-commit=2", "--innodb-file-per-table=0", "--debug-no-sync", *options]
         if tls is not None:
             fast += map("--ssl-{}={}".format, ("cert", "key", "ca"), _certificates(folder, tls))
         self._set_up(

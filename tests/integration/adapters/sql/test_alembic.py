@@ -13,7 +13,7 @@ from alembic.migration import MigrationContext
 
 from celeriac.adapters.sql.database import Database
 from celeriac.contrib.alembic import include_name
-from support.databases import new_url
+from support.databases import clean_url
 from support.doctor import doctor, write
 from support.servers.sql import sql
 
@@ -54,7 +54,7 @@ def dropped_tables(folder, url, **options):
 def test_the_filter_hides_our_tables_and_no_others(
     request, tmp_path, make_app, kind, scheme, query, include_schemas, own, endangered
 ):
-    url = new_url(request, kind, tmp_path)
+    url = clean_url(request, kind, tmp_path)
     make_app(f"{scheme}:{url.partition(':')[2]}{query}").send_task("add")
     sql(url, f"CREATE TABLE {own} (id integer)")
     assert endangered in dropped_tables(tmp_path, url, include_schemas=include_schemas)

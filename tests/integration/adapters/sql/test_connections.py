@@ -16,7 +16,7 @@ from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerUnavailable, TimeoutError  # noqa: A004
 from celeriac.model.message import Ack, Claim, Record, Settlement
 from integration.adapters.sql.test_faults import end_connections, message
-from support.databases import new_url, variants, working
+from support.databases import clean_url, variants, working
 from support.servers.sql import Pgpool, sql
 from support.waiting import SCALE, WAIT_S, eventually
 
@@ -77,7 +77,7 @@ def test_sends_to_a_locked_table_do_not_pile_up_on_the_server(postgres_server, o
 
 @pytest.mark.parametrize("name", variants("mariadb", "psycopg2"))
 def test_a_slow_statement_gets_more_time_when_it_is_repeated(request, tmp_path, opened, name):
-    db = opened(new_url(request, name, tmp_path)).database
+    db = opened(clean_url(request, name, tmp_path)).database
     sleep = "sleep" if name == "mariadb" else "pg_sleep"
 
     def slow(conn, seconds=1):
@@ -103,7 +103,7 @@ def test_a_call_may_outlast_the_timeout_while_the_server_answers(postgres_server
 
 @pytest.mark.parametrize("name", variants("mariadb", "psycopg2"))
 def test_a_send_on_a_connection_that_the_server_has_just_closed_is_stored_once(request, tmp_path, opened, name):
-    url = new_url(request, name, tmp_path)
+    url = clean_url(request, name, tmp_path)
     broker = opened(url)
     broker.publish([message("a")])
     end_connections(url.replace("+psycopg2", ""))

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 
-from support.databases import new_url, variants
+from support.databases import clean_url, variants
 from support.processes import run_python
 from support.waiting import SCALE
 from support.workers import Worker
@@ -39,7 +39,7 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
 @pytest.fixture(params=["sqlite", *variants("postgres-pool", "mariadb", "mysql")])
 def environment(request, tmp_path):
-    url = sa.make_url(new_url(request, request.param.removesuffix("-pool"), tmp_path))
+    url = sa.make_url(clean_url(request, request.param.removesuffix("-pool"), tmp_path))
     database = {"ENGINE": f"django.db.backends.{url.drivername}", "NAME": url.database}
     if request.param == "sqlite":
         database |= {

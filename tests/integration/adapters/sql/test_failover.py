@@ -14,7 +14,7 @@ from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerU
 from celeriac.model.message import Record
 from celeriac_conformance.proxy import FaultyProxy
 from integration.adapters.sql.test_faults import message
-from support.databases import new_url
+from support.databases import clean_url
 from support.servers.ports import free_port
 from support.servers.sql import PostgresServer, sql
 from support.waiting import SCALE, WAIT_S, eventually
@@ -160,7 +160,7 @@ def test_django_passes_over_a_silent_host(postgres_server, proxies):
 @pytest.mark.proof
 @pytest.mark.parametrize("name", ["mariadb", "mysql"])
 def test_the_tasks_of_a_machine_that_is_lost_in_a_transaction_are_taken_over(request, tmp_path, opened, caplog, name):
-    url = new_url(request, name, tmp_path)
+    url = clean_url(request, name, tmp_path)
     lost = opened(url, lease_s=1)
     survivor = opened(url, lease_s=1, pool_size=2)
     idle = opened(url, pool_size=3)

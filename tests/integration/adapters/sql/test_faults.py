@@ -15,7 +15,7 @@ from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnava
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Settlement
 from celeriac_conformance.chaos.audit.sql import SqlAuditLog
-from support.databases import new_url, variants
+from support.databases import clean_url, variants
 from support.servers.ports import free_port
 from support.servers.sql import sql
 from support.waiting import WAIT_S, eventually
@@ -27,7 +27,7 @@ def message(name="a"):
 
 @pytest.fixture(params=variants("mariadb", "mysql"))
 def url(request, tmp_path):
-    return new_url(request, request.param, tmp_path)
+    return clean_url(request, request.param, tmp_path)
 
 
 def end_connections(url):

@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from celeriac.adapters.sql import bounds
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement
-from support.databases import new_url, variants
+from support.databases import clean_url, variants
 from support.servers.sql import sql
 
 ROWS = 1000
@@ -31,7 +31,7 @@ def site(request, tmp_path, monkeypatch):
     """A consumer that surveys the table at every call and only once in full, another broker, and an old snapshot."""
     for name, value in {"CHECK_EACH_S": 0, "_MARGIN_S": 0, "FULL_SURVEY_EACH_S": 3600}.items():
         monkeypatch.setattr(bounds, name, value)
-    url = new_url(request, "postgres" if request.param == "pgbouncer" else request.param, tmp_path)
+    url = clean_url(request, "postgres" if request.param == "pgbouncer" else request.param, tmp_path)
     direct = url.replace("+psycopg2", "")
     if request.param == "pgbouncer":
         url = f"{request.getfixturevalue('pgbouncer_server').root.rpartition('/')[0]}/{url.rpartition('/')[2]}"

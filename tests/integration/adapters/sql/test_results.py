@@ -14,14 +14,14 @@ from celeriac.exceptions import BackendRejected, ContentDisallowed
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.context import Context
 from celeriac.model.message import Record
-from support.databases import new_url, variants
+from support.databases import clean_url, variants
 from support.servers.sql import sql
 from support.waiting import WAIT_S
 
 
 @pytest.fixture(params=variants("postgres", "mariadb", "mysql", first="sqlite"))
 def url(request, tmp_path):
-    return "db+" + new_url(request, request.param, tmp_path)
+    return "db+" + clean_url(request, request.param, tmp_path)
 
 
 def create_old_table(url, **rows):

@@ -19,7 +19,7 @@ from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.chords import ChordHeader
 from celeriac.model.message import Message
-from support.databases import new_url, variants, working
+from support.databases import clean_url, variants, working
 from support.processes import start_python
 from support.servers.sql import sql
 from support.waiting import WAIT_S, eventually
@@ -31,7 +31,7 @@ ALL_TABLES = {*schema.METADATA.tables, *CELERYS_TABLES}
 
 @pytest.fixture(params=variants("mariadb", "mysql"))
 def url(request, tmp_path):
-    return new_url(request, request.param, tmp_path)
+    return clean_url(request, request.param, tmp_path)
 
 
 def tables_in(url):
@@ -164,7 +164,7 @@ def test_plain_tasks_need_only_celerys_tables(postgres_server, make_app, tmp_pat
 
 @pytest.mark.parametrize("kind", ["schema", *variants("mariadb", "mysql")])
 def test_the_printed_statements_create_all_tables(request, kind, postgres_server, make_app, capsys, tmp_path):
-    url = postgres_server.new_schema() if kind == "schema" else new_url(request, kind, tmp_path)
+    url = postgres_server.new_schema() if kind == "schema" else clean_url(request, kind, tmp_path)
     app = make_app(url, broker_transport_options={"create_tables": False})
     assert command(app, "sql") == 0
     assert tables_in(url) == set()
@@ -327,7 +327,7 @@ def test_an_old_worker_goes_on_after_a_compatible_migration_of_its_file(make_app
 
 @pytest.mark.parametrize("kind", variants("postgres", "mariadb", first="sqlite"))
 def test_an_old_worker_and_scheduler_exit_after_an_incompatible_upgrade(request, kind, tmp_path):
-    url = new_url(request, kind, tmp_path)
+    url = clean_url(request, kind, tmp_path)
     beat = ["-m", "celeriac", "-A", "sql_jobs", "-b", url, "beat"]
     with working(tmp_path, url) as worker:
         scheduler = start_python(beat, cwd=tmp_path, log=tmp_path / "beat.log")

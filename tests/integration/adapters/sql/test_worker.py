@@ -14,7 +14,7 @@ from celeriac import Celeriac, chord, group
 from celeriac.exceptions import BackendRejected, TaskRevokedError
 from celeriac.model.message import Message
 from celeriac.result import GroupResult
-from support.databases import new_url, variants, working
+from support.databases import clean_url, new_url, variants, working
 from support.servers.sql import PostgresServer, sql
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import lines
@@ -143,7 +143,7 @@ def test_a_crash_of_the_server_loses_no_task_and_repeats_none(make_app, tmp_path
 @pytest.mark.proof
 @pytest.mark.parametrize("database", ["postgres", "mariadb", "mysql"])
 def test_chaos_passes_and_leaves_nothing(request, database, tmp_path):
-    url = new_url(request, database, tmp_path)
+    url = clean_url(request, database, tmp_path)  # creating a trigger waits for open transactions
     small = ["--tasks", "500", "--workers", "2", "--kill-each", "2.5s", "--task-time", "100ms", "--seed", "5"]
     done = subprocess.run(
         [sys.executable, "-m", "celeriac", "-b", url, "chaos", *small, "--recovery-max", f"{10 * SCALE}s", "--json"],
