@@ -237,7 +237,11 @@ def expiry(ttl_s: float | None) -> Any:
 # ---------------------------------------------------------------- errors
 
 _CAUSES_MAX = 10
-_CONFLICTS = {"40001", "40P01", 1213}
+_MYSQL_DEADLOCK = 1213
+_MYSQL_COMMIT_FAILED = 1180
+_STORAGE_ENGINE_DEADLOCK = re.compile(r"\b149\b")
+"""In the text of a failed commit, the number by which Group Replication reports a conflict."""
+_CONFLICTS = {"40001", "40P01", _MYSQL_DEADLOCK, 3101}  # the last: Group Replication has refused the commit
 _TOO_LARGE = {"54000", 1118, 1153, 1301, 1366, 1406, 3819, 4025}  # the last two: a CHECK constraint
 _LOCK_TIMEOUTS = {"55P03", 1205}
 _READ_ONLY = {"25006", 1290, 1792, 1836}
@@ -276,6 +280,7 @@ _FIXES: tuple[tuple[type[StoreMisconfigured], set[object], tuple[str, ...], str]
         ("does not exist", "no such database", "unable to open database file", "not a database"),
         "create the database, schema and user that the URL names, or correct the URL",
     ),
+    (StoreMisconfigured, {1665}, (), "set the server's binlog_format to ROW or MIXED"),
     (
         StoreLoginRefused,
         {"28000", "28P01", 1045, 1698},
@@ -290,7 +295,8 @@ def _code(exc: BaseException) -> object:
     """Return the error number of a MySQL error, the SQLSTATE of a PostgreSQL error, or None."""
     error: BaseException = getattr(exc, "orig", None) or exc
     if error.args and isinstance(error.args[0], int):
-        return error.args[0]
+        is_deadlock = error.args[0] == _MYSQL_COMMIT_FAILED and _STORAGE_ENGINE_DEADLOCK.search(str(error))
+        return _MYSQL_DEADLOCK if is_deadlock else error.args[0]
     return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
 
 

@@ -222,9 +222,11 @@ class Results:
         missing = [table for table in self.tables if not db.read(schema.has_table, table)]
         if missing and self._may_create:
             schema.change_schema(db, schema.create_tables, missing)
-        tasks, groups = self.tables
-        self.tasks = ResultTable(db, tasks, db.read(schema.column_names, tasks))
-        self.groups = ResultTable(db, groups, db.read(schema.column_names, groups))
+        self.tasks, self.groups = (db.read(self._inspect, table) for table in self.tables)
+
+    def _inspect(self, conn: sa.Connection, table: sa.Table) -> ResultTable:
+        columns = schema.column_names(conn, table)  # first, because it reports a missing table
+        return ResultTable(self._db, schema.as_created(conn, table), columns)
 
     def write(self, conn: sa.Connection, records: Sequence[Record], *, keeps_dates: bool = False) -> None:
         """Store records and notify the processes that wait for them. Unless `keeps_dates`, they are dated now."""

@@ -21,7 +21,18 @@ from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing, UnreleasedSchema, check_usable, oldest_version
 from celeriac.adapters.sql.database import DEFAULT_SCHEMA, Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
-from celeriac.adapters.sql.dialects import BYTES, KEY, MYSQL, NOW, POSTGRESQL, SECONDS, SERIAL, STALL_S, name_type
+from celeriac.adapters.sql.dialects import (
+    BYTES,
+    KEY,
+    MYSQL,
+    NOW,
+    POSTGRESQL,
+    SECONDS,
+    SERIAL,
+    STALL_S,
+    family_of,
+    name_type,
+)
 from celeriac.model.message import LANE_CHARS_MAX, Message
 
 log = logging.getLogger("celeriac.sql")
@@ -462,6 +473,8 @@ def _execute_all(conn: sa.Connection, statements: Sequence[Any]) -> None:
 
 def _creation_of_celerys(conn: sa.Connection, tables: Sequence[sa.Table]) -> list[Any]:
     """Return the statements that create Celery's missing tables where they would be without our schema."""
+    if _is_galera(conn):  # it refuses a sequence as SQLAlchemy creates it
+        tables = [_without_sequence(table) for table in tables]
     statements = list(_creation(conn, tables))
     if statements and conn.schema_for_object(versions) == DEFAULT_SCHEMA and conn.dialect.name == POSTGRESQL:
         # Our schema comes first for a role of the same name, and other roles would not find the results there.
@@ -469,6 +482,31 @@ def _creation_of_celerys(conn: sa.Connection, tables: Sequence[sa.Table]) -> lis
         if len(path) > 1 and path[0] == DEFAULT_SCHEMA:
             statements.insert(0, sa.text(f"SET LOCAL search_path = {path[1]}"))
     return statements
+
+
+def _is_galera(conn: sa.Connection) -> bool:
+    query = "SHOW VARIABLES WHERE variable_name = 'wsrep_on' AND value = 'ON'"
+    return family_of(conn.dialect.name) == MYSQL and conn.exec_driver_sql(query).first() is not None
+
+
+def _without_sequence(table: sa.Table) -> sa.Table:
+    copy = table.to_metadata(sa.MetaData())
+    copy.c.id.default = None
+    return copy
+
+
+def as_created(conn: sa.Connection, table: sa.Table) -> sa.Table:
+    """Return one of Celery's tables, without its sequence if it has ``AUTO_INCREMENT`` instead, as on Galera."""
+    dialect = conn.dialect
+    if family_of(dialect.name) != MYSQL or not dialect.supports_sequences:
+        return table
+    schema = conn.schema_for_object(table)
+    sequence: Any = table.c.id.default
+    if dialect.has_sequence(conn, sequence.name, schema):
+        return table
+    # A sequence is also invisible to a user without rights on it, who should get the error that says so.
+    has_auto_increment = any(column.get("autoincrement") for column in dialect.get_columns(conn, table.name, schema))
+    return _without_sequence(table) if has_auto_increment else table
 
 
 def _creation(conn: sa.Connection, tables: Sequence[sa.Table], storage: str = "") -> Iterator[Any]:
