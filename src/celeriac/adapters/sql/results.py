@@ -22,7 +22,8 @@ from sqlalchemy.dialects import postgresql
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql import chords, schema
-from celeriac.adapters.sql.database import BATCH_ROWS, CLEAN_EACH_S, Database, Row, cleanup_pause_s, delete_some
+from celeriac.adapters.sql.by_key import delete_some
+from celeriac.adapters.sql.database import BATCH_ROWS, CLEAN_EACH_S, Database, Row, cleanup_pause_s
 from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
 from celeriac.adapters.sql.rows import columns_of, done_at, record_of
 from celeriac.adapters.sql.statements import BulkInsert, fetch, notify
@@ -221,9 +222,11 @@ class Results:
         missing = [table for table in self.tables if not db.read(schema.has_table, table)]
         if missing and self._may_create:
             schema.change_schema(db, schema.create_tables, missing)
-        tasks, groups = self.tables
-        self.tasks = ResultTable(db, tasks, db.read(schema.column_names, tasks))
-        self.groups = ResultTable(db, groups, db.read(schema.column_names, groups))
+        self.tasks, self.groups = (db.read(self._inspect, table) for table in self.tables)
+
+    def _inspect(self, conn: sa.Connection, table: sa.Table) -> ResultTable:
+        columns = schema.column_names(conn, table)  # first, because it reports a missing table
+        return ResultTable(self._db, schema.as_created(conn, table), columns)
 
     def write(self, conn: sa.Connection, records: Sequence[Record], *, keeps_dates: bool = False) -> None:
         """Store records and notify the processes that wait for them. Unless `keeps_dates`, they are dated now."""
