@@ -203,6 +203,26 @@ def test_a_task_waits_for_the_store(deploy, store, reason):
     await_runs(site, "waiting")
 
 
+@pytest.mark.parametrize("broker", ["quorum", pytest.param("files", marks=proof)])
+@pytest.mark.parametrize("is_stopped", [False, pytest.param(True, marks=proof)])
+def test_a_backlog_with_results_waits_unstarted_and_blocks_no_other_task(deploy, store, broker, is_stopped):
+    site = deploy(broker, worker_prefetch_multiplier=4)
+    start(site, "-c", "1")
+    store.refuse()
+    with site.app.batch():
+        results = [call(site, "answer", str(number)).delay() for number in range(100)]
+    run(site, "behind")
+    assert len(site.lines("runs")) < 30
+    if is_stopped:
+        assert site.worker.stop() == 0
+    store.heal()
+    if is_stopped:
+        site.start_worker("-c", "1")
+    assert [result.get(WAIT_S) for result in results] == [str(number) for number in range(100)]
+    runs = site.lines("runs")
+    assert len(runs) - len(set(runs)) <= (30 if is_stopped else 0)
+
+
 @proof
 def test_delayed_and_rate_limited_tasks_go_on(deploy, store):
     site = deploy("classic", task_annotations={"outage_jobs.note": {"rate_limit": "5/s"}})

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 
 from celeriac.model.facts import BrokerFacts
-from celeriac.model.message import Bury, Receipt, Settlement
+from celeriac.model.message import Bury, Delivery, Head, Receipt, Release, Settlement
+from celeriac.model.policy import TaskPolicy
 from celeriac.worker.node.committer import ErrorReporter
 
 _COUNT_MAX = 10_000
 _RENEWED_COUNT_MAX = 1000
 """The limit on a broker where the lease of each message costs requests."""
+_OUTCOMES_AT_RISK_MAX = 20
+"""The tasks of waiting outcomes run again if the worker stops, so further ones of their kind are not started."""
 _BYTES_MAX = 64 << 20
 _BATCH_SIZE = 500
 
@@ -23,11 +26,17 @@ class DeferredOutcomes:
         self._report = report
         self._count_max = _COUNT_MAX if facts.lease == "connection" else _RENEWED_COUNT_MAX
         self._size_bytes = 0
+        self._unstarted: list[Delivery] = []
+
+    @property
+    def withholds(self) -> bool:
+        """Whether tasks that are likely to need the store should wait instead of running."""
+        return len(self.settlements) >= _OUTCOMES_AT_RISK_MAX
 
     @property
     def is_full(self) -> bool:
         """Whether the node has to stop taking messages."""
-        return len(self.settlements) >= self._count_max or self._size_bytes >= _BYTES_MAX
+        return len(self.settlements) + len(self._unstarted) >= self._count_max or self._size_bytes >= _BYTES_MAX
 
     def set_aside(self, settlements: Sequence[Settlement], uncounted: Container[Receipt | None]) -> list[Settlement]:
         """Keep the settlements that need the store, as do the `uncounted` members of chords. Return the others."""
@@ -39,10 +48,29 @@ class DeferredOutcomes:
                 self._size_bytes += _size_bytes(settlement)
             else:
                 others.append(settlement)
-        if self.is_full and not was_full:
-            text = f"{len(self.settlements):,} outcomes wait for the result store; taking no tasks until it answers"
-            self._report("too_many_outcomes", text)
+        self._report_if_full(was_full)
         return others
+
+    def withhold(self, delivery: Delivery) -> None:
+        """Keep a delivery without starting its task."""
+        was_full = self.is_full
+        self._unstarted.append(delivery)
+        self._size_bytes += len(delivery.message.body)
+        self._report_if_full(was_full)
+
+    def release_withheld(self) -> list[Settlement]:
+        """Forget the withheld deliveries, and return the settlements that give them back."""
+        deliveries = self._unstarted
+        self._unstarted = []
+        self._size_bytes -= sum(len(delivery.message.body) for delivery in deliveries)
+        return [Settlement(delivery.receipt, Release()) for delivery in deliveries]
+
+    def _report_if_full(self, was_full: bool) -> None:
+        if self.is_full and not was_full:
+            count = len(self.settlements) + len(self._unstarted)
+            self._report(
+                "too_many_outcomes", f"{count:,} tasks wait for the result store; taking no tasks until it answers"
+            )
 
     def pop_batch(self) -> list[Settlement]:
         """Remove and return the oldest settlements, for one commit."""
@@ -50,6 +78,14 @@ class DeferredOutcomes:
         del self.settlements[:_BATCH_SIZE]
         self._size_bytes -= sum(map(_size_bytes, batch))
         return batch
+
+
+def is_likely_to_need_store(head: Head, task: TaskPolicy | None) -> bool:
+    """Return whether the success of a call has a result, or may have follow-ups."""
+    if task is None:
+        return False
+    ignores_result = task.ignore_result if head.ignore_result is None else head.ignore_result
+    return head.linked or not ignores_result
 
 
 def _needs_store(settlement: Settlement) -> bool:

@@ -55,6 +55,7 @@ from celeriac.worker.log import log_engine_message, warn_of_memory
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
 from celeriac.worker.node.consumer import Arrived, BrokerConsumer, Committed
 from celeriac.worker.node.context import NodeContext
+from celeriac.worker.node.deferred import is_likely_to_need_store
 from celeriac.worker.node.gathering import Gathering
 from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.pauses import PauseWatch
@@ -471,9 +472,23 @@ class Node:
                 arrivals.append(self._arrival_of(delivery))
             else:
                 arrivals.append(ev.Arrival(delivery, delivery.head))
+        if self._consumer.is_store_down and self._consumer.deferred.withholds:
+            arrivals = self._withhold_for_store(arrivals)
         if self._observers.watching:
             self._observers.received(arrivals)
         return ev.Delivered(tuple(arrivals), refill_s)
+
+    def _withhold_for_store(self, arrivals: Sequence[ev.Arrival]) -> list[ev.Arrival]:
+        """Set aside the calls whose outcomes could not be stored now, and return the others."""
+        others: list[ev.Arrival] = []
+        for arrival in arrivals:
+            head = arrival.head
+            if head is not None and is_likely_to_need_store(head, self._state.tasks.get(head.task)):
+                del self._held[arrival.delivery.receipt]
+                self._consumer.deferred.withhold(arrival.delivery)
+            else:
+                others.append(arrival)
+        return others
 
     def _arrival_of(self, delivery: Delivery) -> ev.Arrival:
         """Decode the head of a delivery, hide its arguments, and apply the revocations that only this node knows."""

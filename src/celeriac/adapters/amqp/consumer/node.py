@@ -153,6 +153,7 @@ class NodeConsumer:
         self.are_pauses_outdated = True
         """Whether the pauses must be read before anything more is taken."""
         self._running: frozenset[int] = frozenset()
+        self._running_since = time.monotonic()
         self._pauses_at = 0.0
         self._starting = threading.Lock()
         self._records_starts_at = 0.0
@@ -273,6 +274,7 @@ class NodeConsumer:
         """
         running = frozenset(keys)
         self._running = running
+        self._running_since = time.monotonic()
         with self._table.lock:
             over = [
                 held
@@ -437,6 +439,7 @@ class NodeConsumer:
         return should_return(
             feed.load,
             waited_s=time.monotonic() - min(delivery.received_at for delivery in deliveries),
+            stalled_s=time.monotonic() - self._running_since,
             waiting_count=len(deliveries),
             running_count=len(self._running),
             keeps_place=feed.kind == "classic",

@@ -16,7 +16,7 @@ WAIT_S = 1.0
 BACKLOG_WAIT_S = 3.0
 """The same while messages wait on the server, which shows that no worker is free."""
 LAST_PLACE_WAIT_S = 30.0
-"""The same if a return would put it behind those messages."""
+"""The same if a return would put it behind those messages. It stays as long as the worker makes progress."""
 _FIXED_PER_SLOT = 4
 """Celery's default prefetch."""
 _EXACT_CONSUMERS_MAX = 16
@@ -43,7 +43,7 @@ def fixed_window(slots: int, has_priorities: bool) -> int:
 
 
 def should_return(
-    load: QueueLoad, *, waited_s: float, waiting_count: int, running_count: int, keeps_place: bool
+    load: QueueLoad, *, waited_s: float, stalled_s: float, waiting_count: int, running_count: int, keeps_place: bool
 ) -> bool:
     """Return whether the deliveries of a queue that wait for a slot go back to the server.
 
@@ -53,6 +53,7 @@ def should_return(
     Args:
         load: The queue's state on the server.
         waited_s: How long the first of them has been in this worker.
+        stalled_s: How long the worker has been running the same tasks.
         waiting_count: Their number.
         running_count: The number of tasks that the worker runs, from any queue.
         keeps_place: Whether the server puts a returned message where it was.
@@ -64,7 +65,7 @@ def should_return(
         return False
     if keeps_place:
         return waited_s >= BACKLOG_WAIT_S
-    return waited_s >= LAST_PLACE_WAIT_S and load.has_other_consumers
+    return min(waited_s, stalled_s) >= LAST_PLACE_WAIT_S and load.has_other_consumers
 
 
 def _bounded(window: int) -> int:

@@ -60,7 +60,8 @@ _POLICIES = (
     "RabbitMQ's policies cannot be read over AMQP: check `rabbitmqctl list_policies` and `list_operator_policies`. "
     "`expires` deletes delayed tasks and dead letters while no worker runs, `message-ttl` and `max-length` drop dead "
     "letters and parked tasks, and `dead-letter-routing-key` misroutes Celery's delayed tasks. Exempt the queues "
-    "celery_delayed_*, celeriac.* and *.dead as the guide RabbitMQ describes"
+    "celery_delayed_*, celeriac.* and *.dead as the guide RabbitMQ describes. If a policy sets a dead-letter "
+    "exchange, name it in the transport option amqp_dead_letter_exchange"
 )
 _USE_INSTEAD = (
     "scale and alert on the console's metric celeriac_queue_messages; see the guide Monitoring and autoscaling"
