@@ -443,7 +443,7 @@ class TaskOperations:
         try:
             _cancel(broker.admin, ids)
         except BrokerUnavailable:
-            if broker.optional_state is not None:  # the workers go on without the store
+            if broker.optional_state() is not None:  # the workers go on without the store
                 self._broadcast_revocation(broker, ids, {**options, "stored": False}, send)
             raise
         self._broadcast_revocation(broker, ids, options, send)

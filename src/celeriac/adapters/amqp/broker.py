@@ -58,7 +58,7 @@ from celeriac.model.message import (
     Settlement,
     SettleResult,
 )
-from celeriac.model.ports import Broker
+from celeriac.model.ports import Broker, OptionalState
 from celeriac.model.ports.markers import ForeignState
 from celeriac.model.requirements import BrokerUsage, Requirements
 from celeriac.model.shield import shielded
@@ -127,7 +127,7 @@ class AmqpBroker(Broker):
         kv = merged.get("state")
         self._store = None if kv is None else StateStore(kv, self, "amqp", options.get("state_namespace"))
         self.state = BrokerState(self._store)
-        self.optional_state = self.state if options.get("is_state_optional") else None
+        self._is_state_optional = bool(options.get("is_state_optional"))
         self.failures = StateFailures.of(self, self._store)
         self._dead = DeadLetterQueues(self.publish_connection, self.publish_topology)
         self._due_times = DueTimes()
@@ -237,6 +237,10 @@ class AmqpBroker(Broker):
             self._is_open = True
         self.bus.open()
         publisher.register(self.address, self.publisher)
+
+    def optional_state(self) -> OptionalState | None:
+        """Return the state store, if the result store only stands in for an unset ``state_backend``."""
+        return self.state if self._is_state_optional else None
 
     def close(self) -> None:
         """Requeue undelivered messages and close the connections; the server requeues the rest. Idempotent.

@@ -10,7 +10,7 @@ from celeriac.adapters.base.kv_bus import KvBus
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.registry import open_backend_class
-from celeriac.model.ports import Broker, StateBackend
+from celeriac.model.ports import Broker, OptionalState, StateBackend
 from celeriac.model.ports.markers import ForeignState
 
 _NO_STATE = (
@@ -42,7 +42,7 @@ class BaseBroker(BaseAdapter, Broker):
         self._namespace = state_namespace or store_id
         self._store = None if kv is None else StateStore(kv, self, "broker", options.get("state_namespace"))
         self.state = BrokerState(self._store)
-        self.optional_state = self.state if options.get("is_state_optional") else None
+        self._is_state_optional = bool(options.get("is_state_optional"))
         if self._store is not None:
             self.bus = KvBus(self._store, parse_seconds_option(options, ("state_polling_interval",), 0.1))
 
@@ -53,6 +53,10 @@ class BaseBroker(BaseAdapter, Broker):
     def foreign_state(self) -> Sequence[ForeignState]:
         """Return what the state store keeps under other identities."""
         return () if self._store is None else self._store.foreign_state()
+
+    def optional_state(self) -> OptionalState | None:
+        """Return the state store, if the result store only stands in for an unset ``state_backend``."""
+        return self.state if self._is_state_optional else None
 
     def close(self) -> None:
         """Disconnect from the broker and the state store. Idempotent."""

@@ -77,14 +77,16 @@ class Broker(StoreAdapter):
     """Keeps failed tasks. A broker without it never receives `Bury.failed`, `Bury.error` or `Bury.message`."""
     lanes: Lanes | None = None
     """Keeps each message in its `Message.lane`. Present exactly if ``facts.lanes`` is ``ordered``."""
-    optional_state: OptionalState | None = None
-    """Lets a worker go on without the state store. Present only with the option ``is_state_optional``."""
     topology: Topology | None = None
     """Declares queues, and binds them to exchanges."""
     transactions: Transactions | None = None
     """Joins the transactions of a database that callers also use for their own data."""
     wakeups: Wakeups | None = None
     """Lets a node wait for messages without a thread."""
+
+    def optional_state(self) -> OptionalState | None:
+        """Return the state store if a worker may go on during its outage. By default None: the worker waits."""
+        return None
 
     @abstractmethod
     def publish(self, messages: Sequence[Message]) -> None:

@@ -260,7 +260,7 @@ def _make_pause_watch(worker: WorkController, context: NodeContext, stores: Exit
     except ImproperlyConfigured:
         return None
     stores.callback(store.close)
-    return PauseWatch(store, context.mailbox.post, context.broker.optional_state)
+    return PauseWatch(store, context.mailbox.post, context.broker.optional_state())
 
 
 def _make_renewer(context: NodeContext, host: NodeHost, trimmer: FailureTrimmer | None) -> LeaseRenewer:

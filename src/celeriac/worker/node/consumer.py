@@ -149,7 +149,7 @@ class BrokerConsumer:
         self._rejected: Sequence[Settlement] = ()
         """Settlements that the store rejects, or whose follow-ups wait for room in a queue. Their messages stay leased."""
         self._rejected_retry_at = inf
-        self._optional_state = broker.optional_state
+        self._optional_state = broker.optional_state()
         self.deferred = DeferredOutcomes(broker.facts, report)
         self._is_deferring = False
         """Whether the result store was down when the current step began."""

@@ -123,7 +123,7 @@ class Node:
             lambda: LogThrottle(1, _MEMORY_WARNING_INTERVAL_S)
         )
         self._control_requests: list[ControlRequest] = []
-        self._revoked = RevokedTasks(keeps_ids=not context.broker.facts.cancels, store=context.broker.optional_state)
+        self._revoked = RevokedTasks(keeps_ids=not context.broker.facts.cancels, store=context.broker.optional_state())
 
     def status(self) -> NodeStatus | None:
         """Return what the probes need, without waiting for the node's thread, or None if the node is not running."""
