@@ -385,7 +385,7 @@ def test_nothing_is_used_that_rabbitmq_4_has_removed(rabbit_vhost: Vhost) -> Non
     broker.open()
     with app:
         app.send_task("t.now", queue="q")
-        app.send_task("t.later", queue="q", countdown=60)
+        app.send_task("t.later", queue="q", countdown=2**27 + 60)  # long enough to declare every delay level
         (held,) = wait_until(
             lambda: broker.wakeups.listen(["q"]) and broker.take(["q"], 1, 1.0), BOUND_S * scale(), "it comes"
         )
