@@ -17,6 +17,7 @@ RENAMED = {
     "contrib.starlette": "celery.contrib.starlette",
     "contrib.tryton": "celery.contrib.tryton",
     "contrib.web2py": "celery.contrib.web2py",
+    "control": "celery.app.control",
     "django": "celery.fixups.django",
     "events": "celery.events",
     "kafka": "celery.kafka",
