@@ -40,7 +40,7 @@ from support.servers.fixtures import (
 )
 from support.waiting import SCALE
 
-pytest_plugins = ["support.reruns", "support.tier_plugin"]
+pytest_plugins = ["support.reruns", "support.tier_plugin", "support.untidy.plugin"]
 
 __all__ = [
     "authority",

@@ -8,9 +8,10 @@ from celeriac.adapters.redis.broker import RedisBroker
 from celeriac_conformance.broker_suite import BrokerSuite
 from conformance.probes import RedisBrokerProbe
 from support.servers.redis import KVROCKS
+from support.untidy.suites import Untidy
 
 
-class TestRedisBroker(BrokerSuite):
+class TestRedisBroker(Untidy, BrokerSuite):
     adapter = RedisBroker
     backend_adapter = RedisBackend
     larger_goes_first = False

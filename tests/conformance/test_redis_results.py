@@ -8,9 +8,10 @@ from celeriac_conformance.backend_suite import BackendSuite
 from celeriac_conformance.chord_suite import ChordSuite
 from celeriac_conformance.kv_suite import KvSuite
 from conformance.probes import RedisResultsProbe
+from support.untidy.suites import Untidy
 
 
-class _Redis:
+class _Redis(Untidy):
     bad_urls = ("redis://localhost/x", "redis://localhost?no_such=1&global_keyprefx=a", "unix://")
     adapter = RedisBackend
 

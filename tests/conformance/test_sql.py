@@ -10,9 +10,9 @@ import pytest
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac_conformance import backend_suite, broker_suite, bus_suite, chord_suite, kv_suite
-from support.databases import OpenSend
 from support.servers.sql import sql
 from support.sql_probe import SqlProbe
+from support.untidy.suites import Untidy
 
 _EMPTY = """
 DO $$ DECLARE name text; BEGIN
@@ -23,7 +23,7 @@ END $$
 """
 
 
-class _Sql:
+class _Sql(Untidy):
     bad_urls = ("db+postgresql://localhost:port/x", "db+firebird://localhost/x", "db+sqlite:///{folder}/no/such.db")
     fixture = ""
 
@@ -33,30 +33,7 @@ class _Sql:
         cls.server = request.getfixturevalue(cls.fixture) if cls.fixture else None
 
 
-class _OnServer(_Sql):
-    """The newest store of each test has a send whose transaction stays open."""
-
-    sends: ClassVar[list[OpenSend]] = []
-    """At most one. It is kept for the next test, which on PostgreSQL usually gets the same schema."""
-
-    @pytest.fixture(autouse=True, scope="class")
-    @classmethod
-    def _last_send(cls):
-        yield
-        if cls.sends:
-            cls.sends.pop().close()
-
-    def fresh_url(self) -> str:
-        url = super().fresh_url()
-        if self.sends and self.sends[0].url != url:
-            self.sends.pop().close()
-        if not self.sends:
-            self.sends.append(OpenSend(url))
-        self.sends[0].begin("q")
-        return url
-
-
-class OnPostgres(_OnServer):
+class OnPostgres(_Sql):
     fixture = "postgres_server"
 
     free: ClassVar[dict[str, list[str]]] = {}
@@ -76,7 +53,7 @@ class OnPgBouncer(OnPostgres):
 
 
 @pytest.mark.proof
-class OnMariaDb(_OnServer):
+class OnMariaDb(_Sql):
     fixture = "mariadb_server"
 
     def new_url(self, folder: Path) -> str:

@@ -10,9 +10,10 @@ from celeriac_conformance.bus_suite import BusSuite
 from celeriac_conformance.chord_suite import ChordSuite
 from celeriac_conformance.kv_suite import KvSuite
 from conformance.probes import SqliteProbe
+from support.untidy.suites import Untidy
 
 
-class _Sqlite:
+class _Sqlite(Untidy):
     bad_urls = ("sqlite:///{folder}/missing/q.db", "sqlite://", "sqlite:///{folder}")
 
     def new_url(self, folder: Path) -> str:

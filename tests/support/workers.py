@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -22,6 +22,9 @@ from celeriac.system.files import TRY_EXCLUSIVE, lock_file
 from celeriac.system.processes import FORK_IS_SAFE, is_running
 from support.paths import APPS, HAS_PROC
 from support.processes import Process, run_python, start_python
+from support.untidy.plugin import is_untidy
+from support.untidy.sites import untidy_stores
+from support.untidy.world import IDLE_QUEUES
 from support.waiting import SCALE, eventually
 
 _SPAWNED_TITLE = re.compile(rb"celeriac\.cli\.spawned[^\0]*\0([^\0]+)")
@@ -212,6 +215,8 @@ def stop_well(workers: Sequence[Worker]) -> None:
 class Site:
     """A folder with an app, a client for it, and the processes that run there. `close` ends them all.
 
+    Its workers and schedulers start in the untidy world, unless the test has the mark `clean_store`.
+
     Args:
         folder: The working directory of the processes.
         module: The app: a file to copy into the folder, or the name of a module that is there already.
@@ -247,6 +252,14 @@ class Site:
         self.workers: list[Worker] = []
         self.processes: list[Process] = []
         """The processes that are not in `workers`, such as schedulers."""
+        self._is_untidy = is_untidy()
+        self._world: ExitStack | None = None
+
+    def _fill_stores(self, environment: Mapping[str, str]) -> None:
+        """Set up the untidy world once. Only the variables of the first process tell which stores the test uses."""
+        if self._is_untidy and self._world is None:
+            self._world = ExitStack()
+            self._world.enter_context(untidy_stores(self.folder / f"{self.module}.py", self.app, environment))
 
     @property
     def worker(self) -> Worker:
@@ -258,12 +271,20 @@ class Site:
     ) -> Worker:
         """Start a worker, and by default wait until it is ready. The other arguments are those of `Worker`."""
         keywords.setdefault("app", self.module)
-        worker = Worker(self.folder, *options, environment={**self.environment, **(environment or {})}, **keywords)
+        environment = {**self.environment, **(environment or {})}
+        self._fill_stores(os.environ | environment)
+        if self._is_untidy:
+            if not self.workers:
+                shutil.copy(APPS / "untidy_jobs.py", self.folder)
+            options = ("--include", "untidy_jobs", *options)
+            environment["UNTIDY_QUEUES"] = ",".join(IDLE_QUEUES)
+        worker = Worker(self.folder, *options, environment=environment, **keywords)
         self.workers.append(worker)
         return worker.ready() if is_awaited else worker
 
     def start_command(self, command: str, *options: str, **environment: str) -> Process:
         """Start ``celeriac -A APP COMMAND``. Its output is appended to ``COMMAND.log``."""
+        self._fill_stores(os.environ | self.environment | environment)
         process = start_python(
             ["-m", "celeriac", "-A", self.module, command, *options],
             cwd=self.folder,
@@ -300,7 +321,7 @@ class Site:
             worker.kill_all()
 
     def close(self) -> None:
-        """Kill all processes, and close the client."""
+        """Kill all processes, close the client, and check that the neighbour's state is unchanged."""
         if "COVERAGE_RUN" in os.environ:  # a process writes its coverage data when it exits
             for worker in self.workers:
                 with suppress(subprocess.TimeoutExpired):  # a task is still running
@@ -310,6 +331,8 @@ class Site:
             process.kill()
             process.wait(10 * SCALE)
         self.app.close()
+        if self._world is not None:
+            self._world.close()
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 from collections.abc import Callable, Iterator
@@ -35,7 +36,8 @@ def folder(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.M
 @pytest.fixture
 def start(folder: Path) -> Iterator[Callable[..., Worker]]:
     """A function that starts a worker for `flows`. The workers are killed after the test."""
-    with closing(Site(folder, "flows")) as site:
+    urls = (os.environ.get("FLOWS_STORE", ""), os.environ.get("FLOWS_RESULTS", ""))
+    with closing(Site(folder, "flows", *urls)) as site:
         yield lambda *options: site.start_worker(*(options or ("-c", "2")))
 
 

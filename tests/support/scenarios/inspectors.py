@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 import redis
 
 from support.servers.redis import RedisServer
+from support.untidy.world import LEFTOVER_QUEUE
 from support.waiting import eventually
 
 FINAL = ("SUCCESS", "FAILURE", "REVOKED")
@@ -109,7 +110,8 @@ class SqliteInspector:
             return [Entry(*row) for row in rows]
 
     def counts(self) -> Counts:
-        columns = ", ".join(f"(select count(*) from {table})" for table in Counts._fields)
+        is_own = f"queue not in (select id from queue where name = '{LEFTOVER_QUEUE}')"
+        columns = ", ".join(f"(select count(*) from {table} where {is_own})" for table in Counts._fields)
         with self.look() as connection:
             return Counts(*connection.execute(f"select {columns}").fetchone())
 

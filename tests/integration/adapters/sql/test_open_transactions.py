@@ -12,8 +12,9 @@ from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.model.ports.backlog import Change
-from support.databases import UNCOMMITTED_ID, clean_url, keep_send_open, variants, working
+from support.databases import clean_url, keep_send_open, variants, working
 from support.servers.sql import sql
+from support.untidy.open_send import UNCOMMITTED_ID
 from support.waiting import WAIT_S, eventually
 
 SIZES = [30, *(pytest.param(size, marks=pytest.mark.proof) for size in (1, 3, 1001))]
