@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote
 from weakref import WeakValueDictionary
 
@@ -17,10 +17,13 @@ from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, SQL_EXTRAS, Adapter, backend_row, broker_row, find_row
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.extras import install_command
-from celeriac.model.ports import Backend, BlobStore, Broker, Clock
+from celeriac.model.ports import Backend, BlobStore, Broker, Clock, StateBackend
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.system.fork import around_fork
 from celeriac.system.interpreter import EXTRAS_WITHOUT_BUILD
+
+if TYPE_CHECKING:
+    from celeriac.adapters.base.scope import BrokerScope
 
 BROKER_GROUP = "celeriac.brokers"
 BACKEND_GROUP = "celeriac.backends"
@@ -156,6 +159,18 @@ def find_kombu_tables(url: str, options: Mapping[str, Any]) -> Broker | None:
         return tables if tables.exist() else None
     finally:
         tables.close()
+
+
+def make_scope(
+    store: StateBackend,
+    make_store: Callable[[], StateBackend],
+    make_broker: Callable[[], Broker],
+    namespace: str | None = None,
+) -> BrokerScope:
+    """Return the `BrokerScope` with these arguments. Does not connect."""
+    from celeriac.adapters.base.scope import BrokerScope  # imported lazily: a plain send needs no state
+
+    return BrokerScope(store, make_store, make_broker, namespace)
 
 
 def open_server(url: str, directory: Path, any_name: bool) -> Any:

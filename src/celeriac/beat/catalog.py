@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from celeriac.beat.renames import inherited_pauses, record_origin
 from celeriac.beat.scheduler import default_entries, send_entry
+from celeriac.beat.sharing import RunIndex
 from celeriac.beat.store import (
     LATE_S,
     PAUSED,
@@ -76,13 +77,13 @@ class Schedules:
         """Return all entries in the order of their names, including paused and invalid ones."""
         declared = self._declared()
         stored = self._inherited() | self._store.entries.read()
-        records = self._store.runs.read()
+        runs = RunIndex(self._store.runs.read())
         names = declared.keys() | {name for name, row in stored.items() if not row.is_override}
-        return [self._info(name, declared.get(name), stored.get(name), records) for name in sorted(names, key=str)]
+        return [self._info(name, declared.get(name), stored.get(name), runs) for name in sorted(names, key=str)]
 
     def get(self, name: str) -> EntryInfo:
         """Return one entry."""
-        return self._info(name, *self._find(name), None)
+        return self._info(name, *self._find(name), self._runs_of(name))
 
     def next(self, name: str, count: int = 5) -> Sequence[datetime]:
         """Return the next due times of an entry in its time zone, even if it is paused. Jitter is not included.
@@ -91,7 +92,8 @@ class Schedules:
             InvalidEntry: The entry is invalid.
         """
         entry, stored = self._find_entry(name)
-        return self._coming(entry, stored, self._store.runs.read([run_key(entry)]).get(run_key(entry)), count)
+        record = self._runs_of(name).nearest(entry, self._store.declared_by(stored))
+        return self._coming(entry, stored, record, count)
 
     def add(
         self,
@@ -200,8 +202,9 @@ class Schedules:
             InvalidEntry: The entry is invalid.
             BrokerUnavailable: The broker cannot be reached.
         """
-        entry, _ = self._find_entry(name)
-        options = tick_options(self._store, entry, new_id())
+        entry, stored = self._find_entry(name)
+        key = self._runs_of(name).nearest_key(entry, self._store.declared_by(stored))
+        options = tick_options(self._store, entry, key, new_id())
         return send_entry(self._app, entry, options, self._app.send_task)
 
     def sign(self, approve: Callable[[str, str, str | None], bool]) -> Sequence[str]:
@@ -258,6 +261,9 @@ class Schedules:
             raise _not_found(name)
         return declared, stored or self._inherited().get(name)
 
+    def _runs_of(self, name: str) -> RunIndex:
+        return RunIndex(self._store.runs.read([name]))
+
     def _inherited(self) -> dict[str, StoredEntry]:
         """Return the pauses of renamed entries, which the next scheduler that starts will store."""
         return {name: self._store.sign(name, PAUSED) for name in inherited_pauses(self._store, self._declared())}
@@ -299,7 +305,7 @@ class Schedules:
         now = self._app.times.wall()
         kept_from = self._store.kept_from(now)
         if entry.is_single and not coming_runs(entry, 0.0, kept_from, 1):
-            finished = RunRecord(now, fingerprint_of(entry, None), declared_by=None)
+            finished = RunRecord(now, fingerprint_of(entry, None), declared_by=None, is_scoped=True)
             self._store.runs.update([run_key(entry)], lambda _key, record: record or finished)
 
     def _coming(
@@ -320,9 +326,7 @@ class Schedules:
             (at for at in coming_runs(entry, cursor, cursor, 1) if max(at.timestamp(), since) < now - LATE_S), None
         )
 
-    def _info(
-        self, name: str, declared: Any, stored: StoredEntry | None, records: Mapping[str, RunRecord] | None
-    ) -> EntryInfo:
+    def _info(self, name: str, declared: Any, stored: StoredEntry | None, runs: RunIndex) -> EntryInfo:
         stored, refusal = self._store.verify(name, stored)
         if refusal is not None and declared is None:
             return EntryInfo(name, "store", None, refusal)
@@ -331,7 +335,7 @@ class Schedules:
             entry = self._entry(name, declared, stored)
         except Exception as exc:  # noqa: BLE001 - one entry must not hide the others
             return EntryInfo(name, source, None, str(exc))
-        record = (self._store.runs.read([run_key(entry)]) if records is None else records).get(run_key(entry))
+        record = runs.nearest(entry, self._store.declared_by(stored))
         try:
             coming = self._coming(entry, stored, record, 1) if entry.enabled else []
             overdue = self._overdue(entry, stored, record)

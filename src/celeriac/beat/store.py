@@ -23,6 +23,7 @@ from celeriac.core.schedule.cron import as_bits
 from celeriac.model.errors import BackendRejected, BackendUnavailable, EncodeError, ImproperlyConfigured, SignatureError
 from celeriac.model.ids import new_id
 from celeriac.model.ports import AtomicKvStore, StateBackend
+from celeriac.model.state_keys import schedule_prefix
 from celeriac.schedules import clocked, crontab, schedule, solar
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry
 from celeriac.schedules.zones import get_zone
@@ -83,6 +84,8 @@ class RunRecord(Struct, frozen=True, array_like=True, gc=False):
     count: int = 0
     last_run_at: float | None = None
     last_task_id: str | None = None
+    is_scoped: bool = False
+    """False if it dates from 0.1.0rc1, where all brokers shared it."""
 
 
 def run_key(entry: PeriodicEntry) -> str:
@@ -192,7 +195,11 @@ class ScheduleStore:
 
     def key(self, name: str) -> str:
         """Return the full key for a name."""
-        return f"beat:{self.namespace}:{name}"
+        return schedule_prefix(self.namespace) + name
+
+    def declared_by(self, stored: StoredEntry | None) -> str | None:
+        """Return `RunRecord.declared_by` for the entry that has this row, or none, in the table of entries."""
+        return (self.app.main or "") if stored is None or stored.is_override else None
 
     def announce_change(self) -> None:
         """Make the schedulers read the entries again."""

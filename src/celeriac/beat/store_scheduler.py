@@ -32,6 +32,7 @@ from celeriac.beat.scheduler import (
     logger,
     warn_of_future_run,
 )
+from celeriac.beat.sharing import RunIndex, adopt_shared_rows, is_foreign
 from celeriac.beat.store import (
     LATE_S,
     RunRecord,
@@ -41,7 +42,6 @@ from celeriac.beat.store import (
     cursor_of,
     effective_fields,
     fingerprint_of,
-    run_key,
 )
 from celeriac.beat.ticks import overlap_key, tick_id, tick_options
 from celeriac.client.protocols import TaskLike
@@ -206,6 +206,7 @@ class StoreScheduler(Scheduler):
         """Load the entries that have changed."""
         if not self._has_pruned:
             with suppress(BackendRejected, ImproperlyConfigured):  # such rows are reported where they are loaded
+                adopt_shared_rows(self.store, self._declared)
                 carry_over_pauses(self.store, self._declared)
         (version,) = self.store.kv().get_many([self.store.key("version")])
         if version != self._version or not 0 <= now - self._read_at < _REREAD_S:
@@ -265,19 +266,25 @@ class StoreScheduler(Scheduler):
         """Load the changed entries, and give those with a new schedule their starting point in the store."""
         zone = BaseSchedule(app=self.app).tz
         tasks = self.app.tasks
-        loaded = {active.key: active for name in self._changed if (active := self._load(name, zone, tasks))}
+        runs = RunIndex(self.store.runs.read(map(str, self._changed)))
+        loaded = {active.key: active for name in self._changed if (active := self._load(name, zone, tasks, runs))}
+        contested_keys: set[str] = set()
 
-        def adopt(key: str, record: RunRecord | None) -> RunRecord:
+        def adopt(key: str, record: RunRecord | None) -> RunRecord | None:
             active = loaded[key]
-            active.cursor = cursor_of(active.entry, record, active.fingerprint, active.since, now)
+            if is_foreign(record, active.declared_by):  # another app has just taken the key
+                contested_keys.add(key)
+                return record
+            previous = record or runs.nearest(active.entry, active.declared_by)
+            active.cursor = cursor_of(active.entry, previous, active.fingerprint, active.since, now)
             if record is None:
-                return RunRecord(active.cursor, active.fingerprint, active.declared_by)
+                return RunRecord(active.cursor, active.fingerprint, active.declared_by, is_scoped=True)
             return replace(record, cursor=active.cursor, fingerprint=active.fingerprint, declared_by=active.declared_by)
 
         self.store.runs.update(loaded, adopt)
         for name in self._changed:
             self._active.pop(name, None)
-        self._changed = set()
+        self._changed = {loaded.pop(key).entry.name for key in contested_keys}
         for active in loaded.values():
             self._active[active.entry.name] = active
             try:
@@ -288,7 +295,7 @@ class StoreScheduler(Scheduler):
         if len(self._checks) > 2 * len(self._active) + _BATCH_MAX:
             self._checks = sorted(check for check in self._checks if self._is_current(check.active))
 
-    def _load(self, name: str, app_zone: tzinfo, tasks: Mapping[str, TaskLike]) -> _Active | None:
+    def _load(self, name: str, app_zone: tzinfo, tasks: Mapping[str, TaskLike], runs: RunIndex) -> _Active | None:
         """Return an enabled, valid entry, or None. An invalid entry is logged."""
         try:
             stored, refusal = self.store.verify(name, self._row_of(name))
@@ -312,10 +319,10 @@ class StoreScheduler(Scheduler):
         if entry.overlap == "skip" and self.store.local_file is not None:
             text = "Periodic task %r: overlap='skip' has no effect without a state store; set state_backend"
             logger.warning(text, name, extra={"action": "beat.overlap_allowed"})
-        declared_by = (self.app.main or "") if stored is None or stored.is_override else None
+        declared_by = self.store.declared_by(stored)
         return _Active(
             entry=entry,
-            key=run_key(entry),
+            key=runs.own_key(entry, declared_by),
             zone=zone,
             fingerprint=fingerprint,
             declared_by=declared_by,
@@ -404,6 +411,9 @@ class StoreScheduler(Scheduler):
         seed = self.store.id_seed()  # not cached, so that schedulers agree again after the store was emptied
         steps = []
         for active in due:
+            if is_foreign(records.get(active.key), active.declared_by):  # the store was emptied, or 0.1.0rc1 runs too
+                self._changed.add(active.entry.name)
+                continue
             recorded = max(active.cursor, records[active.key].cursor) if active.key in records else active.cursor
             active.cursor = recorded if recorded <= now + CLOCK_SKEW_MAX_S else self._rewind(active, recorded, now)
             plan = self._plan_times if active.entry.is_predictable else self._ask
@@ -414,7 +424,7 @@ class StoreScheduler(Scheduler):
                 logger.exception(text, active.entry.name, extra={"action": "beat.entry_failed"})
                 steps.append(_Step(active, active.cursor, [], 0.0, now + _BROKEN_RETRY_S))
         exclusive = [step for step in steps if step.ids and step.active.entry.overlap == "skip"]
-        keys = [overlap_key(self.store, step.active.entry) for step in exclusive]
+        keys = [overlap_key(self.store, step.active.entry, step.active.key) for step in exclusive]
         for step, running in zip(exclusive, self.store.kv().get_many(keys) if keys else (), strict=True):
             if running is not None:
                 run_id = running.partition(b" ")[0]
@@ -459,7 +469,7 @@ class StoreScheduler(Scheduler):
         # A run can be sent again until the next one replaces it, or for as long as all missed runs are sent.
         catch_up_s = _DAY_S if entry.missed == "all" else 0
         keep_s = inf if check_at is None else 2 * (check_at - plan.cursor) + catch_up_s
-        return _Step(active, plan.cursor, [tick_id(seed, entry, at) for at in plan.due], keep_s, check_at)
+        return _Step(active, plan.cursor, [tick_id(seed, active.key, at) for at in plan.due], keep_s, check_at)
 
     def _ask(self, active: _Active, now: float, seed: str) -> _Step:
         """Plan an entry whose schedule only answers `is_due`. The id of its run derives from the previous run."""
@@ -469,14 +479,14 @@ class StoreScheduler(Scheduler):
             return _Step(active, active.cursor, [], 0.0, check_at)
         # The schedule has read the clock after `now`, and must not find the same run due again.
         ran_at = self.app.times.wall()
-        return _Step(active, ran_at, [tick_id(seed, active.entry, active.cursor)], _DAY_S, check_at)
+        return _Step(active, ran_at, [tick_id(seed, active.key, active.cursor)], _DAY_S, check_at)
 
     def _record(self, steps: Iterable[_Step], now: float) -> None:
         moved = {step.active.key: step for step in steps if step.cursor != step.active.cursor}
 
         def advance(key: str, record: RunRecord | None) -> RunRecord:
             step = moved[key]
-            record = record or RunRecord(0.0, step.active.fingerprint, step.active.declared_by)
+            record = record or RunRecord(0.0, step.active.fingerprint, step.active.declared_by, is_scoped=True)
             if record.cursor >= step.cursor:  # this scheduler has lost its lease, and another one was faster
                 return record
             if not step.ids:
@@ -509,7 +519,7 @@ class StoreScheduler(Scheduler):
     def _apply(self, step: _Step) -> None:
         entry = step.active.entry
         for task_id in step.ids:
-            options = tick_options(self.store, entry, task_id, step.keep_s, entry.jitter_s)
+            options = tick_options(self.store, entry, step.active.key, task_id, step.keep_s, entry.jitter_s)
             self._send_error = None
             # Through `apply_entry`, which subclasses and monitoring libraries wrap.
             self.apply_entry(self._as_schedule_entry(step.active, options))

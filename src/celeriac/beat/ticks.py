@@ -6,7 +6,7 @@ from datetime import timedelta
 from hashlib import blake2b
 from typing import Any
 
-from celeriac.beat.store import ScheduleStore, run_key
+from celeriac.beat.store import ScheduleStore
 from celeriac.client.options import resolve_options_by_name
 from celeriac.model.ids import new_id
 from celeriac.model.ticks import TICK_HEADER
@@ -16,27 +16,33 @@ KEEP_MIN_S = 3600
 _KEEP_MAX_S = 7 * 86400
 
 
-def tick_id(seed: str, entry: PeriodicEntry, due_at: float) -> str:
+def tick_id(seed: str, run_key: str, due_at: float) -> str:
     """Return the task id of a run: a version 7 UUID that starts with `due_at`. `seed` is `ScheduleStore.id_seed`."""
-    text = f"{seed}\n{run_key(entry)}\n{due_at:.6f}"
+    text = f"{seed}\n{run_key}\n{due_at:.6f}"
     digits = blake2b(text.encode("utf-8", "surrogatepass"), digest_size=9).hexdigest()
     time = f"{max(int(due_at * 1000), 0):012x}"
     return f"{time[:8]}-{time[8:]}-7{digits[:3]}-8{digits[3:6]}-{digits[6:]}"
 
 
-def overlap_key(store: ScheduleStore, entry: PeriodicEntry) -> str:
+def overlap_key(store: ScheduleStore, entry: PeriodicEntry, run_key: str) -> str:
     """Return the key that a worker holds while it runs the entry's task, or "" if runs may overlap."""
-    return store.key(f"running:{run_key(entry)}") if entry.overlap == "skip" else ""
+    return store.key(f"running:{run_key}") if entry.overlap == "skip" else ""
 
 
 def tick_options(
-    store: ScheduleStore, entry: PeriodicEntry, task_id: str, keep_s: float = KEEP_MIN_S, jitter_s: float = 0.0
+    store: ScheduleStore,
+    entry: PeriodicEntry,
+    run_key: str,
+    task_id: str,
+    keep_s: float = KEEP_MIN_S,
+    jitter_s: float = 0.0,
 ) -> dict[str, Any]:
     """Return the options of `apply_async` for one run.
 
     Args:
         store: The app's schedule store.
         entry: The entry.
+        run_key: The key of its record of runs.
         task_id: The id of the run.
         keep_s: For how many seconds a scheduler might send this run again.
         jitter_s: The longest added delay in seconds. The delay derives from the id, so all copies have the same.
@@ -46,7 +52,7 @@ def tick_options(
         "id": task_id,
         "copy": new_id(),
         "keep_s": int(min(max(keep_s, KEEP_MIN_S), _KEEP_MAX_S)),
-        "overlap_key": overlap_key(store, entry),
+        "overlap_key": overlap_key(store, entry, run_key),
     }
     options["headers"] = {**(options.get("headers") or {}), "periodic_task_name": entry.name, TICK_HEADER: mark}
     if jitter_s and options.get("eta") is None:

@@ -20,7 +20,7 @@ from celeriac.cli.invocation import Invocation, import_app, load_tasks
 from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
 from celeriac.pools.hosts import Sockets
 from celeriac.runtime.known_servers import map_known_servers
-from celeriac.runtime.patching import patch_suspended
+from celeriac.runtime.patching import suspend_patch
 from celeriac.settings.serializers import key_ring_names
 from celeriac.system.channels import open_socket
 from celeriac.system.processes import ignore_signal, kill_group_with_writer, parent_descriptor, run_and_exit
@@ -81,8 +81,9 @@ def _run() -> int:
             app = _import_app(launch)
         if files is None:
             worker = _make_worker(app, launch, *descriptors)
-            with patch_suspended(launch.config.green_pool):
-                return node_main(worker, app.load_tasks(), channel.detach(), launch.parent_pid)
+            # For good: a thread that ended under the patch would have another identifier than it began with.
+            suspend_patch(launch.config.green_pool)
+            return node_main(worker, app.load_tasks(), channel.detach(), launch.parent_pid)
     except (CommandError, CeleriacError) as exc:
         (exc if isinstance(exc, CommandError) else to_command_error(exc)).show()
         return EXIT_FATAL

@@ -235,7 +235,7 @@ def can_roll_back(task: TaskLike, transactions: ImplicitTransactions) -> bool:
     if task.resolved().always_eager or task.policy.debounce is not None:
         return False
     needed_by = f"option unique_for of task {task.name}"
-    return task.policy.unique is None or transactions.includes(task.app.state_store.open(needed_by))
+    return task.policy.unique is None or transactions.includes(task.app.state_store.open(needed_by).unscoped())
 
 
 def record_child(result: object, resolved: ResolvedOptions, options: Mapping[str, Any]) -> None:

@@ -6,7 +6,8 @@
 | ``limit:node:ID`` | Exists while the node's lease lasts. Its places count only that long. |
 | ``limit:overrides:SHARD:NAME`` | What operators have set, by digest. The shard is the digest's first two digits. That for all keys has an empty digest. |
 | ``limit:changes`` | The latest overrides that were changed, for the nodes whose tasks wait. |
-| ``limit:paused`` | The names of the paused tasks. |
+| ``paused-tasks`` | The names of the paused tasks. |
+| ``limit:paused`` | Those that 0.1.0rc1 has paused. They stay paused on all brokers until they are resumed. |
 | ``limit:keys:NAME`` | The keys that were used last. A key-value store cannot list them. |
 """
 
@@ -36,7 +37,8 @@ T = TypeVar("T")
 RECENT_KEYS_MAX = 100
 _RECENT_KEEP_S = 86400.0
 _CHANGES_KEY = "limit:changes"
-_PAUSED_KEY = "limit:paused"
+_PAUSED_KEY = "paused-tasks"
+_PAUSED_KEYS = (_PAUSED_KEY, "limit:paused")
 _CHANGES_MAX = 100
 _SHARDS = tuple(f"{number:02x}" for number in range(256))
 """A request reads only one of them, so a limit can have an override for each of many thousand customers."""
@@ -207,11 +209,15 @@ class LimitTable:
 
     def paused_tasks(self) -> frozenset[str]:
         """Return the names of the paused tasks."""
-        return _decode(self._kv.get_many([_PAUSED_KEY])[0], frozenset[str], frozenset())
+        return frozenset(task for data in self._kv.get_many(_PAUSED_KEYS) for task in _decode(data, list[str], []))
 
     def set_paused(self, task: str, *, is_paused: bool) -> None:
         """Add a task to `paused_tasks`, or remove it."""
-        self._update(_PAUSED_KEY, set[str], set(), lambda known: known | {task} if is_paused else known - {task}, None)
+        if is_paused:
+            self._update(_PAUSED_KEY, set[str], set(), lambda tasks: tasks | {task}, keep_s=None)
+            return
+        for key in _PAUSED_KEYS:
+            self._update(key, set[str], set(), lambda tasks: tasks - {task}, keep_s=None)
 
     # Keys
 

@@ -96,6 +96,14 @@ class WorkerRegistry:
         """Return the records that have not expired, sorted by name."""
         return self._records(_names(self._store.get_many([_NAMES_KEY])[0]))
 
+    def read_all(self) -> list[WorkerRecord]:
+        """Return the records of the workers on all brokers, if the store can list its keys, which is slow."""
+        store = self._store.unscoped()
+        try:
+            return _read_records(store, list(store.scan(_key(""))))
+        except NotImplementedError:
+            return self.read()
+
     def write(self, record: WorkerRecord) -> None:
         """Write this worker's record: in one step, unless it is new or was removed meanwhile."""
         key = _key(record.name)
@@ -115,11 +123,7 @@ class WorkerRegistry:
         self._update_names(set())
 
     def _records(self, names: list[str]) -> list[WorkerRecord]:
-        found = []
-        for value in self._store.get_many([_key(name) for name in names]) if names else ():
-            with suppress(msgspec.MsgspecError):  # overwritten; its worker writes it again
-                found += [msgspec.json.decode(value, type=WorkerRecord)] if value else []
-        return found
+        return _read_records(self._store, [_key(name) for name in names])
 
     def _update_names(self, added: set[str]) -> bool:
         """Add names and drop those without a record. Return False if other workers kept changing the list."""
@@ -129,6 +133,14 @@ class WorkerRegistry:
             if self._store.compare_and_set(_NAMES_KEY, old, msgspec.json.encode(names) if names else None, None):
                 return True
         return False
+
+
+def _read_records(store: AtomicKvStore, keys: list[str]) -> list[WorkerRecord]:
+    records = []
+    for value in store.get_many(keys) if keys else ():
+        with suppress(msgspec.MsgspecError):  # overwritten; its worker writes it again
+            records += [msgspec.json.decode(value, type=WorkerRecord)] if value else []
+    return records
 
 
 def _key(name: str) -> str:

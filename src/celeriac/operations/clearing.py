@@ -71,5 +71,5 @@ def _left_by_all(store: str, inventories: dict[str, Inventory]) -> list[str]:
 
 
 def _renewals(stores: list[StateBackend]) -> set[tuple[str, float]]:
-    records = (record for store in stores for record in WorkerRegistry(store.kv).read())
+    records = (record for store in stores for record in WorkerRegistry(store.kv).read_all())
     return {(record.name, record.seen_at) for record in records if not record.has_stopped}

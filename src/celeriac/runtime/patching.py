@@ -148,14 +148,21 @@ def patch_late(pool: str | None) -> None:
         )
 
 
+def suspend_patch(pool: str | None) -> bool:
+    """Restore the standard library, and return whether it was patched. None does nothing."""
+    if pool is None or not is_patched(pool):
+        return False
+    _inactive.extend(map(_replace, _originals(pool)))
+    _register_main_thread()
+    return True
+
+
 @contextmanager
 def patch_suspended(pool: str | None) -> Iterator[None]:
     """Restore the standard library for the duration of the block, and for processes forked in it. None does nothing."""
-    if pool is None or not is_patched(pool):
+    if not suspend_patch(pool):
         yield
         return
-    _inactive.extend(map(_replace, _originals(pool)))
-    _register_main_thread()
     try:
         yield
     finally:

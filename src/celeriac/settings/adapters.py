@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any, NamedTuple, TypeGuard
 
 from celeriac.adapters.registry import (
     can_keep_results,
     load_broker_class,
+    make_scope,
     open_backend_class,
     open_broker_class,
     validate_broker_url,
@@ -19,6 +21,7 @@ from celeriac.model.entities import Entities, Exchange, Queue, queue_of
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.failures import FailureLimits
 from celeriac.model.ports import Backend, Broker, ImplicitTransactions, StateBackend
+from celeriac.model.state_keys import schedule_prefix
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.settings import Settings
@@ -354,9 +357,22 @@ def make_state(conf: Settings) -> StateBackend | None:
 def make_state_store(conf: Settings, needed_by: str) -> StateBackend:
     """Return a new, unopened store: `state_backend`, else the result backend, else the broker's own store.
 
+    Its `kv` has the scope of the app's broker.
+
     Raises:
         ImproperlyConfigured: None of them is suitable. The message starts with `needed_by`.
     """
+    make_unscoped = partial(make_unscoped_state_store, conf, needed_by)
+    store = make_unscoped()
+    only_writes = not (conf["broker_read_url"] or conf["broker_url"])
+    scope = make_scope(store, make_unscoped, partial(make_broker, conf, only_writes), conf["state_namespace"])
+    schedule_prefixes = [] if conf["beat_namespace"] else [schedule_prefix(conf["task_default_queue"])]
+    store.kv = scope.make_kv(schedule_prefixes)
+    return store
+
+
+def make_unscoped_state_store(conf: Settings, needed_by: str) -> StateBackend:
+    """Do as `make_state_store`, but leave the keys as they are stored."""
     store: Backend | None = make_state(conf)
     url = broker_url(conf)
     if store is None and conf["state_backend"] is None and can_keep_results(url):

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.beat.store import ScheduleStore
+from celeriac.beat.store import ScheduleStore, run_key
 from celeriac.beat.ticks import overlap_key
 from celeriac.exceptions import TaskRevokedError
 from celeriac.worker.child.ticks import OVERLAP_LEASE_S
@@ -131,7 +131,7 @@ def test_a_killed_run_frees_its_overlap_key_although_its_message_is_never_run_ag
     schedules, store = here.app.schedules, here.app.state_store.open("test")
     worker = here.start_worker("-c", "1", "--grace", "0")
     entry = schedules.add("hold", "hold", 60, args=["hold"], overlap="skip", enabled=False)
-    key = overlap_key(ScheduleStore(here.app), entry.entry)
+    key = overlap_key(ScheduleStore(here.app), entry.entry, run_key(entry.entry))
     schedules.trigger("hold")
     eventually(lambda: here.lines("hold"))
     here.app.producer.broker().admin.pause("celery", True)
@@ -175,7 +175,7 @@ def test_the_overlap_key_of_a_run_whose_process_is_blocked_is_renewed(site):
     eventually(lambda: here.lines("hold"))
     os.kill(int(here.lines("pids")[0]), signal.SIGSTOP)
     time.sleep(OVERLAP_LEASE_S + 1)
-    assert store.get_many([overlap_key(ScheduleStore(here.app), entry.entry)]) != [None]
+    assert store.get_many([overlap_key(ScheduleStore(here.app), entry.entry, run_key(entry.entry))]) != [None]
     worker.kill_all()
 
 

@@ -24,6 +24,8 @@ def marker_exchange(token: str) -> str:
 class AmqpMarkers(Markers):
     """The markers in the virtual host of a connection."""
 
+    key_prefix = "amqp"
+
     def __init__(self, connection: SharedAmqpConnection) -> None:
         self._connection = connection
         self.scope = f"/{connection.address.vhost}"

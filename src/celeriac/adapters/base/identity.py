@@ -73,6 +73,7 @@ class _Resolution(NamedTuple):
     names: tuple[str, ...]
     registry: bytes | None
     epoch: int
+    marker: str = ""
 
 
 class BrokerIdentity:
@@ -112,6 +113,10 @@ class BrokerIdentity:
             self._recheck_at = time.monotonic() + RECHECK_S
         self._resolution = resolution
         return resolution.names
+
+    def marker(self) -> str:
+        """Return the token of the marker that the last call of `names` has found, or ""."""
+        return "" if self._resolution is None else self._resolution.marker
 
     def forget(self) -> None:
         """Resolve the identity anew at the next use."""
@@ -153,7 +158,7 @@ class BrokerIdentity:
                 self._warnings.add(warning)
                 text = "The broker %s has the identity %r: %s"
                 log.warning(text, address, update.names[0], warning, extra={"action": "broker_identity"})
-            return _Resolution(update.names, registry, epoch)
+            return _Resolution(update.names, registry, epoch, record.marker)
         raise StoreUnavailable(f"other processes keep changing the key {self._key(markers)} of the state store")
 
     def _key(self, markers: Markers) -> str:
@@ -192,10 +197,10 @@ def _recognize(markers: Markers, records: Sequence[BrokerRecord], address: str, 
         if record.marker and record is at_address:
             warning = _MARKER_LOST
         elif record.marker:
-            record = BrokerRecord((f"{_digest(address)}~{name}",))
+            record = BrokerRecord((f"{short_digest(address)}~{name}",))
             warning = _NAME_TAKEN.format(name=name)
         # Not random, so that a store that is often emptied does not fill the broker with markers.
-        marker = record.marker or _digest(f"{address} {record.names[0]}")
+        marker = record.marker or short_digest(f"{address} {record.names[0]}")
         markers.add(marker)
         # A node may have learned of another process's marker only now.
         return find_by_marker() or replace(record, marker=marker), warning
@@ -233,5 +238,6 @@ def _first(records: Sequence[BrokerRecord], matches: Callable[[BrokerRecord], bo
     return next(filter(matches, records), None)
 
 
-def _digest(text: str) -> str:
+def short_digest(text: str) -> str:
+    """Return twelve hexadecimal digits that stand for a name or an address in a key."""
     return blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest()

@@ -21,8 +21,9 @@ from celeriac.cli.output.text import counted
 from celeriac.control.move_marks import refuse_marked
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.operations.move.copying import Tally
+from celeriac.operations.move.handover import hand_over_state
 from celeriac.operations.move.run import MoveRefused, StoreMove, Survey, unmark
-from celeriac.operations.move.stores import can_move, name_of
+from celeriac.operations.move.stores import can_move, has_kombu_tables, name_of
 
 _EPILOG = """
 \b
@@ -158,6 +159,10 @@ def _listed(tallies: Mapping[str, Tally]) -> str:
 
 
 def _move_messages(app: Celeriac, source: str, destination: str, **params: Any) -> int:
+    is_selection = any(params[name] is not None for name in ("queues", "tasks", "limit"))
+    # Celery's tables are no broker of ours, so they have no state.
+    if params["ack_messages"] and not is_selection and not has_kombu_tables(app.conf, source):
+        _hand_over(app, source, destination)
     state = migrate_tasks(source, destination, app=app, **params)
     if source != destination:
         click.echo("Only messages were migrated. Any results, state and dead letters stay where they are.", err=True)
@@ -167,6 +172,12 @@ def _move_messages(app: Celeriac, source: str, destination: str, **params: Any) 
         text = f"Delayed messages left in the source: {state.delayed:,}. Add -F to move each one when it is due."
         click.echo(text, err=True)
     return 0
+
+
+def _hand_over(app: Celeriac, source: str, destination: str) -> None:
+    if identity := hand_over_state(app.conf, source, destination, is_whole=False):
+        text = "The destination keeps its own periodic and paused tasks. For those of the source, set state_namespace"
+        click.echo(f"{text} to {identity!r}.", err=True)
 
 
 def _show(state: MigrationState, body: Body, _message: QueuedMessage) -> None:

@@ -18,6 +18,8 @@ class Markers(ABC):
 
     scope = ""
     """An ending of `Broker.default_identity` that is equal in all processes, such as a virtual host. May be empty."""
+    key_prefix = "broker"
+    """The first part of the keys under which a state store knows brokers of this kind."""
 
     @abstractmethod
     def has(self, token: str) -> bool:

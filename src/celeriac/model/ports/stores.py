@@ -138,6 +138,10 @@ class AtomicKvStore(KvStore):
                 self.set(*other)
         return is_replaced
 
+    def unscoped(self) -> AtomicKvStore:
+        """Return the keys of all brokers, if this object shows only those of one. Adapters do not override it."""
+        return self
+
 
 class SortedStore(ABC):
     """The part `Backend.sorted`: entries in the bytewise order of their keys. Thread-safe.

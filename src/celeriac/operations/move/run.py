@@ -20,6 +20,7 @@ from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.ports.transfer import Role, StoredKey
 from celeriac.operations.move import contents
 from celeriac.operations.move.copying import Tally, copy_missing, differences
+from celeriac.operations.move.handover import hand_over_state
 from celeriac.operations.move.stores import Stores, answering_workers, app_stores, has_scheduler, name_of
 from celeriac.settings.adapters import worker_lease_s
 
@@ -186,6 +187,8 @@ class StoreMove:
         left = self.survey()
         # Otherwise a late message may have been copied without its state.
         if self.is_complete or not (left.missing or left.conflicts):
+            if self.source.broker is not None:
+                hand_over_state(self._app.conf, self.source.broker_url, self.destination.broker_url, is_whole=True)
             record = replace(self._mark, is_on_source=False, is_complete=True)
             write_mark(self.destination.transfers[:1], record, self._record_key)
             write_mark(self.destination.transfers, None)
@@ -218,7 +221,7 @@ def _calls_in(stores: Stores) -> Iterator[str]:
 
 def _users_of(store: StateBackend) -> set[str]:
     since_at = time.time() - LOST_S
-    users = {record.name for record in WorkerRegistry(store.kv).read() if record.is_alive(since_at)}
+    users = {record.name for record in WorkerRegistry(store.kv).read_all() if record.is_alive(since_at)}
     with suppress(NotImplementedError):  # such a store is not being moved, and what its scheduler sends is listed
         if has_scheduler(store):
             users.add("a scheduler")

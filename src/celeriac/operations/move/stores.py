@@ -26,9 +26,14 @@ _PING_S = 1.0
 
 def can_move(conf: Settings, source: str, destination: str) -> bool:
     """Return whether more than messages can be moved between two URLs."""
-    options = {"base_dir": conf.resolve_path(), **conf["broker_transport_options"]}
     are_movable = all(backend_row(url).name in _MOVABLE for url in (source, destination))
-    return are_movable and find_kombu_tables(source, options) is None
+    return are_movable and not has_kombu_tables(conf, source)
+
+
+def has_kombu_tables(conf: Settings, url: str) -> bool:
+    """Return whether a URL leads to the tables of Celery's SQLAlchemy transport."""
+    options = {"base_dir": conf.resolve_path(), **conf["broker_transport_options"]}
+    return find_kombu_tables(url, options) is not None
 
 
 def name_of(store: Broker | Backend) -> str:
@@ -72,8 +77,8 @@ class Stores:
         file = database_file(url, conf.resolve_path())
         if must_exist and file is not None and not Path(file).exists():
             raise ImproperlyConfigured(f"there is no file {file}; check the URL")
-        broker_url = _RESULTS_SCHEME.sub("", url)
-        self.broker = make_broker(conf, url=broker_url) if broker_row(broker_url).name else None
+        self.broker_url = _RESULTS_SCHEME.sub("", url)
+        self.broker = make_broker(conf, url=self.broker_url) if broker_row(self.broker_url).name else None
         """None for a URL that can hold only results."""
         self.backends: list[StateBackend] = []
         """The result store, and then the other stores of keys. Their options may give them other prefixes or schemas."""

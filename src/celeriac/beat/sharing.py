@@ -1,0 +1,84 @@
+"""The records of runs where several apps declare one entry (ADR 84).
+
+The first app has the record under the entry's `run_key`, as in 0.1.0rc1. Each further app has one whose key ends with its
+name. The ids of runs and the lock against overlaps derive from that key. A stored entry has one record for all apps.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Mapping
+
+from celeriac.beat.store import BucketTable, RunRecord, ScheduleStore, StoredEntry, run_key
+from celeriac.schedules.entries import PeriodicEntry
+
+log = logging.getLogger("celeriac.beat")
+
+_APP_SEPARATOR = "\n\n"
+
+
+class RunIndex:
+    """Rows of the table of runs, by entry.
+
+    The argument `declared_by` of its methods is as in `RunRecord`.
+    """
+
+    def __init__(self, records: Mapping[str, RunRecord]) -> None:
+        self._records = records
+        self._further_keys: dict[str, list[str]] = {}
+        for key in records:
+            first_key, separator, _ = key.partition(_APP_SEPARATOR)
+            if separator:
+                self._further_keys.setdefault(first_key, []).append(key)
+
+    def own_key(self, entry: PeriodicEntry, declared_by: str | None) -> str:
+        """Return the key under which an app records the runs of an entry."""
+        first_key = run_key(entry)
+        if declared_by is None:
+            return first_key
+        further_key = f"{first_key}{_APP_SEPARATOR}{declared_by}"
+        if further_key in self._records or is_foreign(self._records.get(first_key), declared_by):
+            return further_key
+        return first_key
+
+    def nearest_key(self, entry: PeriodicEntry, declared_by: str | None) -> str:
+        """Return `own_key` or, if only other apps have a record, the key of the one that is furthest ahead.
+
+        The app may have been renamed, or may be a client of the app that runs the scheduler.
+        """
+        own_key = self.own_key(entry, declared_by)
+        if own_key in self._records:
+            return own_key
+        keys = (run_key(entry), *self._further_keys.get(run_key(entry), ()))
+        cursors = {key: self._records[key].cursor for key in keys if key in self._records}
+        return max(cursors, key=cursors.__getitem__, default=own_key)
+
+    def nearest(self, entry: PeriodicEntry, declared_by: str | None) -> RunRecord | None:
+        """Return the record under `nearest_key`."""
+        return self._records.get(self.nearest_key(entry, declared_by))
+
+
+def is_foreign(record: RunRecord | None, declared_by: str | None) -> bool:
+    """Return whether a record is that of another app which declares the same entry."""
+    if record is None or record.declared_by is None or declared_by is None:
+        return False
+    return record.declared_by != declared_by
+
+
+def adopt_shared_rows(store: ScheduleStore, names: Collection[str]) -> None:
+    """Give a broker without records those of 0.1.0rc1 for the declared entries, with their pauses and edits.
+
+    That version kept one table for all brokers, which has gone to the first. Raises the errors of the store.
+    """
+    if any(store.runs.read_buckets().values()):
+        return
+    shared_runs = BucketTable(store.kv().unscoped, store.key("runs:"), RunRecord).read()
+    shared_entries = BucketTable(store.kv().unscoped, store.key("entries:"), StoredEntry).read()
+    records = {key: row for key, row in shared_runs.items() if not row.is_scoped and key.partition("\n")[0] in names}
+    adopted_names = {key.partition("\n")[0] for key in records}
+    changes = {name: row for name, row in shared_entries.items() if row.is_override and name in adopted_names}
+    store.entries.update(changes, lambda name, row: row or changes[name])
+    store.runs.update(records, lambda key, row: row or records[key])
+    for name in sorted(name for name, row in changes.items() if not row.changes_nothing):
+        text = "Periodic task %r keeps the changes that it shared with another broker; `schedule remove` undoes them"
+        log.warning(text, name, extra={"action": "beat.adopted"})

@@ -1,0 +1,347 @@
+"""Which apps in one state store share which state."""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+import time
+from contextlib import ExitStack, closing
+from datetime import datetime, timezone
+from itertools import count
+
+import pytest
+from msgspec.structs import replace
+
+from celeriac import Celeriac
+from celeriac.adapters.base import scope
+from celeriac.beat import StoreScheduler
+from celeriac.cli import main
+from celeriac.client.debounce import successor_of
+from celeriac.control.limit_table import LimitTable, Override
+from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
+from celeriac.model.clock import ManualClock
+from celeriac.model.errors import BackendUnavailable
+from celeriac.model.state_keys import KEY_FAMILIES
+from celeriac.model.ticks import TICK_HEADER
+from celeriac.operations.idempotency import KeyedCall
+from celeriac.signals import after_task_publish
+from support.paths import ROOT
+
+MINUTE_S = 60
+
+
+class Clock(ManualClock):
+    @staticmethod
+    def placed(options):
+        return options
+
+
+class World:
+    """Apps of one code base on one clock, and the headers of what they have sent."""
+
+    def __init__(self, request, stack):
+        self._fixture = request.getfixturevalue
+        self._stack = stack
+        self._numbers = count(1)
+        self.clock = Clock(int(time.time()))
+        self.sent = []
+        self.store = self.url()
+
+    def url(self, kind="sqlite"):
+        if kind == "sqlite":
+            return f"sqlite:///{self._fixture('tmp_path')}/{next(self._numbers)}.db"
+        if kind == "redis":
+            return f"{self._fixture('redis_url').rpartition('/')[0]}/{next(self._numbers)}"
+        if kind == "postgres":
+            return self._fixture("postgres_server").new_database()
+        vhost = self._fixture("rabbit_server").make_vhost()
+        self._stack.callback(vhost.drop)
+        return vhost.url()
+
+    def app(self, broker, name="shop", **settings):
+        app = Celeriac(name, broker=broker, backend=self.store, set_as_current=False, **settings)
+        app.times = self.clock
+        app.task(name="plain", shared=False)(lambda: None)
+        app.task(name="unique", unique_for=3600, shared=False)(lambda: None)
+        app.task(name="debounced", debounce=60, shared=False)(lambda: None)
+        app.conf.beat_schedule = {"invoice": {"task": "plain", "schedule": MINUTE_S, "overlap": "skip"}}
+        return self._stack.enter_context(app)
+
+    def published(self, headers, **_):
+        self.sent.append(headers)
+
+    def run(self, minutes, *apps):
+        """Run a scheduler for each app, and return the headers of what they send."""
+        self.sent = []
+        schedulers = [StoreScheduler(app) for app in apps]
+        for wait_s in (0, *[MINUTE_S] * minutes):
+            self.clock.advance(wait_s)
+            for scheduler in schedulers:
+                scheduler.tick()
+        for scheduler in schedulers:
+            scheduler.close()
+        return self.sent
+
+    def shared(self, one, other):
+        """Return the kinds of state that two apps share."""
+        runs = list(self.run(2, one, other))
+        assert len({run["id"] for run in runs}) == len(runs)
+        assert len(runs) in {2, 4}
+        one.schedules.add("stored", "plain", 3600)
+        LimitTable(kv(one)).set_paused("plain", is_paused=True)
+        LimitTable(kv(one)).change_override("provider", "ab", lambda _: Override(rate="1/s"))
+        WorkerRegistry(kv(one)).write(WorkerRecord("worker", (), time.time()))
+        KeyedCall(one.tasks["plain"], (), "caller", "key", 60).begin()
+        debounced = one.tasks["debounced"].delay()
+        other.tasks["debounced"].delay()
+        verdicts = {
+            "runs": len(runs) == 2,
+            "entries": "stored" in entry_names(other),
+            "pauses": LimitTable(kv(other)).paused_tasks(),
+            "limits": LimitTable(kv(other)).key_overrides("provider"),
+            "workers": WorkerRegistry(kv(other)).read(),
+            "idempotency": KeyedCall(other.tasks["plain"], (), "caller", "key", 60).begin() != "unsent",
+            "debounce": successor_of(one, debounced.id),
+            "unique": one.tasks["unique"].delay().id == other.tasks["unique"].delay().id,
+        }
+        assert not without_family(kv(one).scan(""))
+        return {kind for kind, is_shared in verdicts.items() if is_shared}
+
+
+EVERYTHING = {"runs", "entries", "pauses", "limits", "workers", "idempotency", "debounce", "unique"}
+
+
+@pytest.fixture
+def world(request):
+    with ExitStack() as stack:
+        world = World(request, stack)
+        after_task_publish.connect(world.published)
+        stack.callback(after_task_publish.disconnect, world.published)
+        yield world
+
+
+def kv(app):
+    return app.state_store.open("test")
+
+
+def entry_names(app):
+    return {info.name for info in app.schedules.list()}
+
+
+def without_family(keys):
+    return [key for key in keys if not key.startswith(tuple(KEY_FAMILIES))]
+
+
+def respelled(url):
+    assert "127.0.0.1" in url
+    return url.replace("127.0.0.1", "localhost")
+
+
+def as_in_rc1(app):
+    """Remove from the store what 0.1.0rc1 did not write."""
+    runs = StoreScheduler(app).store.runs
+    runs.update(runs.read(), lambda _, record: replace(record, is_scoped=False))
+    kv(app).delete_many(list(kv(app).scan("scope:")))
+    app.close()
+
+
+@pytest.mark.parametrize(
+    ("store", "brokers"),
+    [
+        ("sqlite", ("sqlite", "sqlite")),
+        ("redis", ("redis", "redis")),
+        ("redis", ("store", "redis")),
+        ("redis", ("redis", "store")),
+        ("postgres", ("store", "sqlite")),
+        pytest.param("redis", ("rabbit", "rabbit"), marks=pytest.mark.proof),
+    ],
+    ids=str,
+)
+def test_apps_on_different_brokers_share_only_limits(world, store, brokers):
+    world.store = world.url(store)
+    apps = [world.app(world.store if kind == "store" else world.url(kind)) for kind in brokers]
+    assert world.shared(*apps) == {"limits"}
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("kind", ["store", "redis", pytest.param("rabbit", marks=pytest.mark.proof)])
+def test_one_broker_under_two_host_names_shares_everything(world, kind, order, is_first):
+    world.store = world.url("redis")
+    if not is_first:
+        world.shared(world.app(world.url()), world.app(world.url()))
+    url = world.store if kind == "store" else world.url(kind)
+    apps = [world.app(url), world.app(respelled(url))]
+    assert world.shared(*apps[::order]) == EVERYTHING
+
+
+@pytest.mark.parametrize(
+    ("is_one_broker", "one", "other", "shared"),
+    [
+        (True, {}, {"name": "billing"}, EVERYTHING - {"runs", "idempotency"}),
+        (True, {}, {"task_default_queue": "billing"}, EVERYTHING - {"runs", "entries"}),
+        (True, {"state_namespace": "north"}, {"state_namespace": "south"}, {"limits"}),
+        (False, {"state_namespace": "both"}, {"state_namespace": "both"}, EVERYTHING),
+        (False, {"beat_namespace": "celery"}, {"beat_namespace": "celery"}, {"limits", "runs", "entries"}),
+    ],
+)
+def test_names_and_settings(world, is_one_broker, one, other, shared):
+    url = world.url()
+    assert world.shared(world.app(url, **one), world.app(url if is_one_broker else world.url(), **other)) == shared
+
+
+def test_a_replica_that_takes_over_has_the_state(world):
+    primary = world.url()
+    replica = world.url()
+    with world.app(primary) as app:
+        app.schedules.add("stored", "plain", 60)
+    shutil.copy(primary.removeprefix("sqlite:///"), replica.removeprefix("sqlite:///"))
+    assert "stored" in entry_names(world.app(replica))
+
+
+def test_only_a_new_url_needs_the_broker(world, make_redis):
+    server = make_redis()
+    world.app(server.url()).schedules.add("stored", "plain", 60)
+    server.kill()
+    assert "stored" in entry_names(world.app(server.url()))
+    with pytest.raises(BackendUnavailable, match="does not know the broker"):
+        entry_names(world.app(respelled(server.url())))
+
+
+def test_the_warning_about_a_new_broker_names_the_setting_that_takes_over(world, caplog):
+    world.app(world.url()).schedules.add("stored", "plain", 60)
+    url = world.url()
+    assert "stored" not in entry_names(world.app(url))
+    (warning,) = (record for record in caplog.records if "set state_namespace" in record.getMessage())
+    assert "stored" in entry_names(world.app(url, state_namespace=warning.args[-1]))
+
+
+def test_processes_agree_again_after_the_store_was_emptied(world, monkeypatch):
+    monkeypatch.setattr(scope, "RECHECK_S", 0.0)
+    north = world.app(world.url())
+    south = world.app(world.url())
+    world.shared(north, south)
+    kv(north).unscoped().delete_many(list(kv(north).scan("")))
+    assert world.shared(world.app(south.conf.broker_url), south) == EVERYTHING
+    assert "stored" not in entry_names(north)
+
+
+@pytest.mark.parametrize(
+    ("source", "destination", "options", "is_kept"),
+    [
+        ("broker", "new", [], True),
+        ("broker", "new", ["-a"], True),
+        ("broker", "store", [], True),
+        ("store", "new", ["-a"], True),
+        ("broker", "new", ["-a", "-Q", "mail"], False),
+        ("broker", "new", ["--messages-only"], False),
+    ],
+)
+def test_the_state_follows_a_broker_that_is_migrated(world, source, destination, options, is_kept):
+    old = world.store if source == "store" else world.url()
+    new = world.store if destination == "store" else world.url()
+    app = world.app(old)
+    app.schedules.add("stored", "plain", 60)
+    assert main(["migrate", "-t", "0", *options, old, new], app=app) == 0
+    assert ("stored" in entry_names(world.app(new))) == is_kept
+
+
+def test_a_migrated_state_store_keeps_its_sites_apart(world):
+    south = world.url()
+    world.app(south).schedules.add("south", "plain", 60)
+    north = world.app(world.store)
+    north.schedules.add("north", "plain", 60)
+    world.store = world.url()
+    assert main(["migrate", north.conf.broker_url, world.store], app=north) == 0
+    assert entry_names(world.app(world.store)) == {"invoice", "north"}
+    assert entry_names(world.app(south)) == {"invoice", "south"}
+
+
+def test_a_state_store_is_not_migrated_under_the_workers_of_another_site(world, capsys):
+    north = world.app(world.store)
+    north.tasks["unique"].delay()
+    WorkerRegistry(kv(world.app(world.url()))).write(WorkerRecord("south@host", (), time.time()))
+    assert main(["migrate", world.store, world.url()], app=north) == 1
+    assert "south@host" in capsys.readouterr().err
+
+
+def test_a_renamed_app_continues_its_schedules(world):
+    once = {"task": "plain", "schedule": datetime.fromtimestamp(world.clock.wall() + 1, timezone.utc)}
+    world.app(world.store).schedules.add("stored", "plain", MINUTE_S)
+    names = []
+    for name in ("shop", "store", "market"):
+        app = world.app(world.store, name)
+        app.conf.beat_schedule = {"once": once, "slow": {"task": "plain", "schedule": 3 * MINUTE_S}}
+        names += [run["periodic_task_name"] for run in world.run(2, app)]
+    assert sorted(names) == ["once"] + ["slow"] * 2 + ["stored"] * 6
+
+
+def test_differently_named_apps_have_their_own_locks_and_send_a_stored_entry_once(world):
+    apps = [world.app(world.store, name) for name in ("shop", "billing")]
+    apps[0].schedules.add("stored", "plain", MINUTE_S, overlap="skip")
+    runs = world.run(1, *apps)
+    assert sorted(run["periodic_task_name"] for run in runs) == ["invoice", "invoice", "stored"]
+    assert len({run[TICK_HEADER]["overlap_key"] for run in runs}) == 3
+
+
+def test_schedulers_stay_redundant_while_a_deploy_changes_an_entry(world):
+    old = world.app(world.store)
+    new = world.app(world.store)
+    new.conf.beat_schedule = {"invoice": {"task": "plain", "schedule": 2 * MINUTE_S, "options": {"priority": 1}}}
+    assert len(world.run(4, old, new)) == 4
+
+
+def test_a_console_with_another_name_sees_triggers_and_pauses_the_runs(world):
+    shop = world.app(world.store)
+    console = world.app(world.store, "console")
+    (run,) = world.run(1, shop)
+    assert console.schedules.get("invoice").last_task_id == run["id"]
+    console.schedules.trigger("invoice")
+    assert world.sent[-1][TICK_HEADER]["overlap_key"] == run[TICK_HEADER]["overlap_key"]
+    console.schedules.pause("invoice")
+    assert not world.run(2, shop)
+
+
+@pytest.mark.parametrize("is_upgrade", [True, False])
+def test_a_second_site_has_the_progress_and_pauses_of_the_first_only_from_rc1(world, is_upgrade):
+    once = {"task": "plain", "schedule": datetime.fromtimestamp(world.clock.wall() + 1, timezone.utc)}
+    apps = [world.app(world.url()), world.app(world.url())]
+    for app in apps:
+        app.conf.beat_schedule = {**app.conf.beat_schedule, "once": once}
+    assert len(world.run(1, apps[0])) == 2
+    apps[0].schedules.pause("invoice")
+    if is_upgrade:
+        as_in_rc1(apps[0])
+    assert len(world.run(1, *apps)) == (0 if is_upgrade else 2)
+
+
+@pytest.mark.parametrize("queue", ["celery", "billing"])
+def test_the_entries_of_rc1_do_not_go_to_a_site_without_a_scheduler_in_their_namespace(world, queue):
+    shop = world.app(world.url())
+    shop.schedules.add("stored", "plain", 60)
+    as_in_rc1(shop)
+    billing = world.app(world.url(), task_default_queue=queue)
+    billing.tasks["unique"].delay()
+    entry_names(billing)
+    if queue == "billing":
+        world.run(1, billing)
+    assert len(world.run(1, shop)) >= 2
+    assert "stored" in entry_names(shop) - entry_names(billing)
+
+
+def test_a_task_that_rc1_has_paused_stays_so_on_every_broker_until_it_is_resumed(world):
+    apps = [world.app(world.url()), world.app(world.url())]
+    kv(apps[0]).unscoped().set("limit:paused", b'["plain"]', None)
+    tables = [LimitTable(kv(app)) for app in apps]
+    tables[0].set_paused("unique", is_paused=True)
+    assert [table.paused_tasks() for table in tables] == [{"plain", "unique"}, {"plain"}]
+    tables[1].set_paused("plain", is_paused=False)
+    assert [table.paused_tasks() for table in tables] == [{"unique"}, set()]
+
+
+def test_every_key_of_rc1_has_a_family(world):
+    with closing(sqlite3.connect(world.store.removeprefix("sqlite:///"))) as database:
+        database.executescript((ROOT / "tests/integration/upgrades/0.1.0rc1/sqlite.sql").read_text())
+        keys = [key for key, *_ in database.execute("SELECT * FROM kv")]
+    assert keys
+    assert not without_family(keys)
