@@ -331,8 +331,14 @@ class Site:
             process.kill()
             process.wait(10 * SCALE)
         self.app.close()
-        if self._world is not None:
-            self._world.close()
+        self.end_untidy_world()
+
+    def end_untidy_world(self) -> None:
+        """Check the neighbour's state, as a test must before it empties the store. The next process gets a new world."""
+        world = self._world
+        self._world = None
+        if world is not None:
+            world.close()
 
 
 @pytest.fixture

@@ -89,6 +89,7 @@ def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, b
         (["worker"], {"EXITS_WITH": "the licence has expired"}, "the licence has expired"),
     ],
 )
+@pytest.mark.clean_store("the URL is invalid")
 def test_the_error_that_ends_a_program_is_logged_once_and_printed_at_any_level(site, command, environment, reason):
     here = site()
     program = here.start_command(*command, "-l", "error", "-f", "program.log", **environment)

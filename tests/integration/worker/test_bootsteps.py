@@ -16,6 +16,7 @@ from celeriac import Exchange, Queue
 from celeriac.exceptions import TimeLimitExceeded
 from celeriac.system.processes import FORK_IS_SAFE
 from support.paths import APPS
+from support.untidy.world import IDLE_QUEUES
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, lines
 
@@ -71,7 +72,7 @@ def test_a_step_keeps_a_liveness_file_fresh_with_the_timer(site):
 
 def test_a_consumer_step_adds_a_task_queue(site):
     assert site.send("watched", "return", queue="extra").get(WAIT_S)
-    assert [queue["name"] for queue in site.ask("active_queues")] == ["celery", "extra"]
+    assert [queue["name"] for queue in site.ask("active_queues")] == ["celery", *IDLE_QUEUES, "extra"]
 
 
 def test_heartbeats_are_signalled_without_an_event_receiver(site):
@@ -150,9 +151,9 @@ def test_user_code_that_hangs_delays_neither_tasks_nor_built_in_commands(site):
 
 
 def test_the_graph_of_workers_shows_the_running_one(site):
-    drawn = site.cli("graph", "workers", "enumerate", "-t", str(WAIT_S))
+    drawn = site.cli("graph", "workers", "enumerate", "tmax:200", "-t", str(WAIT_S))
     assert 'label="w@box"' in drawn.stdout, drawn.stderr
-    assert drawn.stdout.count('label="Slot') == 2
+    assert drawn.stdout.count('label="Slot') == 2 + 100, "two processes, and the slots for coroutines"
 
 
 def test_a_message_consumer_acknowledges_buries_and_hands_back(tmp_path, broker_url):

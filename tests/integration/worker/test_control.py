@@ -53,6 +53,7 @@ def those_meant(control: Control, **which: Any) -> Any:
     return eventually(lambda: control.ping(timeout=0.5 * SCALE, **which))
 
 
+@pytest.mark.clean_store("lists all delayed and revoked tasks")
 def test_every_node_answers_every_question_in_celerys_shape(jobs: ModuleType, pair: Pair, control: Control) -> None:
     running = [jobs.sleep.delay(60) for _ in range(3)]
     later = jobs.add.apply_async((1, 2), countdown=600)

@@ -235,6 +235,7 @@ class EndingSite(Site):
 
     def clear(self) -> None:
         self.kill_workers()
+        self.end_untidy_world()
         with self.server.client() as client:
             client.flushall()
 
@@ -391,6 +392,7 @@ def test_a_task_whose_lease_is_lost_is_logged_as_stopped_and_does_not_fail(
     ],
     ids=str,
 )
+@pytest.mark.clean_store("the worker is Celery's")
 def test_celery_differs_only_as_listed(theirs: EndingSite, cell: Cell) -> None:
     # Its main process calls the hooks of a task that it stops while the child is still unwinding.
     is_ordered = cell.pool != "prefork" or cell.ending not in (HARD, COLD, COLD_EARLY)

@@ -144,6 +144,7 @@ def test_children_are_replaced_after_their_share_of_tasks(jobs: ModuleType, star
     assert len(set(pids)) == 3
 
 
+@pytest.mark.clean_store("counts all delayed tasks")
 def test_delayed_tasks_stay_in_the_store_and_survive_restarts(jobs: ModuleType, start: Start, folder: Path) -> None:
     with jobs.app.batch():
         results = [jobs.record.apply_async(("trace", str(n)), countdown=600) for n in range(50)]

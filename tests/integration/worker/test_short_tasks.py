@@ -12,6 +12,7 @@ import pytest
 
 from support.paths import APPS
 from support.reruns import never_rerun
+from support.untidy.world import LEFTOVER_QUEUE
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site
 
@@ -21,7 +22,9 @@ TOTAL = 40
 
 def unsettled(site):
     with closing(sqlite3.connect(site.folder / "celeriac.db", timeout=WAIT_S)) as database:
-        return database.execute("select count(*) from message where key not in (select key from dead)").fetchone()[0]
+        leftovers = "select key from due join queue on queue.id = due.queue where name = ?"
+        query = f"select count(*) from message where key not in (select key from dead union {leftovers})"
+        return database.execute(query, [LEFTOVER_QUEUE]).fetchone()[0]
 
 
 @pytest.mark.parametrize(

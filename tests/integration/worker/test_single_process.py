@@ -126,6 +126,7 @@ def test_a_forgotten_alarm_is_only_logged(site: Site) -> None:
     assert site.send("publish", "record").get(WAIT_S) == worker.process.pid
 
 
+@pytest.mark.clean_store("there is no server")
 def test_term_ends_the_wait_for_the_broker(tmp_path: Path) -> None:
     with running(tmp_path, OPTION, url=f"redis://127.0.0.1:{free_port()}", is_awaited=False) as (_, worker):
         eventually(lambda: "again" in worker.output())

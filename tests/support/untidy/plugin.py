@@ -8,7 +8,8 @@ import pytest
 
 from support.paths import ROOT
 
-_FOLDERS = (ROOT / "tests/conformance", ROOT / "tests/integration")
+_END_TO_END = ("beat", "canvas", "cli", "client", "durable", "operations", "worker")
+_FOLDERS = (ROOT / "tests/conformance", *(ROOT / "tests/integration" / name for name in _END_TO_END))
 _running: list[pytest.Item] = []
 
 

@@ -28,26 +28,28 @@ def untidy_stores(module: Path, client: Celeriac, environment: Mapping[str, str]
     """
     broker_url = _url("broker_url", client, environment) or f"sqlite:///{module.parent}/celeriac.db"
     state_url = client.conf.state_backend or _url("result_backend", client, environment) or broker_url
-    has_state = state_url.startswith(_STATE_STORES)
     if not broker_url.startswith(("amqp", *_STATE_STORES)):
         yield
         return
     with ExitStack() as stack:
-        if has_state:
-            with (
-                private_app(module.stem, broker=broker_url, backend=state_url) as app,
-                closing(app.make_broker()) as broker,
-            ):
-                broker.open()
-                add_leftovers(broker)
+        if state_url.startswith(_STATE_STORES):
             source = module.read_text("utf-8") if module.exists() else ""
             tasks = [f"{module.stem}.{name}" for name in _TASK.findall(source)] + _NAMED_TASK.findall(source)
             stack.enter_context(neighbour(state_url, module.stem, tasks, _ENTRY.findall(source)))
+            _fill_broker(broker_url, state_url)
         if broker_url.startswith(SQL_SERVERS):
             from support.untidy.open_send import OpenSend  # SQLAlchemy is imported only by the tests that use it
 
             stack.enter_context(closing(OpenSend(broker_url))).begin()
         yield
+
+
+def _fill_broker(broker_url: str, state_url: str) -> None:
+    with private_app("earlier", broker=broker_url, backend=state_url) as app, closing(app.make_broker()) as broker:
+        broker.open()
+        add_leftovers(broker)
+        # This introduces the broker to the state store, or the test's first process would warn that it is new there.
+        app.operations.queues.paused_tasks()
 
 
 def _url(setting: str, client: Celeriac, environment: Mapping[str, str]) -> str | None:

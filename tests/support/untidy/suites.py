@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Callable, Iterator, Sequence
 from typing import ClassVar
 
 import pytest
@@ -13,6 +14,9 @@ from celeriac_conformance.broker.taking import take_as_worker
 from support.untidy.open_send import OpenSend
 from support.untidy.plugin import is_untidy
 from support.untidy.world import IDLE_QUEUES, SQL_SERVERS, add_leftovers, neighbour
+
+_DELETES = re.compile(r"purge|dropped|expire|forgotten")
+"""The tests that get the neighbour, which costs more than most tests do. The others use only keys that they name."""
 
 
 class Untidy:
@@ -28,13 +32,14 @@ class Untidy:
         if cls.sends:
             cls.sends.pop().close()
 
-    def setup_method(self) -> None:
+    def setup_method(self, method: Callable[[], None]) -> None:
         super().setup_method()
         if not is_untidy():
             return
         if isinstance(self, BrokerTestBase):
             add_leftovers(self.broker)
-        self._stack.enter_context(neighbour(self.url, "suite", tasks=["t"], entries=["t"]))
+        if _DELETES.search(method.__name__):
+            self._stack.enter_context(neighbour(self.url, "suite", tasks=["t"], entries=["t"]))
 
     def fresh_url(self) -> str:
         """Move the open send to the new store. No suite may notice it, so a test with `clean_store` has it too."""
