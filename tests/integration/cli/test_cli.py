@@ -143,6 +143,7 @@ def test_help_imports_no_command_module_rich_or_driver(folder: Path):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.clean_store("lists all queues")
 def test_crashed_tasks_are_listed_searched_revived_and_dropped(celeriac: Program, worker: Any, folder: Path):
     worker("-c", "1")
     sent = [celeriac("-A", "proj", "call", "proj.die").stdout.strip() for _ in range(2)]
@@ -413,6 +414,7 @@ def test_settings_after_the_double_dash_reach_the_worker(celeriac: Program):
     assert "worker_prefetch_multiplier" in kind.stderr
 
 
+@pytest.mark.clean_store("lists all delayed tasks")
 def test_a_due_time_at_the_end_of_the_year_9999_is_shown(celeriac: Program, worker):
     def run(*words: str, zone: str = "JST-9") -> subprocess.CompletedProcess[str]:  # there it is in the year 10000
         return celeriac("-A", "proj", *words, TZ=zone)

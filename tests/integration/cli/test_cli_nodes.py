@@ -131,6 +131,7 @@ def on_terminal(folder: Path, *words: str) -> str:
     return text.decode().replace("\r", "")
 
 
+@pytest.mark.clean_store("lists all of a worker's queues")
 def test_status_inspect_and_control_work_with_two_nodes(celeriac: Program, node: Node, folder: Path):
     first, second = node("w1@h"), node("w2@h", "-Q", "other")
     assert celeriac("status").stdout == "->  w1@h: OK\n->  w2@h: OK\n\n2 nodes online.\n"

@@ -43,7 +43,8 @@ def charge(order):
 
 
 @pytest.fixture
-def stack():
+def stack(make_redis):
+    """Clean-up that runs while the test's own servers are still up."""
     with ExitStack() as made:
         yield made
 

@@ -33,6 +33,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("broker", "letter", "signum"), CASES)
+@pytest.mark.clean_store("retries all failures")
 def test_a_second_retry_repeats_no_task_in_silence(request, redis_url, tmp_path, broker, letter, signum):
     url = request.getfixturevalue("rabbit_url") if broker == "rabbit" else f"filesystem://{tmp_path}/queues"
     with closing(Site(tmp_path, APPS / "interrupted_jobs.py", url, redis_url)) as site:

@@ -15,6 +15,7 @@ from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
 from support.console import runs_of, serving
+from support.untidy.world import IDLE_QUEUES
 from support.waiting import eventually
 from support.workers import Site
 
@@ -89,7 +90,7 @@ def test_a_run_is_shown_with_its_release(app, capsys, command, text):
 
 def test_the_hour_begins_with_the_second_release_and_outlasts_the_workers(app):
     new, _old = app.operations.workers.records()
-    assert new.mixed_since_at.keys() == {"fresh", "stale"}
+    assert new.mixed_since_at.keys() == {"fresh", "stale", *IDLE_QUEUES}
     assert mixed_warnings(app) == [
         "Different releases have shared queues for over an hour: stale (v1 on old@box; v2 on new@box)."
     ]
