@@ -32,13 +32,13 @@ class Untidy:
         if cls.sends:
             cls.sends.pop().close()
 
-    def setup_method(self, method: Callable[[], None]) -> None:
+    def setup_method(self, method: Callable[[], None] | None = None) -> None:
         super().setup_method()
         if not is_untidy():
             return
         if isinstance(self, BrokerTestBase):
             add_leftovers(self.broker)
-        if _DELETES.search(method.__name__):
+        if method and _DELETES.search(method.__name__):  # `run_test` passes none
             self._stack.enter_context(neighbour(self.url, "suite", tasks=["t"], entries=["t"]))
 
     def fresh_url(self) -> str:
