@@ -92,7 +92,7 @@ class Schedules:
             InvalidEntry: The entry is invalid.
         """
         entry, stored = self._find_entry(name)
-        record = self._runs_of(name).nearest(entry, self._store.declared_by(stored))
+        record = self._runs_of(name).nearest(entry, self._store.run_owner(stored))
         return self._coming(entry, stored, record, count)
 
     def add(
@@ -203,7 +203,7 @@ class Schedules:
             BrokerUnavailable: The broker cannot be reached.
         """
         entry, stored = self._find_entry(name)
-        key = self._runs_of(name).nearest_key(entry, self._store.declared_by(stored))
+        key = self._runs_of(name).nearest_key(entry, self._store.run_owner(stored))
         options = tick_options(self._store, entry, key, new_id())
         return send_entry(self._app, entry, options, self._app.send_task)
 
@@ -244,7 +244,20 @@ class Schedules:
         """
         if self._app.conf["beat_scheduler"] or self._store.local_file is not None:
             return None
-        return any(self._store.kv().get_many(self._store.scheduler_keys()))
+        return self._is_running(None) or any(map(self._is_running, self._scheduling_apps()))
+
+    def _is_running(self, app_name: str | None) -> bool:
+        return any(self._store.kv().get_many(self._store.scheduler_keys(app_name)))
+
+    def _scheduling_apps(self) -> set[str]:
+        """Return the names of the apps that send the entries which this one shows. It may be only their console."""
+        runs = RunIndex(self._store.runs.read())
+        owner = self._store.run_owner(None)
+        entries = [info.entry for info in self.list() if info.source != "store" and info.entry is not None]
+        if not entries:  # any scheduler sends the stored ones
+            return {self._store.last_scheduler()}
+        records = filter(None, (runs.nearest(entry, owner) for entry in entries))
+        return {record.declared_by or "" for record in records}
 
     def close(self) -> None:
         """Close the local file that is used without a state store. `Celeriac.close` calls this."""
@@ -335,7 +348,7 @@ class Schedules:
             entry = self._entry(name, declared, stored)
         except Exception as exc:  # noqa: BLE001 - one entry must not hide the others
             return EntryInfo(name, source, None, str(exc))
-        record = runs.nearest(entry, self._store.declared_by(stored))
+        record = runs.nearest(entry, self._store.run_owner(stored))
         try:
             coming = self._coming(entry, stored, record, 1) if entry.enabled else []
             overdue = self._overdue(entry, stored, record)

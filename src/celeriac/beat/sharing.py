@@ -1,7 +1,8 @@
 """The records of runs where several apps declare one entry (ADR 84).
 
 The first app has the record under the entry's `run_key`, as in 0.1.0rc1. Each further app has one whose key ends with its
-name. The ids of runs and the lock against overlaps derive from that key. A stored entry has one record for all apps.
+name. The ids of runs and the lock against overlaps derive from that key. A stored entry, and any in a ``beat_namespace``,
+has one record for all apps.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ _APP_SEPARATOR = "\n\n"
 class RunIndex:
     """Rows of the table of runs, by entry.
 
-    The argument `declared_by` of its methods is as in `RunRecord`.
+    The argument `owner` of its methods is the result of `ScheduleStore.run_owner`.
     """
 
     def __init__(self, records: Mapping[str, RunRecord]) -> None:
@@ -31,38 +32,45 @@ class RunIndex:
             if separator:
                 self._further_keys.setdefault(first_key, []).append(key)
 
-    def own_key(self, entry: PeriodicEntry, declared_by: str | None) -> str:
+    def own_key(self, entry: PeriodicEntry, owner: str | None) -> str:
         """Return the key under which an app records the runs of an entry."""
         first_key = run_key(entry)
-        if declared_by is None:
+        if owner is None:
             return first_key
-        further_key = f"{first_key}{_APP_SEPARATOR}{declared_by}"
-        if further_key in self._records or is_foreign(self._records.get(first_key), declared_by):
+        further_key = f"{first_key}{_APP_SEPARATOR}{owner}"
+        if further_key in self._records or is_foreign(self._records.get(first_key), owner):
             return further_key
         return first_key
 
-    def nearest_key(self, entry: PeriodicEntry, declared_by: str | None) -> str:
-        """Return `own_key` or, if only other apps have a record, the key of the one that is furthest ahead.
+    def nearest_key(self, entry: PeriodicEntry, owner: str | None) -> str:
+        """Return `own_key` or, if another app sends the runs instead, the key of the one that is furthest ahead.
 
-        The app may have been renamed, or may be a client of the app that runs the scheduler.
+        An app without a record may have been renamed, or be a client of the app that runs the scheduler. One that has
+        not moved since another continued from it has got its old name back.
         """
-        own_key = self.own_key(entry, declared_by)
-        if own_key in self._records:
+        own_key = self.own_key(entry, owner)
+        keys = (own_key, run_key(entry), *self._further_keys.get(run_key(entry), ()))
+        records = {key: self._records[key] for key in keys if key in self._records}
+        inherited_cursors = {record.inherited_cursor for key, record in records.items() if key != own_key}
+        if own_key in records and records[own_key].cursor not in inherited_cursors:
             return own_key
-        keys = (run_key(entry), *self._further_keys.get(run_key(entry), ()))
-        cursors = {key: self._records[key].cursor for key in keys if key in self._records}
-        return max(cursors, key=cursors.__getitem__, default=own_key)
+        return max(records, key=lambda key: records[key].cursor, default=own_key)
 
-    def nearest(self, entry: PeriodicEntry, declared_by: str | None) -> RunRecord | None:
+    def predecessor(self, entry: PeriodicEntry, owner: str | None) -> RunRecord | None:
+        """Return the record under `nearest_key` if it is that of another app."""
+        key = self.nearest_key(entry, owner)
+        return None if key == self.own_key(entry, owner) else self._records[key]
+
+    def nearest(self, entry: PeriodicEntry, owner: str | None) -> RunRecord | None:
         """Return the record under `nearest_key`."""
-        return self._records.get(self.nearest_key(entry, declared_by))
+        return self._records.get(self.nearest_key(entry, owner))
 
 
-def is_foreign(record: RunRecord | None, declared_by: str | None) -> bool:
+def is_foreign(record: RunRecord | None, owner: str | None) -> bool:
     """Return whether a record is that of another app which declares the same entry."""
-    if record is None or record.declared_by is None or declared_by is None:
+    if record is None or record.declared_by is None or owner is None:
         return False
-    return record.declared_by != declared_by
+    return record.declared_by != owner
 
 
 def adopt_shared_rows(store: ScheduleStore, names: Collection[str]) -> None:

@@ -86,6 +86,8 @@ class RunRecord(Struct, frozen=True, array_like=True, gc=False):
     last_task_id: str | None = None
     is_scoped: bool = False
     """False if it dates from 0.1.0rc1, where all brokers shared it."""
+    inherited_cursor: float | None = None
+    """The cursor of another app from which this record last continued."""
 
 
 def run_key(entry: PeriodicEntry) -> str:
@@ -171,6 +173,7 @@ class ScheduleStore:
 
     def __init__(self, app: BeatApp, filename: str | None = None) -> None:
         self.namespace: str = app.conf["beat_namespace"] or app.conf["task_default_queue"]
+        self._is_named = bool(app.conf["beat_namespace"])
         self.local_file: str | None = None
         """The path of the local file, or None if the state store is used."""
         self.app = app
@@ -201,6 +204,10 @@ class ScheduleStore:
         """Return `RunRecord.declared_by` for the entry that has this row, or none, in the table of entries."""
         return (self.app.main or "") if stored is None or stored.is_override else None
 
+    def run_owner(self, stored: StoredEntry | None) -> str | None:
+        """Return this app's name if it has its own runs of such an entry, or None if all apps share them."""
+        return None if self._is_named else self.declared_by(stored)
+
     def announce_change(self) -> None:
         """Make the schedulers read the entries again."""
         self.kv().set(self.key("version"), new_id().encode("ascii"), None)
@@ -214,9 +221,22 @@ class ScheduleStore:
         """Return the secret from which all schedulers derive the ids of runs. Raises the errors of the store."""
         return shared_seed(self.kv(), self.key("id-seed"))
 
-    def scheduler_keys(self) -> tuple[str, str]:
-        """Return the key that exists while a scheduler of this app runs, and the one that outlives it by `LATE_S`."""
-        return self.key(f"schedulers:{self.app.main or ''}"), self.key(f"stopped:{self.app.main or ''}")
+    def scheduler_keys(self, app_name: str | None = None) -> tuple[str, str]:
+        """Return the key that exists while a scheduler runs, and the one that outlives it by `LATE_S`.
+
+        They are those of this app, unless `app_name` is given.
+        """
+        name = (self.app.main or "") if app_name is None else app_name
+        return self.key(f"schedulers:{name}"), self.key(f"stopped:{name}")
+
+    def note_scheduler_start(self) -> None:
+        """Record this app as the `last_scheduler`."""
+        self.kv().set(self.key("last-scheduler"), (self.app.main or "").encode(), None)
+
+    def last_scheduler(self) -> str:
+        """Return the name of the app that was the last to start a scheduler."""
+        (name,) = self.kv().get_many([self.key("last-scheduler")])
+        return (name or b"").decode(errors="replace")
 
     def sign(self, name: str, row: StoredEntry) -> StoredEntry:
         """Return a row with the signature of this process, or without one if it does not sign."""

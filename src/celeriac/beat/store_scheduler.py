@@ -88,6 +88,7 @@ class _Active(Struct, eq=False):
     zone: tzinfo
     fingerprint: int
     declared_by: str | None
+    owner: str | None
     since: float
     cursor: float = 0.0
     has_warned_of_clock: bool = False
@@ -225,6 +226,7 @@ class StoreScheduler(Scheduler):
             self._version = version
             self._read_at = now
         if not self._has_pruned:
+            self.store.note_scheduler_start()
             self._prune()
         if self._changed:
             with _without_garbage_collection():
@@ -272,13 +274,14 @@ class StoreScheduler(Scheduler):
 
         def adopt(key: str, record: RunRecord | None) -> RunRecord | None:
             active = loaded[key]
-            if is_foreign(record, active.declared_by):  # another app has just taken the key
+            if is_foreign(record, active.owner):  # another app has just taken the key
                 contested_keys.add(key)
                 return record
-            previous = record or runs.nearest(active.entry, active.declared_by)
-            active.cursor = cursor_of(active.entry, previous, active.fingerprint, active.since, now)
-            if record is None:
-                return RunRecord(active.cursor, active.fingerprint, active.declared_by, is_scoped=True)
+            predecessor = runs.predecessor(active.entry, active.owner)
+            active.cursor = cursor_of(active.entry, predecessor or record, active.fingerprint, active.since, now)
+            record = record or RunRecord(active.cursor, active.fingerprint, active.declared_by, is_scoped=True)
+            if predecessor is not None:
+                record = replace(record, inherited_cursor=predecessor.cursor)
             return replace(record, cursor=active.cursor, fingerprint=active.fingerprint, declared_by=active.declared_by)
 
         self.store.runs.update(loaded, adopt)
@@ -319,13 +322,14 @@ class StoreScheduler(Scheduler):
         if entry.overlap == "skip" and self.store.local_file is not None:
             text = "Periodic task %r: overlap='skip' has no effect without a state store; set state_backend"
             logger.warning(text, name, extra={"action": "beat.overlap_allowed"})
-        declared_by = self.store.declared_by(stored)
+        owner = self.store.run_owner(stored)
         return _Active(
             entry=entry,
-            key=runs.own_key(entry, declared_by),
+            key=runs.own_key(entry, owner),
             zone=zone,
             fingerprint=fingerprint,
-            declared_by=declared_by,
+            declared_by=self.store.declared_by(stored),
+            owner=owner,
             since=0.0 if stored is None else stored.since,
         )
 
@@ -411,7 +415,7 @@ class StoreScheduler(Scheduler):
         seed = self.store.id_seed()  # not cached, so that schedulers agree again after the store was emptied
         steps = []
         for active in due:
-            if is_foreign(records.get(active.key), active.declared_by):  # the store was emptied, or 0.1.0rc1 runs too
+            if is_foreign(records.get(active.key), active.owner):  # the store was emptied, or 0.1.0rc1 runs too
                 self._changed.add(active.entry.name)
                 continue
             recorded = max(active.cursor, records[active.key].cursor) if active.key in records else active.cursor

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from enum import Enum, auto
 
+SCOPE_PREFIX = "scope:"
+
 
 class Owner(Enum):
     """Who shares the keys of a family."""
@@ -54,8 +56,8 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "operations:": Owner.BROKER,  # retries of its failures
     "page:": Owner.ID,  # of a journal
     "paused-tasks": Owner.BROKER,
-    "scope:": Owner.STORE,
-    "stats:": Owner.STORE,  # they summarize the history
+    SCOPE_PREFIX: Owner.STORE,
+    "stats:": Owner.BROKER,
     "unique:": Owner.BROKER,
     "unique-call:": Owner.ID,
     "unique-purge:": Owner.BROKER,

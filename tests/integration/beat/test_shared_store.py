@@ -181,6 +181,7 @@ def test_one_broker_under_two_host_names_shares_everything(world, kind, order, i
         (True, {}, {"name": "billing"}, EVERYTHING - {"runs", "idempotency"}),
         (True, {}, {"task_default_queue": "billing"}, EVERYTHING - {"runs", "entries"}),
         (True, {"state_namespace": "north"}, {"state_namespace": "south"}, {"limits"}),
+        (True, {"beat_namespace": "both"}, {"beat_namespace": "both", "name": "billing"}, EVERYTHING - {"idempotency"}),
         (False, {"state_namespace": "both"}, {"state_namespace": "both"}, EVERYTHING),
         (False, {"beat_namespace": "celery"}, {"beat_namespace": "celery"}, {"limits", "runs", "entries"}),
     ],
@@ -208,10 +209,15 @@ def test_only_a_new_url_needs_the_broker(world, make_redis):
         entry_names(world.app(respelled(server.url())))
 
 
-def test_the_warning_about_a_new_broker_names_the_setting_that_takes_over(world, caplog):
-    world.app(world.url()).schedules.add("stored", "plain", 60)
-    url = world.url()
-    assert "stored" not in entry_names(world.app(url))
+@pytest.mark.parametrize("namespace", [None, "new"])
+def test_one_warning_about_a_new_broker_or_namespace_names_the_setting_that_takes_over(world, caplog, namespace):
+    old_url = world.url()
+    world.app(old_url).schedules.add("stored", "plain", 60)
+    url = old_url if namespace else world.url()
+    for _ in range(2):
+        app = world.app(url, state_namespace=namespace)
+        app.tasks["unique"].delay()
+        assert "stored" not in entry_names(app)
     (warning,) = (record for record in caplog.records if "set state_namespace" in record.getMessage())
     assert "stored" in entry_names(world.app(url, state_namespace=warning.args[-1]))
 
@@ -265,11 +271,21 @@ def test_a_state_store_is_not_migrated_under_the_workers_of_another_site(world, 
     assert "south@host" in capsys.readouterr().err
 
 
-def test_a_renamed_app_continues_its_schedules(world):
+def test_the_state_store_and_then_the_broker_move_to_one_destination(world):
+    app = world.app(world.url())
+    app.schedules.add("stored", "plain", 60)
+    sources = (world.store, app.conf.broker_url)
+    world.store = world.url()
+    assert [main(["migrate", source, world.store], app=app) for source in sources] == [0, 0]
+    assert "stored" in entry_names(world.app(world.store))
+
+
+@pytest.mark.parametrize("last_name", ["market", "shop"])
+def test_a_renamed_app_continues_its_schedules(world, last_name):
     once = {"task": "plain", "schedule": datetime.fromtimestamp(world.clock.wall() + 1, timezone.utc)}
     world.app(world.store).schedules.add("stored", "plain", MINUTE_S)
     names = []
-    for name in ("shop", "store", "market"):
+    for name in ("shop", "store", last_name):
         app = world.app(world.store, name)
         app.conf.beat_schedule = {"once": once, "slow": {"task": "plain", "schedule": 3 * MINUTE_S}}
         names += [run["periodic_task_name"] for run in world.run(2, app)]
@@ -300,6 +316,23 @@ def test_a_console_with_another_name_sees_triggers_and_pauses_the_runs(world):
     assert world.sent[-1][TICK_HEADER]["overlap_key"] == run[TICK_HEADER]["overlap_key"]
     console.schedules.pause("invoice")
     assert not world.run(2, shop)
+
+
+@pytest.mark.parametrize(("entries", "is_seen"), [([], True), (["invoice"], True), (["other"], False)])
+def test_an_app_with_another_name_sees_the_scheduler_that_sends_its_entries(world, entries, is_seen):
+    other = world.app(world.store, "other")
+    other.conf.beat_schedule = {name: {"task": "plain", "schedule": MINUTE_S} for name in entries}
+    assert not other.schedules.has_scheduler()
+    StoreScheduler(world.app(world.store), lease_s=600).tick()
+    assert other.schedules.has_scheduler() == is_seen
+
+
+def test_an_app_catches_up_on_its_own_runs_although_another_has_sent_theirs(world):
+    shop = world.app(world.store)
+    billing = world.app(world.store, "billing")
+    world.run(1, shop, billing)
+    world.run(1, billing)
+    assert len(world.run(0, shop)) == 1
 
 
 @pytest.mark.parametrize("is_upgrade", [True, False])

@@ -58,11 +58,21 @@ def test_a_command_changes_the_queue_that_has_the_alias(app, command, field, exp
     assert (counts.queue, getattr(counts, field)) == (NAME, expected)
 
 
-def test_resuming_a_queue_that_is_not_paused_says_so(app, capsys):
-    app.operations.queues.pause(NAME)
-    for is_repeated in (False, True):
-        assert main(["queues", "resume", "mail"], app=app) == 0
-        assert ("was not paused" in capsys.readouterr().err) == is_repeated
+@pytest.mark.parametrize("broker", ["sqlite", "redis", "rabbit"])
+@pytest.mark.parametrize(
+    "command", ["queues {} mail", "queues {} unused", "queues {} --task divide", "schedule {} tick"]
+)
+def test_a_repeated_pause_or_resumption_says_so(request, app, capsys, command, broker):
+    if broker != "sqlite":
+        app.conf.result_backend = app.conf.broker_url
+        app.conf.broker_url = request.getfixturevalue(f"{broker}_url")
+    app.schedules.add("tick", "divide", 60)
+    for verb, words in (("pause", "already paused"), ("resume", "was not paused")):
+        for is_repeated in (False, True):
+            assert main(command.format(verb).split(), app=app) == 0
+            output = "".join(capsys.readouterr())
+            assert (words in output.lower()) == is_repeated
+            assert (f"{verb.title()}d " in output) != is_repeated
 
 
 def test_a_command_that_reaches_no_worker_and_is_not_stored_warns_its_caller(app, caplog):

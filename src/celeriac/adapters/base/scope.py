@@ -6,6 +6,7 @@ every other broker end with a digest of its identity.
 | Key | Value |
 |---|---|
 | ``scope:first:SECTION`` | The identity of that first broker. |
+| ``scope:warned:SECTION@DIGEST`` | Exists once a further broker was told that it does not have the keys of the first. |
 | ``scope:identity:DIGEST`` | The identity for an address or a name, so that only one process has to ask the broker. |
 """
 
@@ -14,7 +15,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import cached_property
 from typing import NamedTuple
 
@@ -32,7 +33,7 @@ from celeriac.model.errors import (
 from celeriac.model.ports import AtomicKvStore, Broker, StateBackend
 from celeriac.model.ports.markers import KeyMarkers
 from celeriac.model.ports.stores import KvEntry
-from celeriac.model.state_keys import KEY_FAMILIES, Owner
+from celeriac.model.state_keys import KEY_FAMILIES, SCOPE_PREFIX, Owner
 
 log = logging.getLogger("celeriac.broker")
 
@@ -40,9 +41,9 @@ _OWN_STORE = "state-store"
 """The name of a broker that is the state store itself, at any address."""
 _BROKER_SECTION = "broker"
 _BROKER_PREFIXES = tuple(prefix for prefix, owner in KEY_FAMILIES.items() if owner is Owner.BROKER)
-_NEW_BROKER = (
-    "The broker %s is new to the state store, so it has its own periodic tasks, unique calls and paused tasks. If it "
-    "replaces the broker that used the store first, set state_namespace to %r"
+_NOT_SHARED = (
+    "The state store keeps the %s of %r, which this app does not share, because its broker or state_namespace is %r. "
+    "If they are this app's, set state_namespace to %r"
 )
 
 
@@ -87,13 +88,15 @@ class BrokerScope:
         suffix = self._suffixes.get(section)
         if suffix is not None and time.monotonic() < suffix.recheck_at:
             return suffix.text
-        key = f"scope:first:{section}"
+        key = f"{SCOPE_PREFIX}first:{section}"
         first, identity = self._read([key, _identity_key(self._aliases[0])])
         if first is None and not for_writing:
             return ""
-        identity = self._fixed_identity or identity or self._register(first)
+        identity = self._fixed_identity or identity or self._register()
         first = first or self._agree(key, identity)
         text = "" if identity == first else f"@{short_digest(identity)}"
+        if text and suffix is None:
+            self._warn_once(section, identity, first)
         self._suffixes[section] = _Suffix(text, time.monotonic() + RECHECK_S)
         return text
 
@@ -127,11 +130,17 @@ class BrokerScope:
         """The names that the broker has without being asked."""
         return [_OWN_STORE, self._address] if self.is_own_store else [self._address]
 
-    def _register(self, first: str | None) -> str:
+    def _warn_once(self, section: str, identity: str, first: str) -> None:
+        """Warn, unless another process has. A replaced broker cannot be told from that of a second site."""
+        contents = "paused tasks and unique calls" if section == _BROKER_SECTION else "periodic tasks"
+        with suppress(BackendRejected, BackendMisconfigured):  # the process may only read the store
+            if self._kv.add_if_absent(f"{SCOPE_PREFIX}warned:{section}@{short_digest(identity)}", b"1", None):
+                log.warning(_NOT_SHARED, contents, first, identity, first, extra={"action": "broker_identity"})
+
+    def _register(self) -> str:
         """Find the identity of a broker whose address the store does not know, and record it."""
         names = self._names()
-        known_identity = self._lookup(names)
-        identity = known_identity or names[0]
+        identity = self._lookup(names) or names[0]
         try:
             for name in dict.fromkeys((names[0], self._aliases[0])):
                 identity = self._agree(_identity_key(name), identity)
@@ -139,8 +148,6 @@ class BrokerScope:
             raise
         except (BackendRejected, BackendMisconfigured):  # the process may only read the store
             self._fixed_identity = identity
-        if known_identity is None and first not in {None, identity}:
-            log.warning(_NEW_BROKER, self._address, first, extra={"action": "broker_identity"})
         return identity
 
     def _names(self) -> list[str]:
@@ -184,7 +191,7 @@ class BrokerScope:
 
 
 def _identity_key(name: str) -> str:
-    return f"scope:identity:{short_digest(name)}"
+    return f"{SCOPE_PREFIX}identity:{short_digest(name)}"
 
 
 class ScopedKv(AtomicKvStore):

@@ -9,7 +9,7 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
@@ -39,6 +39,7 @@ from celeriac.model.context import TASK_SCOPED
 from celeriac.model.errors import TransactionBroken
 from celeriac.model.message import Message
 from celeriac.model.ports import TaskTransaction
+from celeriac.model.state_keys import SCOPE_PREFIX
 from celeriac.runtime.django_tests import is_testing
 
 T = TypeVar("T")
@@ -48,6 +49,15 @@ _DJANGO_ONLY = frozenset({"context", "conv", "cursor_factory", "prepare_threshol
 _atomic: Callable[[str], Any] = transaction.atomic
 _joined_alias: ContextVar[str | None] = ContextVar("celeriac_joined_alias", default=None)
 TASK_SCOPED.append(_joined_alias)
+
+
+@contextmanager
+def _joining(alias: str | None) -> Iterator[None]:
+    token = _joined_alias.set(alias)
+    try:
+        yield
+    finally:
+        _joined_alias.reset(token)
 
 
 class DjangoImplicitTransactions:
@@ -65,14 +75,9 @@ class DjangoImplicitTransactions:
         """Return whether `store` is the keys of ``django://`` with the same alias."""
         return isinstance(store, _DjangoKv) and store.alias == self.alias
 
-    @contextmanager
-    def joined(self) -> Iterator[None]:
+    def joined(self) -> AbstractContextManager[None]:
         """Make the backend on this database use the caller's transaction, if there is one."""
-        token = _joined_alias.set(self.alias)
-        try:
-            yield
-        finally:
-            _joined_alias.reset(token)
+        return _joining(self.alias)
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:
         """Run `call` where the ORM runs awaited queries."""
@@ -213,6 +218,9 @@ class _DjangoKv(SqlKv):
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """Set `key` unless it exists, and return whether it was set."""
+        if key.startswith(SCOPE_PREFIX):  # every process needs it, so none may have to wait for the caller's commit
+            with _joining(None):
+                return super().add_if_absent(key, value, ttl_s)
         if _joined_alias.get() == self.alias and self.get_many([key])[0] is not None:
             return False  # without locking the key, which would last until the caller commits
         try:

@@ -452,11 +452,15 @@ def pause(
         if _warn_if_unknown(operations, name) and name in load_tasks(app):
             raise click.UsageError(f"{name} is a task, not a queue; use `queues pause --task {name}`")
     for name in names:
+        pauses = _pauses_of(operations, name)
         for task in operations.queues.pause(name, lane=lane):
             click.echo(f"Warning: the task {task} is not paused, because its lanes are by other parameters.", err=True)
         if lane is not None and not operations.queues.lanes(name, lane=lane):
             click.echo(f"No task of the queue {name} waits in that lane now.", err=True)
-    _report_pause(names, lane, is_paused=True, wants_json=wants_json)
+        has_changed = _pauses_of(operations, name) != pauses
+        _report_pause(_subject(name, lane), is_paused=True, has_changed=has_changed, wants_json=wants_json)
+    if wants_json:
+        _dump_pauses(names, lane, is_paused=True)
     return 0
 
 
@@ -477,12 +481,12 @@ def resume(
         _warn_if_unknown(operations, name)
         pauses = _pauses_of(operations, name)
         operations.queues.resume(name, lane=lane)
-        if _pauses_of(operations, name) == pauses:
-            subject = name if lane is None else f"The lane {lane} of {name}"
-            click.echo(f"{subject} was not paused.", err=True)
+        has_changed = _pauses_of(operations, name) != pauses
+        _report_pause(_subject(name, lane), is_paused=False, has_changed=has_changed, wants_json=wants_json)
         _show_paused_lanes(operations, name)
     _show_paused_tasks(operations)
-    _report_pause(names, lane, is_paused=False, wants_json=wants_json)
+    if wants_json:
+        _dump_pauses(names, lane, is_paused=False)
     return 0
 
 
@@ -510,7 +514,8 @@ def _set_tasks_paused(
         was_paused = task in operations.queues.paused_tasks()
         change(task)
         done = f"{'Paused' if is_paused else 'Resumed'} the task {task} in {scope}."
-        click.echo(done if is_paused or was_paused else f"The task {task} was not paused.", err=wants_json)
+        unchanged = f"The task {task} was {'already' if is_paused else 'not'} paused."
+        click.echo(unchanged if is_paused == was_paused else done, err=wants_json)
     if wants_json:
         click.echo(as_data.dump([{"task": task, "paused": is_paused} for task in tasks]))
     return 0
@@ -521,13 +526,20 @@ def _show_paused_tasks(operations: Operations) -> None:
         click.echo(f"Paused tasks: {', '.join(paused)}", err=True)
 
 
-def _report_pause(names: Sequence[str], lane: str | None, *, is_paused: bool, wants_json: bool) -> None:
-    done = "Paused" if is_paused else "Resumed"
-    for name in names:
-        click.echo(f"{done} {name}." if lane is None else f"{done} the lane {lane} of {name}.", err=wants_json)
-    if wants_json:
-        part = {} if lane is None else {"lane": lane}
-        click.echo(as_data.dump([{"queue": name, **part, "paused": is_paused} for name in names]))
+def _subject(queue: str, lane: str | None) -> str:
+    return queue if lane is None else f"the lane {lane} of {queue}"
+
+
+def _report_pause(subject: str, *, is_paused: bool, has_changed: bool, wants_json: bool) -> None:
+    if has_changed:
+        click.echo(f"{'Paused' if is_paused else 'Resumed'} {subject}.", err=wants_json)
+    else:
+        click.echo(f"No change: {subject} was {'already' if is_paused else 'not'} paused.", err=True)
+
+
+def _dump_pauses(names: Sequence[str], lane: str | None, *, is_paused: bool) -> None:
+    part = {} if lane is None else {"lane": lane}
+    click.echo(as_data.dump([{"queue": name, **part, "paused": is_paused} for name in names]))
 
 
 def _warn_if_unknown(operations: Operations, queue: str) -> bool:

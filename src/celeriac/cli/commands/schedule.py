@@ -168,7 +168,9 @@ def edit(invocation: Invocation, /, name: str, **params: Any) -> None:
 def pause(invocation: Invocation, /, name: str) -> None:
     """Stop sending a periodic task."""
     with _schedules(invocation) as schedules:
-        _confirm("Paused", schedules.pause(name))
+        entry = schedules.get(name).entry
+        was_paused = entry is not None and not entry.enabled
+        _confirm("Already paused:" if was_paused else "Paused", schedules.pause(name))
 
 
 @schedule.command(cls=CliCommand)
@@ -177,7 +179,9 @@ def pause(invocation: Invocation, /, name: str) -> None:
 def resume(invocation: Invocation, /, name: str) -> None:
     """Resume a paused periodic task, without the runs of the pause."""
     with _schedules(invocation) as schedules:
-        _confirm("Resumed", schedules.resume(name))
+        entry = schedules.get(name).entry
+        was_enabled = entry is not None and entry.enabled
+        _confirm("Was not paused:" if was_enabled else "Resumed", schedules.resume(name))
 
 
 @schedule.command(cls=CliCommand)

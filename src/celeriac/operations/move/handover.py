@@ -2,28 +2,38 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 
 from celeriac.adapters.registry import make_scope
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.ports import StateBackend
 from celeriac.settings import Settings
 from celeriac.settings.adapters import make_broker, make_unscoped_state_store
 
 
-def hand_over_state(conf: Settings, source: str, destination: str, *, is_whole: bool) -> str | None:
+def hand_over_state(
+    conf: Settings,
+    source: str,
+    destination: str,
+    *,
+    is_whole: bool,
+    make_store: Callable[[], StateBackend] | None = None,
+) -> str | None:
     """Give the broker at `destination` the periodic tasks, unique calls and paused tasks of the one at `source`.
 
     Args:
-        conf: The settings, which name the state store.
+        conf: The settings.
         source: The URL of the old broker.
         destination: The URL of the new one.
         is_whole: Whether the whole store has moved. Otherwise a destination that has state of its own keeps that.
+        make_store: Returns the unopened state store. Defaults to that of the settings.
 
     Returns:
         The identity of the source if the destination has kept its own, and otherwise None.
     """
-    make_store = partial(make_unscoped_state_store, conf, "this command")
+    make_store = make_store or partial(make_unscoped_state_store, conf, "this command")
     try:
         store = make_store()
     except ImproperlyConfigured:  # the app has no state

@@ -187,13 +187,20 @@ class StoreMove:
         left = self.survey()
         # Otherwise a late message may have been copied without its state.
         if self.is_complete or not (left.missing or left.conflicts):
-            if self.source.broker is not None:
-                hand_over_state(self._app.conf, self.source.broker_url, self.destination.broker_url, is_whole=True)
+            self._hand_over_state()
             record = replace(self._mark, is_on_source=False, is_complete=True)
             write_mark(self.destination.transfers[:1], record, self._record_key)
             write_mark(self.destination.transfers, None)
             self.is_complete = True
         return left
+
+    def _hand_over_state(self) -> None:
+        if self.source.broker is None:
+            return
+        urls = (self.source.broker_url, self.destination.broker_url)
+        hand_over_state(self._app.conf, *urls, is_whole=True)
+        # The state store may have been moved to the same destination, which the settings do not say yet.
+        hand_over_state(self._app.conf, *urls, is_whole=True, make_store=self.destination.make_state)
 
     def _begin(self) -> None:
         write_mark(self.source.transfers, self._mark)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import cast
 
 from celeriac.adapters.registry import find_kombu_tables
 from celeriac.adapters.table import backend_row, broker_row
@@ -86,7 +87,10 @@ class Stores:
             if not (isinstance(backend, StateBackend) and backend.facts.is_movable):
                 raise ImproperlyConfigured(f"{mask_url(url)} cannot be moved as a whole; pass --messages-only")
             self.backends.append(backend)
-        self.state = self.backends[-1 if conf["state_backend"] else 0]
+        state_index = -1 if conf["state_backend"] else 0
+        self.state = self.backends[state_index]
+        self.make_state = lambda: cast("StateBackend", make_stores_at(conf, url)[state_index])
+        """Returns another such store, unopened."""
         self.archive = None if self.state.make_broker is None else self.state.make_broker()
         """Where `state` keeps the failures of other brokers."""
         self.name = name_of(self.backends[0])

@@ -245,6 +245,18 @@ def development_tables():
     assert query("SELECT task FROM celeriac_message") == ["note"]
 
 
+def first_unique_call():
+    from django.core.management import call_command
+    from django.db import transaction
+
+    call_command("migrate")
+    with transaction.atomic():
+        once.delay("uncommitted")
+        app.state_store.close()  # as in another process
+        app.operations.queues.pause_task("note")
+    assert app.operations.queues.paused_tasks() == ["note"]
+
+
 if __name__ == "__main__":
     import django
 

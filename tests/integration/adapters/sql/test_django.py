@@ -85,6 +85,12 @@ def test_every_way_to_send_is_committed_and_rolled_back_with_its_atomic_block(tm
     run(tmp_path, environment, "promises")
 
 
+def test_an_open_transaction_with_the_first_unique_call_blocks_nobody(tmp_path, environment):
+    if "sqlite3" in environment["SITE_DATABASE"]:
+        pytest.skip("SQLite has one writer at a time")
+    run(tmp_path, environment, "first_unique_call")
+
+
 def test_the_tables_of_a_development_version_are_refused_and_migrate_replaces_dropped_ones(tmp_path, environment):
     assert run(tmp_path, environment, "development_tables").count("drop all tables whose names begin with") == 2
 
