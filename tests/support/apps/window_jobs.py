@@ -6,6 +6,7 @@ import time
 from pathlib import Path
 
 from celeriac import Celeriac
+from celeriac.exceptions import Reject
 
 app = Celeriac("window_jobs")
 app.conf.worker_prefetch_multiplier = int(os.environ["MULTIPLIER"]) if "MULTIPLIER" in os.environ else None
@@ -23,10 +24,12 @@ def function(self, name, duration_s=0.0):
 
 
 @app.task(bind=True)
-def gated(self, name):
+def gated(self, name, rejects=False):
     note_start(name, self.request)
     while not Path(f"{name}.go").exists():
         time.sleep(0.02)
+    if rejects:
+        raise Reject(requeue=False)
 
 
 @app.task(bind=True)

@@ -41,8 +41,9 @@ def receive_surplus(worker: AmqpBroker, queue: str) -> None:
     send(worker, queue, "first", "second", "third")
 
 
-def stop(worker: AmqpBroker, queue: str) -> None:
+def stop_slowly(worker: AmqpBroker, queue: str) -> None:
     worker.stop_consuming([queue])
+    run_for_long(worker, queue)
 
 
 def pause(worker: AmqpBroker, queue: str) -> None:
@@ -62,7 +63,7 @@ def await_hold_queue(worker: AmqpBroker, delivery: Delivery) -> None:
     eventually(lambda: not worker.admin._browser.counts([queue])[queue].consumers)
 
 
-@pytest.mark.parametrize("narrow", [receive_surplus, stop, pause, run_for_long])
+@pytest.mark.parametrize("narrow", [receive_surplus, stop_slowly, pause, run_for_long])
 def test_narrowing_moves_a_running_task_to_the_hold_queue(
     rabbit_url: str, open_broker: Opener, tmp_path: Path, narrow: Callable[[AmqpBroker, str], None]
 ) -> None:
@@ -84,7 +85,7 @@ def test_a_queue_whose_type_cannot_be_learned_is_protected_too(rabbit_vhost: Vho
         server.allow(user, rabbit_vhost.name, configure=r"^celeriac\.")
         worker = open_broker(rabbit_vhost.url(user=user))
         delivery = start_task(worker, "q")
-        stop(worker, "q")
+        receive_surplus(worker, "q")
         await_hold_queue(worker, delivery)
         worker.close()
     finally:
@@ -95,7 +96,7 @@ def test_a_queue_whose_type_cannot_be_learned_is_protected_too(rabbit_vhost: Vho
 @pytest.mark.timeout(600)
 def test_running_tasks_return_when_their_workers_are_lost_with_a_real_node(open_broker: Opener, tmp_path: Path) -> None:
     """Each worker has one URL and no state store, so that it can do nothing after the loss."""
-    narrowings = {"steady": None, "surplus": receive_surplus, "stopping": stop, "long": run_for_long}
+    narrowings = {"steady": None, "surplus": receive_surplus, "stopping": stop_slowly, "long": run_for_long}
     with cluster(tmp_path) as (lost, other, _):
         for queue, narrow in narrowings.items():
             worker = open_broker(lost.url(), queue_type="quorum")

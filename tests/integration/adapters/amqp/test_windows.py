@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -148,6 +149,24 @@ def test_a_stopping_worker_returns_what_it_has_reserved_while_its_task_runs(site
     site.worker.process.terminate()
     eventually(lambda: ready_count(site) == 5)
     assert site.worker.process.poll() is None
+
+
+def test_a_rejection_during_a_stop_reaches_the_dead_letter_exchange_of_a_policy(
+    site: Site, node: NodeRelay, rabbit_vhost: Vhost
+) -> None:
+    policy = {"pattern": "^celery$", "definition": {"dead-letter-exchange": "", "dead-letter-routing-key": "other"}}
+    rabbit_vhost.server.http("PUT", f"policies/{rabbit_vhost.quoted}/rejections", policy)
+    start_worker(site)
+    site.send("gated", "rejected", True)
+    await_starts(site, 1)
+    site.worker.process.terminate()
+    eventually(lambda: node.counts[CANCEL])
+    time.sleep(2)  # long enough for a move to the hold queue
+    site.release("rejected")
+
+    assert site.worker.process.wait(WAIT_S) == 0
+    assert len(eventually(lambda: rabbit_vhost.look("other"))) == 1
+    assert not rabbit_vhost.look("celery")
 
 
 @proof

@@ -469,7 +469,7 @@ class NodeConsumer:
         now = time.monotonic()
         old = [delivery for delivery in self._relay.old(now - self.relay_s) if not self._keeps_place(delivery)]
         self._close_windows(old)
-        exposed = filter(_could_be_stranded, self._relay.old(now - _SHORT_TASK_S))
+        exposed = filter(self._needs_early_relay, self._relay.old(now - _SHORT_TASK_S))
         running: list[UnackedDelivery] = []
         waiting: list[UnackedDelivery] = []
         for delivery in dict.fromkeys([*old, *exposed]):
@@ -482,6 +482,14 @@ class NodeConsumer:
                 self._relay.move(deliveries, is_running)
                 self._relay.await_copies(deliveries)
 
+    def _needs_early_relay(self, delivery: UnackedDelivery) -> bool:
+        """Return whether narrowing has left a delivery with a cancelled consumer of a quorum queue.
+
+        At a stop it stays in its task queue, because a rejection reaches a policy's dead-letter exchange only from there.
+        """
+        feed = delivery.consumer.feed
+        return delivery.consumer.is_cancelled and feed.may_be_quorum and feed.queue in self.queues
+
     def _close_windows(self, deliveries: Sequence[UnackedDelivery]) -> None:
         """Cancel the consumers to which a relay of `deliveries` would bring messages that the node does not want."""
         examples = {delivery.consumer.feed: delivery for delivery in deliveries if delivery.is_in_task_queue}
@@ -493,10 +501,6 @@ class NodeConsumer:
         """Return whether an old delivery stays in its queue, where a standby would find it in its turn."""
         is_reserved = held.consumer.feed.is_single_active and not held.is_handed_out
         return is_reserved and time.monotonic() < held.received_at + _IN_TURN_RELAYS * self.relay_s
-
-
-def _could_be_stranded(delivery: UnackedDelivery) -> bool:
-    return delivery.consumer.is_cancelled and delivery.consumer.feed.may_be_quorum
 
 
 def _is_fetched_in_vain(delivery: UnackedDelivery) -> bool:
