@@ -96,6 +96,8 @@ class Workflow(Struct, eq=False):
     """The headers of the chords that these messages start."""
     errbacks_ran: bool = False
     """Whether the end of this run has called or sent error callbacks: its own, or those of a chord's body."""
+    own_id_secret: str = ""
+    """Replaces the secret of a state store that is down. A repeated run then gives its callbacks other ids."""
 
     def preload_id_secret(self) -> None:
         """Read the secret for the ids of callbacks before the body, so that an outage only delays the task.
@@ -275,7 +277,7 @@ class Workflow(Struct, eq=False):
         return DerivedIds(origin_id, purpose, self._id_secret)
 
     def _id_secret(self) -> str:
-        return retry_backend_call(partial(self.run.task.id_secret, self.run))
+        return self.own_id_secret or retry_backend_call(partial(self.run.task.id_secret, self.run))
 
     def body_failed(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
         """Yield the failure records and error callback messages of a chord body that will not run."""

@@ -48,6 +48,8 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     """The task's group, if the node can count its result in that group's chord."""
     is_cancelled: bool = False
     """Whether the task is revoked. Only a durable task gets to a child then, because it may have to clean up."""
+    is_store_down: bool = False
+    """Whether the node goes on without its state store."""
 
 
 class JobsFrame(Struct, frozen=True, gc=False, array_like=True, tag="jobs"):

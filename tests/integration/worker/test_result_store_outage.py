@@ -101,16 +101,19 @@ def test_tasks_go_on_and_no_outcome_is_lost(deploy, store, broker, fault):
     result = call(site, "answer", "result").delay()
     call(site, "fail", "failure").delay()
     (call(site, "note", "step") | call(site, "note", "next step")).delay()
+    call(site, "note", "linked").apply_async(link=call(site, "note", "callback"))
+    call(site, "retry", "try").delay()
     names = [f"plain {number}" for number in range(10)]
     for name in names:
         run(site, name)
-    assert_ran_once(site, "result", "failure", "step", *names)
+    names += ["failure", "step", "next step", "linked", "callback", "try 0", "try 1"]
+    assert_ran_once(site, *names)
     assert not result.ready()
 
     store.heal()
     assert result.get(WAIT_S) == "result"
     await_failures(site.app, 1)
-    assert_ran_once(site, "result", "failure", "step", "next step", *names)
+    assert_ran_once(site, "result", *names)
     assert site.worker.stop() == 0
     assert site.app.operations.queues.get("celery").ready == 0
 
@@ -185,8 +188,8 @@ def test_a_task_waits_for_the_store(deploy, store, reason):
     store.refuse()
     queue = "other" if reason.startswith("new") else "celery"
     if reason == "full":
-        for _ in range(4):
-            site.send("answer", "x", 16 << 20)
+        for _ in range(6):
+            site.send("answer", "x" * (12 << 20))
         eventually(lambda: "taking no tasks" in site.worker.output())
     call(site, "note", "waiting").apply_async(queue=queue)
     if reason == "state_backend":
@@ -212,15 +215,14 @@ def test_a_backlog_with_results_waits_unstarted_and_blocks_no_other_task(deploy,
     with site.app.batch():
         results = [call(site, "answer", str(number)).delay() for number in range(100)]
     run(site, "behind")
-    assert len(site.lines("runs")) < 30
+    assert_ran_once(site, "behind")
     if is_stopped:
         assert site.worker.stop() == 0
     store.heal()
     if is_stopped:
         site.start_worker("-c", "1")
     assert [result.get(WAIT_S) for result in results] == [str(number) for number in range(100)]
-    runs = site.lines("runs")
-    assert len(runs) - len(set(runs)) <= (30 if is_stopped else 0)
+    assert_ran_once(site, "behind", *map(str, range(100)))
 
 
 @proof
@@ -242,22 +244,37 @@ def test_a_chord_completes_after_the_outage(deploy, store):
     store.refuse()
     names = [str(number) for number in range(20)]
     result = chord([call(site, "note", name) for name in names], call(site, "answer", "body"), app=site.app).delay()
-    await_runs(site, "0")
-    time.sleep(2)
+    run(site, "behind")
     store.heal()
     assert result.get(WAIT_S) == "body"
-    assert_ran_once(site, "body", *names)
+    assert_ran_once(site, "behind", "body", *names)
+
+
+@proof
+def test_a_step_starts_its_chord_after_the_outage(deploy, store):
+    site = deploy("classic")
+    start(site, "-c", "1")
+    store.refuse()
+    later = chord([call(site, "note", "a"), call(site, "note", "b")], call(site, "answer", "body"), app=site.app)
+    result = (call(site, "note", "step") | later).delay()
+    await_runs(site, "step")
+    store.heal()
+    assert result.get(WAIT_S) == "body"
+    assert_ran_once(site, "step", "a", "b", "body")
 
 
 @proof
 def test_a_task_whose_outcome_waits_runs_again_if_its_worker_stops(deploy, store):
     site = deploy("classic", broker_transport_options={"amqp_relay_s": 0.3})
     start(site, "-c", "1")
+    result = call(site, "hold", "result").apply_async(ignore_result=False)
+    await_runs(site, "result")
     store.black_hole()
-    result = call(site, "answer", "result").delay()
+    site.release("result")
     run(site, "second")
     assert site.worker.stop() == 0
     assert "the worker stopped before the outcome could be stored" in site.worker.output()
     store.heal()
     site.start_worker("-c", "1")
-    assert result.get(WAIT_S) == "result"
+    result.get(WAIT_S)
+    assert site.lines("runs").count("result") == 2

@@ -20,15 +20,22 @@ def note(name):
 
 
 @app.task(track_started=True)
-def answer(name, size=1):
+def answer(name):
     note(name)
-    return name * size
+    return name
 
 
 @app.task(ignore_result=True)
 def fail(name):
     note(name)
     raise KeyError(name)
+
+
+@app.task(bind=True, ignore_result=True)
+def retry(self, name):
+    note(f"{name} {self.request.retries}")
+    if not self.request.retries:
+        raise self.retry(countdown=0)
 
 
 @app.task(ignore_result=True)

@@ -305,7 +305,8 @@ class AmqpBroker(Broker):
         self._check_open()
         with self._table.lock:
             found = [self._table.find(receipt) for receipt, _ in follow_ups]
-        is_shared = self.state.has_store and all(held is None or held.lineage is None for held in found)
+        discards_duplicates = self.state.has_store and not self.state.is_down
+        is_shared = discards_duplicates and all(held is None or held.lineage is None for held in found)
         for some in [follow_ups] if is_shared else [[one] for one in follow_ups]:
             parents: list[tuple[UnackedDelivery, list[Message]]] = []
             with self._table.lock:

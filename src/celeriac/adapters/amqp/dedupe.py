@@ -22,7 +22,8 @@ runs again publishes them again. Their root derives from the parent (`Deduplicat
 makes them copies of one generation: the first that is claimed is run.
 
 While a worker goes on without its store, it can claim nothing. The copies that it makes then keep the identity of what they
-replace (`_alias_of`), so these rules still hold when the store is back. If a crash leaves both, both run.
+replace (`_alias_of`), so these rules still hold when the store is back. If a crash leaves both, both run. Its follow-ups are
+new messages, which need no claim, so they run again if their parent does.
 """
 
 from __future__ import annotations
@@ -181,7 +182,7 @@ class Deduplicator:
 
     @property
     def is_store_down(self) -> bool:
-        """Whether the worker goes on without its store, so that `claim` and `lineages` fail."""
+        """Whether the worker goes on without its store, so that `claim` fails."""
         return self._store is not None and self._store.breaker.is_down
 
     def claim(self, pairs: Sequence[tuple[Message, str]]) -> list[bool]:
@@ -210,13 +211,13 @@ class Deduplicator:
             return [self._claim_for_copy(kv, _key(store, message, copy), copy) for message, copy in _parse_pairs(pairs)]
 
     def lineages(self, parents: Sequence[Parent]) -> list[str]:
-        """Return what identifies each parent of follow-ups, the same for all its runs; empty without a store.
+        """Return what identifies each parent of follow-ups, the same for all its runs; empty if no store answers.
 
         A message that `follows` from a task has a unique root. Any other may be sent again on purpose, or revived, and
         then its follow-ups must run again: so its first run stores a new token, which repeated runs read.
         """
         store = self._store
-        if store is None:
+        if store is None or self.is_store_down:
             return [""] * len(parents)
         lineages: list[str] = []
         new_tokens: list[tuple[str, bytes]] = []

@@ -107,6 +107,7 @@ class ExecutionSlot:
         "env",
         "guard",
         "is_cancelled",
+        "is_store_down",
         "job",
         "log",
         "on_loop",
@@ -134,6 +135,8 @@ class ExecutionSlot:
         """Whether the current job's outcome also needs a text summary, for task events."""
         self.is_cancelled = False
         """See `JobFrame.is_cancelled`."""
+        self.is_store_down = False
+        """See `JobFrame.is_store_down`."""
         self.run: Run | None = None
         """The run of the current job, from before its first hook until its outcome is encoded."""
         self.on_loop: InterruptibleCoroutine | None = None

@@ -77,6 +77,7 @@ from celeriac.model.errors import (
     OperationalError,
 )
 from celeriac.model.hidden import hides_all
+from celeriac.model.ids import new_seed
 from celeriac.model.message import Bury, Head, Message, Receipt, Record, Release
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.run import ExceptionInfo, JobResult, Outcome, OutcomeSummary, Runnable
@@ -323,6 +324,7 @@ class JobSlot(ExecutionSlot):
         self.job = job
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
+        self.is_store_down = job.is_store_down
         self.log.seq = job.seq
         try:
             if job.is_plain and final_state is None and (builder := self._begin_plain(job)):
@@ -427,6 +429,7 @@ class JobSlot(ExecutionSlot):
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
+        self.is_store_down = job.is_store_down
         self.log.seq = job.seq
         if job.message.headers.find(TICK_BYTES) >= 0:
             return self._perform_tick_async(job)
@@ -569,7 +572,7 @@ def _prepare_run(
     if builder.signals is not None or builder.run.task.own_hooks:
         builder.run.hooks = RunHooks(slot.run_coroutine.run_hook)
     if fields.is_linked:
-        refused = _open_workflow(tasks, message, builder, final_state)
+        refused = _open_workflow(tasks, message, builder, slot, final_state)
         if refused is not None:
             return refused
     if final_state is not None:
@@ -602,14 +605,21 @@ def _report_start(builder: OutcomeBuilder, history: int) -> None:
 
 
 def _open_workflow(
-    tasks: Mapping[str, Runnable], message: Message, builder: OutcomeBuilder, final_state: FinalState | None
+    tasks: Mapping[str, Runnable],
+    message: Message,
+    builder: OutcomeBuilder,
+    slot: ExecutionSlot,
+    final_state: FinalState | None,
 ) -> JobResult | None:
     """Read what follows a linked task. Return the job's result instead if that fails and the task must not run."""
     env = builder.env
     can_postpone = final_state is None and builder.policy.acks_late is not False
     try:
         builder.workflow = read_workflow(env, tasks, builder.run, builder.fields)
-        if can_postpone:
+        # The members of a chord must agree on the ids in its body.
+        if slot.is_store_down and builder.workflow.position is None:
+            builder.workflow.own_id_secret = new_seed()
+        elif can_postpone:
             builder.workflow.preload_id_secret()
     except (DecodeError, BackendError, NotImplementedError) as error:
         if isinstance(error, BackendUnavailable) and can_postpone:

@@ -150,7 +150,7 @@ class BrokerConsumer:
         """Settlements that the store rejects, or whose follow-ups wait for room in a queue. Their messages stay leased."""
         self._rejected_retry_at = inf
         self._optional_state = broker.optional_state()
-        self.deferred = DeferredOutcomes(broker.facts, report)
+        self._deferred = DeferredOutcomes(broker.facts, report)
         self._is_deferring = False
         """Whether the result store was down when the current step began."""
         self._logged_rejections: deque[str] = deque(maxlen=_LOGGED_REJECTIONS_MAX)
@@ -198,7 +198,7 @@ class BrokerConsumer:
     @property
     def pending(self) -> int:
         """The number of settlements not yet committed."""
-        return len(self._pending) + len(self._rejected) + len(self.deferred.settlements)
+        return len(self._pending) + len(self._rejected) + len(self._deferred.settlements)
 
     @property
     def is_store_down(self) -> bool:
@@ -212,7 +212,7 @@ class BrokerConsumer:
 
     def status(self) -> ConsumerStatus:
         """Return what the consumer is doing. This may be called from any thread."""
-        is_connected = not (self._retry_at or self.deferred.settlements)
+        is_connected = not (self._retry_at or self._deferred.is_waiting)
         return ConsumerStatus(self._all_queues, self._open_request > 0, self._delivered_at, is_connected=is_connected)
 
     # ---------------------------------------------------------------- what the node asks for
@@ -244,7 +244,7 @@ class BrokerConsumer:
     def stop_consuming(self) -> None:
         """Let the broker send no more, because the node is stopping."""
         self._broker.stop_consuming(self._all_queues)
-        self.settle(self.deferred.release_withheld(), ())
+        self.settle(self._deferred.release_withheld(), ())
 
     def _switch_queues(self, queues: tuple[str, ...]) -> None:
         self._stop_listening()
@@ -261,6 +261,11 @@ class BrokerConsumer:
         self._pending += settlements
         self._confirm.update(confirm)
         self._poll_soon()
+        self._step_soon()
+
+    def withhold(self, delivery: Delivery) -> None:
+        """Keep a delivery unstarted until the result store is back."""
+        self._deferred.withhold(delivery)
         self._step_soon()
 
     def record_start(self, receipt: Receipt) -> None:
@@ -298,7 +303,7 @@ class BrokerConsumer:
         while self.pending and self._clock.monotonic() < deadline:
             time.sleep(_LAST_COMMIT_PAUSE_S)
             self.step()
-        uncommitted = [*self._rejected, *self.deferred.settlements, *self._pending]
+        uncommitted = [*self._rejected, *self._deferred.settlements, *self._pending]
         log_dropped(uncommitted, "the worker stopped before the outcome could be stored")
 
     def on_wakeup(self) -> None:
@@ -379,7 +384,7 @@ class BrokerConsumer:
             due_at = self._poll_at
         else:
             due_at = 0.0
-        if self.deferred.settlements:
+        if self._deferred.is_waiting:
             pause_s = _DEFERRED_CHECK_S if self._is_deferring else 0.0
             due_at = min(due_at, self._clock.monotonic() + pause_s)
         self.due_at = max(self._retry_at, min(due_at, self._rejected_retry_at))
@@ -435,7 +440,7 @@ class BrokerConsumer:
 
     def _usable_queues(self) -> tuple[str, ...]:
         """Return the queues to claim from."""
-        if self.deferred.is_full:
+        if self._deferred.is_full:
             return ()
         queues = self._all_queues
         if len(self._rejected) >= _WAITING_MAX:  # the node must not collect outcomes without limit
@@ -563,10 +568,10 @@ class BrokerConsumer:
         self._is_deferring = store.is_down
         if self._is_deferring and self._pending:
             uncounted = () if self.chords is None else self.chords.uncounted()
-            self._pending = self.deferred.set_aside(self._pending, uncounted)
-        elif not self._is_deferring and self.deferred.settlements:
-            self._pending[:0] = self.deferred.pop_batch()
-            self._pending += self.deferred.release_withheld()
+            self._pending = self._deferred.set_aside(self._pending, uncounted)
+        elif not self._is_deferring and self._deferred.is_waiting:
+            self._pending[:0] = self._deferred.pop_batch()
+            self._pending += self._deferred.release_withheld()
 
     def _has_store_gone_down(self) -> bool:
         """Return whether a new outage of the result store explains the error of this step."""

@@ -12,8 +12,6 @@ from celeriac.worker.node.committer import ErrorReporter
 _COUNT_MAX = 10_000
 _RENEWED_COUNT_MAX = 1000
 """The limit on a broker where the lease of each message costs requests."""
-_OUTCOMES_AT_RISK_MAX = 20
-"""The tasks of waiting outcomes run again if the worker stops, so further ones of their kind are not started."""
 _BYTES_MAX = 64 << 20
 _BATCH_SIZE = 500
 
@@ -29,9 +27,9 @@ class DeferredOutcomes:
         self._unstarted: list[Delivery] = []
 
     @property
-    def withholds(self) -> bool:
-        """Whether tasks that are likely to need the store should wait instead of running."""
-        return len(self.settlements) >= _OUTCOMES_AT_RISK_MAX
+    def is_waiting(self) -> bool:
+        """Whether an outcome or an unstarted task waits for the store."""
+        return bool(self.settlements or self._unstarted)
 
     @property
     def is_full(self) -> bool:
@@ -52,7 +50,7 @@ class DeferredOutcomes:
         return others
 
     def withhold(self, delivery: Delivery) -> None:
-        """Keep a delivery without starting its task."""
+        """Keep a delivery without starting its task, which would run again if the worker stopped before the store is back."""
         was_full = self.is_full
         self._unstarted.append(delivery)
         self._size_bytes += len(delivery.message.body)
@@ -81,19 +79,17 @@ class DeferredOutcomes:
 
 
 def is_likely_to_need_store(head: Head, task: TaskPolicy | None) -> bool:
-    """Return whether the success of a call has a result, or may have follow-ups."""
+    """Return whether the success of a call has a result, or may count toward a chord."""
     if task is None:
         return False
     ignores_result = task.ignore_result if head.ignore_result is None else head.ignore_result
-    return head.linked or not ignores_result
+    may_be_in_chord = head.linked and head.group is not None
+    return may_be_in_chord or not ignores_result
 
 
 def _needs_store(settlement: Settlement) -> bool:
     verdict = settlement.verdict
-    if settlement.records or (isinstance(verdict, Bury) and verdict.failed):
-        return True
-    # Without a receipt, follow-ups are published as new messages, and the broker has nothing to recover them from.
-    return bool(settlement.follow_ups) and settlement.receipt is not None
+    return bool(settlement.records) or (isinstance(verdict, Bury) and verdict.failed)
 
 
 def _size_bytes(settlement: Settlement) -> int:

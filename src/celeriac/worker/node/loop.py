@@ -472,7 +472,7 @@ class Node:
                 arrivals.append(self._arrival_of(delivery))
             else:
                 arrivals.append(ev.Arrival(delivery, delivery.head))
-        if self._consumer.is_store_down and self._consumer.deferred.withholds:
+        if self._consumer.is_store_down:
             arrivals = self._withhold_for_store(arrivals)
         if self._observers.watching:
             self._observers.received(arrivals)
@@ -485,7 +485,7 @@ class Node:
             head = arrival.head
             if head is not None and is_likely_to_need_store(head, self._state.tasks.get(head.task)):
                 del self._held[arrival.delivery.receipt]
-                self._consumer.deferred.withhold(arrival.delivery)
+                self._consumer.withhold(arrival.delivery)
             else:
                 others.append(arrival)
         return others
@@ -550,6 +550,7 @@ class Node:
             wants_summary=self._observers.needs_summary,
             group=head.group if may_defer_count and head.linked else None,
             is_cancelled=delivery.cancelled,
+            is_store_down=self._consumer.is_store_down,
         )
         if delivery.message.headers.find(TICK_BYTES) >= 0:
             self._services.overlaps.add(child, frame)

@@ -178,8 +178,8 @@ class Republisher:
         """Return the marks of each follow-up, or None for one that needs none.
 
         With a state store, every run of the parent gives them the same copy ids, and only one message per id is run.
-        Without one, messages that may have been published before are marked as possible repeats. Raises
-        StoreUnavailable.
+        Without one, or while it is down, messages that may have been published before are marked as possible repeats.
+        Raises StoreUnavailable.
         """
         repeats = [held.lineage is not None or _may_have_published(held.history) for held, _ in parents]
         new = [(held, is_repeat) for (held, _), is_repeat in zip(parents, repeats, strict=True) if held.lineage is None]
@@ -190,8 +190,12 @@ class Republisher:
         for (held, messages), is_repeat in zip(parents, repeats, strict=True):
             if held.lineage:
                 marks += [DeliveryMarks(copy=copy, follows=True) for copy in follow_copies(held.lineage, messages)]
+            elif is_repeat:
+                marks += [DeliveryMarks(history=after(0, Cause.SENT_TWICE))] * len(messages)
+            elif self._deduplicator.has_store:
+                marks += map(_original_marks, messages)
             else:
-                marks += [DeliveryMarks(history=after(0, Cause.SENT_TWICE)) if is_repeat else None] * len(messages)
+                marks += [None] * len(messages)
         return marks
 
     def _send(self, items: Sequence[Outgoing], messages: Sequence[Message], now: float) -> None:
