@@ -7,6 +7,7 @@ from celeriac import Celeriac
 from celeriac.exceptions import Reject
 
 app = Celeriac("rights_jobs")
+app.conf.broker_transport_options = {"amqp_relay_s": 5}
 
 
 @app.task

@@ -1,4 +1,4 @@
-"""A RabbitMQ user with exactly the permissions that `celeriac schema` prints. No timer is shortened."""
+"""A RabbitMQ user with exactly the permissions that `celeriac schema` prints. Only the relay is made earlier."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ def test_a_missing_permission_is_named_and_no_task_is_lost(
     site.grant(**{right: f"^(?!{names}$){site.patterns[right]}"})
     worker = site.start_worker("-c", "2", "-E")
     site.send_each_kind()
-    error = re.compile(rf"lacks the permission (\w+ or )?{right}( or \w+)? on the \w+ {names}[ :;]")
+    error = re.compile(rf"lacks the permission (\w+ or )*{right}( or \w+)* on the \w+ {names}[ :;]")
 
     def is_named() -> bool:
         site.operate()

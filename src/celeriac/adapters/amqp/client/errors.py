@@ -88,10 +88,12 @@ _BY_REASON: tuple[tuple[int, str, type[Exception], str], ...] = (
     (PRECONDITION_FAILED, "invalid arg", StoreRejected, "an argument is not valid for this queue; correct task_queues"),
     (PRECONDITION_FAILED, "larger than", StoreRejected, "the message is larger than the server's max_message_size"),
 )
-_DENIED = re.compile(r"access to (?P<kind>queue|exchange|topic) '(?P<name>.*?)' in (?!.* backend )")
+_DENIED = re.compile(
+    r"(?:(?P<permission>configure|write|read) )?access to (?P<kind>queue|exchange|topic) '(?P<name>.*?)' in (?!.* backend )"
+)
 """The reply for a missing permission. One that mentions a backend is about the login, such as an expired token."""
 _PERMISSIONS = {
-    (40, 10): {"exchange": "configure"},  # exchange.declare
+    (40, 10): {"exchange": "configure or write or read"},  # exchange.declare; the last two for an alternate exchange
     (40, 30): {"exchange": "write or read"},  # exchange.bind
     (50, 10): {"queue": "configure or read", "exchange": "write"},  # queue.declare; the last two for dead-lettering
     (50, 20): {"queue": "write", "exchange": "read", "topic": "read"},  # queue.bind
@@ -117,8 +119,9 @@ def error_from_reply(code: int, reason: str, peer: str, method: tuple[int, int] 
             meaning = its_meaning
             break
     denied = _DENIED.search(reason) if code == ACCESS_REFUSED else None
-    if denied and (permission := _PERMISSIONS.get(method, {}).get(denied["kind"])):
+    if denied and (checked := _PERMISSIONS.get(method, {}).get(denied["kind"])):
         kind = QueueDenied
+        permission = denied["permission"] or checked
         meaning = f"the user lacks the permission {permission} on the {denied['kind']} {denied['name']}"
     text = f"{peer} reported an error: {meaning} (server reply: {code} {reason})"
     if kind is StoreRejected:
