@@ -19,6 +19,7 @@ LAST_PLACE_WAIT_S = 30.0
 """The same if a return would put it behind those messages. It stays as long as the worker makes progress."""
 _FIXED_PER_SLOT = 4
 """Celery's default prefetch."""
+_NARROW_FACTOR = 2
 _EXACT_CONSUMERS_MAX = 16
 """Each further consumer adds at least half of the window, so that they stay few."""
 
@@ -35,6 +36,11 @@ def added_window(windows: Sequence[int], demand: int) -> int:
     if len(windows) < _EXACT_CONSUMERS_MAX:
         return _bounded(demand)
     return _bounded(max(demand, sum(windows) // 2))
+
+
+def is_too_narrow(windows: Sequence[int], demand: int) -> bool:
+    """Return whether `windows` slow a backlog down. Those of short tasks are seldom seen full, as commits keep making room."""
+    return demand > _NARROW_FACTOR * sum(windows)
 
 
 def fixed_window(slots: int, has_priorities: bool) -> int:

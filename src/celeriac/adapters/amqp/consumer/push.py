@@ -18,7 +18,7 @@ from celeriac.adapters.amqp.client.errors import ChannelRefused, copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
-from celeriac.adapters.amqp.consumer.prefetch import added_window, fixed_window
+from celeriac.adapters.amqp.consumer.prefetch import added_window, fixed_window, is_too_narrow
 from celeriac.adapters.amqp.consumer.unacked import (
     AmqpConsumer,
     InboundChannel,
@@ -153,18 +153,20 @@ class PushConsumer:
             self.feeds[queue] = feed
         return feed
 
-    def _is_used_up(self, feed: QueueFeed) -> bool:
-        """Return whether a queue delivers nothing more without another consumer, and may get one now."""
+    def _is_used_up(self, feed: QueueFeed, demand: int = 0) -> bool:
+        """Return whether a queue delivers nothing more, or far less than `demand`, and may get another consumer now."""
         if feed.ready or feed.is_changing or feed.queue in self.paused:
             return False
+        has_backlog = feed.load.ready_count > demand
+        is_narrow = has_backlog and is_too_narrow([consumer.window for consumer in feed.consumers], demand)
         for consumer in feed.consumers:
-            if consumer.unacked < consumer.window or feed.is_single_active:
+            if feed.is_single_active or (consumer.unacked < consumer.window and not is_narrow):
                 return False
         return time.monotonic() >= feed.retry_at
 
     def _plan(self, queues: Sequence[str], demand: int) -> dict[QueueFeed, int]:
         """Return the feeds that get another consumer, each with its window. The caller passes them to `_subscribe`."""
-        feeds = list(filter(self._is_used_up, map(self._feed, queues)))
+        feeds = [feed for feed in map(self._feed, queues) if self._is_used_up(feed, demand // len(queues))]
         plan: dict[QueueFeed, int] = {}
         for feed in feeds:
             shortfall = self._shortfall(feed, math.ceil(demand / len(feeds)))
