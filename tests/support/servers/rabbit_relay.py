@@ -20,6 +20,7 @@ _CONSUME = struct.pack(">HH", 60, 20)
 _DECLARE = struct.pack(">HH", 50, 10)
 _DECLARE_OK = struct.pack(">HH", 50, 11)
 _NEED_A_MAJORITY = (struct.pack(">HH", 60, 80), DELIVER)
+_PROBE_KEY = b"celeriac.nowhere"
 _HEAD = struct.Struct(">BHI")
 _SHUTDOWN = connection_close(320, "CONNECTION_FORCED - shutdown")
 
@@ -37,7 +38,7 @@ class NodeRelay:
         self.declaration_s = 0.0
         """How much longer the declaration of each queue takes."""
         self.counts: Counter[bytes] = Counter()
-        """How often each method was sent, in either direction, by its class and method ids."""
+        """How often each method was sent, in either direction, by its class and method ids. Probes for alarms are left out."""
         self.accepted = 0
         self._server_port = server_port
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -82,7 +83,8 @@ class NodeRelay:
         stopped: set[int] = set()
 
         def passes(channel: int, method: bytes) -> bool:
-            self.counts[method[:4]] += 1
+            if _PROBE_KEY not in method:
+                self.counts[method[:4]] += 1
             if self.is_electing and method.startswith((PUBLISH, _CONSUME, _DECLARE)):
                 stopped.add(channel)
             if self.endless_queue and method.startswith(_DECLARE) and self.endless_queue in method:

@@ -2,7 +2,14 @@
 
 import pytest
 
-from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX, QueueLoad, added_window, fixed_window, should_return
+from celeriac.adapters.amqp.consumer.prefetch import (
+    WINDOW_MAX,
+    QueueLoad,
+    added_window,
+    fixed_window,
+    is_too_narrow,
+    should_return,
+)
 
 
 @pytest.mark.parametrize(
@@ -11,6 +18,13 @@ from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX, QueueLoad, adde
 )
 def test_a_consumer_adds_the_demand_until_there_are_many(windows, demand, added):
     assert added_window(windows, demand) == added
+
+
+@pytest.mark.parametrize(
+    ("windows", "demand", "expected"), [([1], 2, False), ([40, 60], 200, False), ([40, 60], 201, True)]
+)
+def test_a_window_is_too_narrow_for_over_twice_its_size(windows, demand, expected):
+    assert is_too_narrow(windows, demand) == expected
 
 
 def test_consumers_stay_few_if_the_demand_grows_by_one_at_a_time():
