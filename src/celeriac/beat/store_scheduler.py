@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.beat.editable import EditableSchedule
 from celeriac.beat.renames import carry_over_pauses
 from celeriac.beat.scheduler import (
     CHECK_MIN_S,
@@ -147,6 +148,7 @@ class StoreScheduler(Scheduler):
         self._lease_s: float = kwargs.get("lease_s") or app.conf.seconds("beat_lease_s") or 5.0
         self._token = random_id().encode("ascii")
         self._declared: dict[str, Any] = {}
+        self._editable = EditableSchedule()
         self._stored: defaultdict[int, dict[str, StoredEntry]] = defaultdict(dict)
         """The unverified rows by bucket, so that a row in the wrong bucket cannot replace the right one."""
         self._stored_buckets: dict[int, bytes | None] = {}
@@ -184,18 +186,51 @@ class StoreScheduler(Scheduler):
             )
 
     def get_schedule(self) -> MutableMapping[str, Any]:
-        """Return a snapshot of the enabled entries. To change them, use `update_from_dict` or `app.schedules`."""
+        """Return the enabled entries. Edits apply to this scheduler from its next tick, like those of the code.
+
+        Nothing is written to the store here, because a receiver of `beat_init` may be about to change the entries.
+        """
+        self._apply_edits()
+        now = self.app.times.wall()
+        runs = RunIndex({})
         with suppress(BackendError):
-            self._refresh(self.app.times.wall())
-        return {name: self._as_schedule_entry(active, active.entry.options) for name, active in self._active.items()}
+            self._read_entries(now)
+            runs = self._read_changed_runs()
+        actives = {name: active for name, active in self._active.items() if name not in self._changed}
+        for active in self._load_changed(runs):
+            record = runs.nearest(active.entry, active.owner)
+            active.cursor = cursor_of(active.entry, record, active.fingerprint, active.since, now)
+            actives[active.entry.name] = active
+        self._editable.show({name: self._as_schedule_entry(each, each.entry.options) for name, each in actives.items()})
+        return self._editable.entries
+
+    def set_schedule(self, schedule: MutableMapping[str, Any]) -> None:
+        """Replace the enabled entries, as by editing the result of `get_schedule`."""
+        replacement = dict(schedule)
+        entries = self.get_schedule()
+        entries.clear()
+        entries.update(replacement)
+
+    def _apply_edits(self) -> None:
+        for name, fields in self._editable.take_edits().items():
+            if self.store.declared_by(self._row_of(name)) is None:
+                text = "Periodic task %r is stored, so scheduler.schedule cannot change it; use app.schedules"
+                logger.error(text, name, extra={"action": "beat.invalid"})
+            elif fields is None:
+                self._declared.pop(name, None)
+            else:
+                self._declared[name] = {**self._declared.get(name, {}), **fields}
+            self._changed.add(name)
 
     def update_from_dict(self, dict_: Mapping[str, Any]) -> None:
         """Add or replace entries of this scheduler, given as in `beat_schedule`."""
+        self._apply_edits()
         self._declared.update(dict_)
         self._changed.update(dict_)
 
     def merge_inplace(self, b: Mapping[str, Any]) -> None:
         """Replace the entries from the code with `b`."""
+        self._apply_edits()
         self._changed.update(self._declared, b)
         self._declared = dict(b)
 
@@ -205,10 +240,21 @@ class StoreScheduler(Scheduler):
 
     def _refresh(self, now: float) -> None:
         """Load the entries that have changed."""
+        self._apply_edits()
         if not self._has_pruned:
             with suppress(BackendRejected, ImproperlyConfigured):  # such rows are reported where they are loaded
                 adopt_shared_rows(self.store, self._declared)
                 carry_over_pauses(self.store, self._declared)
+        self._read_entries(now)
+        if not self._has_pruned:
+            self.store.note_scheduler_start()
+            self._prune()
+        if self._changed:
+            with _without_garbage_collection():
+                self._activate(now)
+
+    def _read_entries(self, now: float) -> None:
+        """Read the stored entries if they may have changed."""
         (version,) = self.store.kv().get_many([self.store.key("version")])
         if version != self._version or not 0 <= now - self._read_at < _REREAD_S:
             table = self.store.entries
@@ -225,12 +271,6 @@ class StoreScheduler(Scheduler):
                     self._stored[bucket] = new
             self._version = version
             self._read_at = now
-        if not self._has_pruned:
-            self.store.note_scheduler_start()
-            self._prune()
-        if self._changed:
-            with _without_garbage_collection():
-                self._activate(now)
 
     def _prune(self) -> None:
         """Forget the runs of entries that were removed from this app's code or disabled there."""
@@ -266,10 +306,8 @@ class StoreScheduler(Scheduler):
 
     def _activate(self, now: float) -> None:
         """Load the changed entries, and give those with a new schedule their starting point in the store."""
-        zone = BaseSchedule(app=self.app).tz
-        tasks = self.app.tasks
-        runs = RunIndex(self.store.runs.read(map(str, self._changed)))
-        loaded = {active.key: active for name in self._changed if (active := self._load(name, zone, tasks, runs))}
+        runs = self._read_changed_runs()
+        loaded = {active.key: active for active in self._load_changed(runs)}
         contested_keys: set[str] = set()
 
         def adopt(key: str, record: RunRecord | None) -> RunRecord | None:
@@ -297,6 +335,14 @@ class StoreScheduler(Scheduler):
                 self._check_at(active, now)
         if len(self._checks) > 2 * len(self._active) + _BATCH_MAX:
             self._checks = sorted(check for check in self._checks if self._is_current(check.active))
+
+    def _read_changed_runs(self) -> RunIndex:
+        return RunIndex(self.store.runs.read(map(str, self._changed)))
+
+    def _load_changed(self, runs: RunIndex) -> list[_Active]:
+        zone = BaseSchedule(app=self.app).tz
+        tasks = self.app.tasks
+        return [active for name in self._changed if (active := self._load(name, zone, tasks, runs))]
 
     def _load(self, name: str, app_zone: tzinfo, tasks: Mapping[str, TaskLike], runs: RunIndex) -> _Active | None:
         """Return an enabled, valid entry, or None. An invalid entry is logged."""

@@ -1,0 +1,63 @@
+"""Edits of `scheduler.schedule` apply, as those of a receiver of `beat_init` do in Celery 5.7."""
+
+import pytest
+
+from celeriac.beat import StoreScheduler
+from celeriac.schedules import schedule
+
+A = ("a", "[]", "celery")
+B = ("b", "[]", "celery")
+
+
+def new_entry(scheduler, every_s=10):
+    return scheduler.Entry(name="b", task="note", schedule=every_s, app=scheduler.app)
+
+
+def make_scheduler(world):
+    world.app.conf.beat_schedule = {"a": {"task": "note", "schedule": 10}}
+    return StoreScheduler(world.app)
+
+
+EDITS = {
+    "read": (lambda scheduler: scheduler.schedule, [A]),
+    "delete": (lambda scheduler: scheduler.schedule.pop("a"), []),
+    "add": (lambda scheduler: scheduler.schedule.update(b=new_entry(scheduler)), [A, B]),
+    "replace all": (lambda scheduler: setattr(scheduler, "schedule", {"b": new_entry(scheduler)}), [B]),
+    "arguments": (lambda scheduler: setattr(scheduler.schedule["a"], "args", ["x"]), [("a", "['x']", "celery")]),
+    "option": (lambda scheduler: scheduler.schedule["a"].options.update(queue="q"), [("a", "[]", "q")]),
+    "interval": (lambda scheduler: setattr(scheduler.schedule["a"], "schedule", schedule(5)), [A, A]),
+}
+
+
+@pytest.mark.parametrize("is_read_again", [False, True])
+@pytest.mark.parametrize("has_ticked", [False, True])
+@pytest.mark.parametrize(("edit", "runs"), EDITS.values(), ids=EDITS)
+def test_an_edit_applies_and_leaves_the_settings_alone(world, edit, runs, has_ticked, is_read_again):
+    scheduler = make_scheduler(world)
+    if has_ticked:
+        world.run(0, scheduler)
+    edit(scheduler)
+    if is_read_again:
+        assert set(scheduler.schedule) == {name for name, *_ in runs}
+    world.run(11, scheduler)
+    assert sorted((run["periodic_task_name"], run["argsrepr"], run["queue"]) for run in world.sent) == runs
+    assert world.app.conf.beat_schedule == {"a": {"task": "note", "schedule": 10}}
+
+
+def test_entries_that_are_edited_at_each_start_keep_their_progress(world):
+    for _ in range(2):
+        scheduler = make_scheduler(world)
+        scheduler.schedule["a"].schedule = schedule(30)
+        scheduler.schedule["b"] = new_entry(scheduler, 30)
+        world.run(20, scheduler)
+        scheduler.close()
+    assert world.due("a") == world.due("b") == [30]
+
+
+def test_an_edit_of_a_stored_entry_is_refused(world, caplog):
+    world.app.schedules.add("stored", "note", 10)
+    scheduler = make_scheduler(world)
+    del scheduler.schedule["stored"]
+    world.run(11, scheduler)
+    assert world.due("stored") == [10]
+    assert "use app.schedules" in caplog.text
