@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from celeriac import __version__
 from celeriac.adapters.table import BACKENDS, BROKERS
 from support.paths import ROOT
 
@@ -40,3 +41,8 @@ def test_extras_refer_only_to_extras_that_exist():
     text = str([extras(ROOT), extras(ROOT / "shim")])
     used = {name for names in re.findall(r"celeriac\[(.*?)\]", text) for name in names.split(",")}
     assert used - set(extras(ROOT)) == set()
+
+
+def test_the_shim_requires_exactly_this_version():
+    project = tomllib.loads((ROOT / "shim/pyproject.toml").read_text())["project"]
+    assert f"celeriac=={__version__}" in project["dependencies"]

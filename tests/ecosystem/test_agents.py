@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from ecosystem.conftest import PROJECTS, install_python, install_with_shim
+from support.processes import run_python
 from support.projects import SampleProject
 from support.waiting import SCALE
 
@@ -222,3 +223,25 @@ def test_the_agents_get_no_data_of_an_encrypted_task(run, collector, tmp_path, p
     run(package, agent, client, KEY=base64.urlsafe_b64encode(bytes(32)).decode())
     sent = repr(collector.received) if "sentry" in agent else (tmp_path / "spans.jsonl").read_text()
     assert ("KeyError" in sent, "PLANTED" in sent) == (True, False)
+
+
+OLD_SENTRY = """
+import sentry_sdk
+from celery import Celery
+events = []
+sentry_sdk.init("http://key@127.0.0.1/1", transport=events.append)
+from celery.contrib.testing.worker import start_worker
+app = Celery(broker="memory://", backend="cache+memory://")
+divide = app.task(name="divide")(lambda number: 1 / number)
+with start_worker(app):
+    for number in (1, 0):
+        divide.delay(number).get(60, propagate=False)
+print({event["exception"]["values"][-1]["type"] for event in events})
+"""
+
+
+@pytest.mark.parametrize("version", ["1.14.0", "1.45.1"])
+def test_sentry_1_gets_only_the_errors_of_tasks(tmp_path, version):
+    python = install_with_shim(f"sentry-{version}", f"sentry-sdk=={version}")
+    done = run_python(["-c", OLD_SENTRY], cwd=tmp_path, python=python)
+    assert done.stdout == "{'ZeroDivisionError'}\n", done.stderr

@@ -491,6 +491,10 @@ KOMBU_OBJECTS = """
         def publish(self, *args, **kwargs):
             pass
 
+    def reassigned(connection):
+        connection.virtual_host = "5"
+        return connection
+
     def taken(url, key="celery"):
         return len(redis.from_url(url).lpop(key, 9) or ())
 
@@ -499,6 +503,9 @@ KOMBU_OBJECTS = """
         for options in (
             {"connection": app.connection_for_write(there)},
             {"connection": app.connection(virtual_host="5")},
+            {"connection": reassigned(app.connection())},
+            {"connection": reassigned(app.connection(f"{server}/0;redis://127.0.0.1:1/0"))},
+            {"producer": kombu.Producer(reassigned(app.connection()).channel())},
             {"connection": kombu.Connection(there)},
             {"connection": kombu.Connection(f"redis://127.0.0.1:1/5;{there}")},
             {"producer": kombu.Producer(kombu.Connection(there).channel())},

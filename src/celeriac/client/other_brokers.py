@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from typing import Any
-from urllib.parse import quote
+from urllib.parse import quote, unquote, urlsplit
 
 from celeriac.client.producer import MessageProducer
 from celeriac.client.protocols import AppLike
@@ -33,7 +33,7 @@ def producer_for(app: AppLike, options: Mapping[str, Any]) -> MessageProducer:
     for name in BROKER_CHOICES:
         given = options.get(name)
         if given not in _NO_CHOICE:
-            return given if isinstance(given, MessageProducer) else app.producer.at(_address_of(name, given))
+            return given if isinstance(given, MessageProducer) else app.producer.at(address_of(name, given))
     return app.producer
 
 
@@ -42,7 +42,8 @@ def broker_choice(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: options[name] for name in BROKER_CHOICES if options.get(name) not in _NO_CHOICE}
 
 
-def _address_of(option: str, given: Any) -> BrokerAddress:
+def address_of(option: str, given: Any) -> BrokerAddress:
+    """Return the broker of a connection, channel or producer. Raises TypeError, naming `option`, if it has none."""
     address = getattr(given, "broker_address", None)
     if isinstance(address, BrokerAddress):
         return address
@@ -57,10 +58,10 @@ def _address_of(option: str, given: Any) -> BrokerAddress:
                     f"{option}: {type(given).__name__} overrides publish(), which is not called for tasks; pass its "
                     "connection as connection=, and change messages in a receiver of before_task_publish"
                 )
-            return _address_of(option, given.connection or given.channel)
+            return address_of(option, given.connection or given.channel)
         channel_class: Any = getattr(sys.modules.get("kombu.transport.base"), "StdChannel", ())
         if isinstance(given, channel_class):
-            return _address_of(option, given.connection and given.connection.client)
+            return address_of(option, given.connection and given.connection.client)
     raise TypeError(
         f"{option}: this {type(given).__name__} does not name a broker; use app.connection_for_write(url). To send a "
         "task when a database connection or session commits, pass that as transaction="
@@ -82,6 +83,10 @@ def _kombu_address(option: str, connection: Any) -> BrokerAddress:
         url = f"{scheme}://{_kombu_login(connection)}{netloc(host, connection.port)}/{path}"
     is_listed = any(host in each for each in connection.alt)  # not if the others were given as ``alternates``
     urls = connection.alt if is_listed and len(connection.alt) > 1 else [url, *connection.alt]
+    virtual_hosts = {unquote(urlsplit(each).path[1:]) for each in urls}
+    is_reassigned = connection.virtual_host not in (None, "/") and str(connection.virtual_host) not in virtual_hosts
+    if is_reassigned:  # the listed URLs lead elsewhere
+        urls = [url]
     return BrokerAddress(";".join(urls), dict(connection.transport_options), connection.ssl)
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import cached_property, partial
 from importlib.util import find_spec
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 from celeriac.app.connection import Connection
 from celeriac.client.messages import Producer
+from celeriac.client.other_brokers import address_of
 from celeriac.model.errors import BrokerUnavailable, OperationalError
 from celeriac.model.ports import Broker
 from celeriac.model.urls import mask_url
@@ -47,8 +49,8 @@ def connect(app: Celeriac, url: str | None, for_writing: bool, options: Mapping[
     }
     connection = KombuConnection(url, **{**defaults, **given})
     if not url_parts:  # otherwise the address is read from the connection, as kombu has combined them
-        connection.broker_address = address
-    connection.make_own = lambda: Connection(make_broker_at(conf, address), mask_url(url))
+        connection.set_address(address)
+    connection.make_own = partial(make_broker_at, conf)
     return connection
 
 
@@ -56,11 +58,45 @@ class KombuConnection(kombu.Connection):
     """A kombu connection that Celeriac's functions also accept, such as those of `celery.contrib.migrate`."""
 
     make_own: Any
-    broker_address: BrokerAddress | None = None
+    _address: BrokerAddress | None = None
+    _original_parts: tuple[Any, ...] = ()
+
+    def set_address(self, address: BrokerAddress | None) -> None:
+        """Record the address from which the connection was made. It has options that kombu does not keep."""
+        self._address = address
+        self._original_parts = self._parts()
+
+    @property
+    def broker_address(self) -> BrokerAddress | None:
+        """That address, or None if a program has since pointed the connection elsewhere."""
+        return self._address if self._parts() == self._original_parts else None
+
+    def _parts(self) -> tuple[Any, ...]:
+        login = (self.userid, self.password)
+        return self.hostname, self.port, self.virtual_host, login, self.ssl, dict(self.transport_options)
+
+    @contextmanager
+    def _keeping_address(self) -> Iterator[None]:
+        """Ignore the changes that kombu makes itself: it fills in defaults, and fails over."""
+        address = self.broker_address
+        try:
+            yield
+        finally:
+            self.set_address(address)
+
+    def _establish_connection(self) -> Any:
+        with self._keeping_address():
+            return super()._establish_connection()
+
+    def maybe_switch_next(self) -> None:
+        """Change to the next of several URLs."""
+        with self._keeping_address():
+            super().maybe_switch_next()
 
     @cached_property
     def _own(self) -> Connection:
-        return self.make_own()
+        address = address_of("connection", self)
+        return Connection(self.make_own(address), mask_url(address.url))
 
     @property
     def broker(self) -> Any:

@@ -34,6 +34,8 @@ def _seen_by_sentry(send: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _integration() -> Any:
+    if not hasattr(sentry_sdk, "get_client"):  # version 1, which lacks the scopes that this module needs
+        return None
     return sentry_sdk.get_client().get_integration("celery")
 
 
