@@ -7,6 +7,7 @@ For a release, copy the latest folder's app into a folder with the new number, a
 from __future__ import annotations
 
 import os
+import time
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -85,6 +86,7 @@ def test_this_version_leaves_work_of_every_kind_in_a_store(store, request, tmp_p
         site.start_worker(*WORKER, new_interpreter=True)
         call(site, "send_work")
     text = dump(url)
+    time.sleep(1)  # until the call named "expired" has expired
     finish(__version__, tmp_path, url)
     if "CELERIAC_WRITE_STORES" in os.environ:
         (HERE / __version__ / name).write_text(text)
