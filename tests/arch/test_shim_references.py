@@ -40,7 +40,15 @@ INTERNALS = {
 }
 """By class: the undocumented attributes that the package overrides, or uses on an instance."""
 
-FOREIGN = {"_decoders", "_encoders", "_exit", "_getframe", "_replace", "_reraise_as_library_errors"}
+FOREIGN = {
+    "_decoders",
+    "_encoders",
+    "_exit",
+    "_getframe",
+    "_replace",
+    "_establish_connection",
+    "_reraise_as_library_errors",
+}
 """The private names of kombu and the standard library that the package uses."""
 
 
