@@ -47,7 +47,7 @@ RULES = (
     ),
     # Whole modules
     Rule("celery", "log messaging", "use app.log and app.amqp"),
-    Rule("celery.app", "annotations autoretry builtins", "use task_annotations, autoretry_for, and the canvas"),
+    Rule("celery.app", "annotations builtins", "use task_annotations and the canvas"),
     Rule("celery.apps", "multi", "use the command `celery multi`"),
     Rule(
         "celery.backends",
@@ -76,7 +76,6 @@ RULES = (
     # The app, tasks and workflows
     Rule("celery._state celery.app", "*_current_task", "run the task with apply(), or use task.push_request()"),
     Rule("celery._state celery.app", "*able_trace", "pass the app explicitly, or check celery.current_app"),
-    Rule("celery._state", "app_or_default default_app", "import it from celery.app"),
     Rule("celery._state", "task_join_will_block", "use celery.result.allow_join_result or denied_join_result"),
     Rule("celery.app celery.app.utils celery.app.base:Celery", "*Pickler", "pickle the app itself"),
     Rule("celery.app.base celery.app.task", "App BaseTask TaskType", "use celery.Celery and celery.Task"),
@@ -118,8 +117,7 @@ RULES = (
     ),
     Rule(
         "celeriac.result.backend:ResultStore",
-        """*_pending_result* is_async on_result_fulfilled on_task_call ResultConsumer result_consumer
-        subpolling_interval""",
+        "is_async on_result_fulfilled on_task_call ResultConsumer result_consumer subpolling_interval",
         "wait with the result's get() or then()",
     ),
     Rule(
@@ -140,6 +138,7 @@ RULES = (
         "children configure",
         "set database_table_names and database_table_schemas, and read children from the result",
     ),
+    Rule("celery.backends.database.session:SessionManager", "forked prepared", "remove it: the manager has no state"),
     # The worker
     Rule(
         "celeriac.worker.bootsteps.controller:WorkController",

@@ -3,6 +3,7 @@
 import os
 from typing import Any
 
+from celeriac import _state as native_state
 from celeriac._state import (
     current_app,
     current_task,
@@ -10,6 +11,7 @@ from celeriac._state import (
     get_current_task,
     get_current_worker_task,
 )
+from celeriac._state import register_app as _register_app  # noqa: F401 - the name that programs use
 from celeriac._state import register_app_callback as connect_on_app_finalize
 from celeriac._state import set_current as _set_current_app  # noqa: F401 - the name that programs use
 from celeriac._state import set_default as set_default_app
@@ -17,6 +19,7 @@ from celeriac.model.context import Context, Run, enter_run, get_current_run, set
 from celeriac.runtime.signals import worker_init, worker_process_init
 
 __all__ = [
+    "app_or_default",
     "connect_on_app_finalize",
     "current_app",
     "current_task",
@@ -31,6 +34,18 @@ workers: dict[Any, Any] = {}
 parent_node: list[str] = []
 """The name of the worker, as the only entry, if this process is one of its children."""
 _main_pid = [0]
+
+
+def app_or_default(app: Any = None) -> Any:
+    """Return `app`, or the current app if it is None."""
+    return get_current_app() if app is None else app
+
+
+def __getattr__(name: str) -> Any:
+    """Return `default_app`: the app for threads without a current one, or None."""
+    if name == "default_app":
+        return native_state._default_app  # noqa: SLF001
+    raise AttributeError(name)
 
 
 @worker_init.connect

@@ -161,6 +161,15 @@ def find_kombu_tables(url: str, options: Mapping[str, Any]) -> Broker | None:
         tables.close()
 
 
+def is_sqlite_store(path: str) -> bool:
+    """Return whether a file exists and has the format of the SQLite store. Raises BrokerUnavailable."""
+    if not Path(path).is_file():
+        return False
+    from celeriac.adapters.sqlite.schema import is_store_file  # imported lazily: it loads the driver
+
+    return is_store_file(path)
+
+
 def make_scope(
     store: StateBackend,
     make_store: Callable[[], StateBackend],

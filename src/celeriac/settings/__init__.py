@@ -103,7 +103,7 @@ class Settings(MutableMapping[str, Any]):
         namespace = getattr(self.owner, "namespace", None)
         if namespace and key.startswith(prefix := f"{namespace.rstrip('_')}_"):
             return self[key.removeprefix(prefix).lower()]
-        if namespace and key.lower() in source:
+        if namespace and (key.lower() in source or key.lower() in self.changes):
             return self[key.lower()]
         raise KeyError(key)
 

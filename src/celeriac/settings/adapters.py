@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypeGuard
 
 from celeriac.adapters.registry import (
     can_keep_results,
+    is_sqlite_store,
     load_broker_class,
     make_scope,
     open_backend_class,
@@ -72,25 +73,55 @@ DEFAULT_URL = "sqlite:///celeriac.db"
 
 
 _SQLALCHEMY_SQLITE = re.compile(r"^(?:sqla|sqlalchemy)\+sqlite(?:\+pysqlite)?:", re.IGNORECASE)
-"""Celery's scheme for a queue in a SQLite file, which the embedded broker serves."""
+"""Celery's scheme for a queue in a SQLite file, which may also be the application's database."""
+_SQLALCHEMY_TRANSPORTS = ("sqla", "sqlalchemy")
 
 _CLASS_PREFIX = re.compile(r"(?P<path>[\w.]+[.:]_?[A-Z]\w*)(?:\+(?=[\w+]+://)|(?P<alone>://|$))")
 """The dotted name of a class, before a URL (``shop.Broker+sqs://``) or in place of its scheme."""
 
 
-def _split_class(url: str) -> tuple[str, str]:
+def _resolve_sqlite(conf: Settings, url: str) -> str:
+    """Return ``sqlite:`` in place of ``sqla+sqlite:`` if the file is a SQLite store, as 0.1.0rc1 made it for that URL."""
+    store_url = _SQLALCHEMY_SQLITE.sub("sqlite:", url)
+    if store_url == url:
+        return url
+    path = database_file(store_url, conf.resolve_path())
+    if path is None or store_url in (conf["result_backend"], conf["state_backend"]) or is_sqlite_store(path):
+        return store_url
+    return url
+
+
+def _apply_transport(url: str, transport: object) -> str:
+    """Return the URL with `broker_transport` as its scheme. As in Celery, a scheme with a plus sign takes precedence."""
+    scheme, separator, location = url.partition("://")
+    if not isinstance(transport, str) or not transport.isidentifier() or "+" in scheme:
+        return url
+    if transport in _SQLALCHEMY_TRANSPORTS:
+        return f"{transport}+{url}"
+    if not separator:
+        return f"{transport}://{url}"
+    row = broker_row(url)
+    if row.name and row == broker_row(transport):  # the scheme may ask for TLS
+        return url
+    if scheme == "https":
+        location += "&ssl=true" if "?" in location else "?ssl=true"
+    return f"{transport}://{location}"
+
+
+def _split_class(conf: Settings, url: str) -> tuple[str, str]:
     """Return the dotted name of the class that a URL names, or "", and the URL that the broker receives."""
     found = _CLASS_PREFIX.match(url)
     if found is None:
-        return "", _SQLALCHEMY_SQLITE.sub("sqlite:", url)
+        return "", _resolve_sqlite(conf, url)
     scheme = "" if found["alone"] is None else "custom://"
     return found["path"], url.replace(found[0], scheme)
 
 
 def _configured_broker(conf: Settings, for_writing: bool) -> tuple[str, str]:
     """Return `_split_class` of the setting. Several URLs are joined by semicolons."""
-    url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or DEFAULT_URL
-    return _split_class(";".join(url) if isinstance(url, (list, tuple)) else str(url))
+    url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or ""
+    text = ";".join(url) if isinstance(url, (list, tuple)) else str(url)
+    return _split_class(conf, _apply_transport(text, conf["broker_transport"]) or DEFAULT_URL)
 
 
 DATABASE_BROKERS = ("sqlite", "sql")
@@ -136,7 +167,7 @@ def broker_url(conf: Settings, for_writing: bool = False) -> str:
 
 def _locate_broker(conf: Settings, url: str) -> tuple[str, str]:
     """Return `_split_class` of a URL, with the configured class if the URL is a configured one."""
-    class_path, url = _split_class(url)
+    class_path, url = _split_class(conf, url)
     for for_writing in (True, False):
         own_path, own_url = _configured_broker(conf, for_writing)
         is_configured = (class_path == own_path) if class_path else (url == own_url)
@@ -390,7 +421,7 @@ def make_stores_at(conf: Settings, url: str) -> list[Backend | None]:
 
     Their number does not depend on `url`. Raises BackendMisconfigured.
     """
-    url = _SQLALCHEMY_SQLITE.sub("sqlite:", url)
+    url = _resolve_sqlite(conf, url)
     options = _backend_options(conf, url)
     if conf["state_backend"] is None and make_state(conf) is None:  # the state is kept with the broker's options
         options |= {**_own_options(conf, url), "has_results": True}

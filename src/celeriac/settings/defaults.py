@@ -132,7 +132,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("broker_pool_limit", "number?", 10, "BROKER_POOL_LIMIT", _MOOT, "each process has one connection, shared by its threads"),
     Setting("broker_port", "any?", None, "BROKER_PORT", _MOOT, "put it in broker_url"),
     Setting("broker_read_url", "any?", None, "BROKER_READ_URL", _USED, "broker URL for consuming; None: broker_url"),
-    Setting("broker_transport", "any?", None, "BROKER_TRANSPORT", _MOOT, "put it in broker_url"),
+    Setting("broker_transport", "any?", None, "BROKER_TRANSPORT", _USED, "a scheme, such as sqs, to use in place of that in broker_url"),
     Setting("broker_transport_options", "map", {}, "BROKER_TRANSPORT_OPTIONS", _USED, "options specific to the broker type"),
     Setting("broker_url", "any?", None, "BROKER_URL", _USED, "URL of the broker; None: sqlite:///celeriac.db"),
     Setting("broker_use_ssl", "any?", False, "BROKER_USE_SSL", _USED, "True, or a dict of TLS options: ssl_cert_reqs, ssl_ca_certs, ssl_certfile, ssl_keyfile and others; refused where they cannot be applied"),

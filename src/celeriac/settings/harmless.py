@@ -9,7 +9,7 @@ from __future__ import annotations
 from celeriac.settings.defaults import SETTINGS
 
 _NOTICEABLE_SETTINGS = frozenset({
-    "broker_host", "broker_password", "broker_port", "broker_transport", "broker_user", "broker_vhost",
+    "broker_host", "broker_password", "broker_port", "broker_user", "broker_vhost",
     "beat_executable", "events_executable", "worker_executable", "worker_agent", "worker_consumer", "worker_timer",
     "database_create_tables_at_setup", "result_backend_always_retry", "result_chord_expires",
     "worker_deduplicate_successful_tasks", "worker_disable_prefetch",

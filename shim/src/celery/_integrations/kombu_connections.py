@@ -212,6 +212,9 @@ class ProducerPool:
         """Close a producer returned by `acquire`."""
         producer.release()
 
+    def force_close_all(self, close_pool: bool = True) -> None:
+        """Do nothing, because the pool keeps no producers."""
+
 
 class _KombuProducer(kombu.Producer):
     def release(self) -> None:

@@ -18,7 +18,7 @@ NEVER_CALLED = {
     "celeriac.app.task:Task": "_get_exec_options signature_from_request",
     "celeriac.canvas.primitives:chain": "unchain_tasks",
     "celeriac.result.backend:ResultStore": """chord_error_from_stack ensure_chords_allowed fail_from_current_stack
-        get_many iter_native process_cleanup wait_for wait_for_pending""",
+        get_many iter_native process_cleanup wait_for wait_for_pending add_pending_result remove_pending_result""",
     "celeriac.result:AsyncResult": "_get_task_meta",
     "celeriac.result:ResultSet": "_failed_join_report",
     "celeriac.schedules:crontab": "remaining_delta",
@@ -27,8 +27,9 @@ NEVER_CALLED = {
         ensure_connected reset_rate_limits""",
     "celery.app.amqp:AMQP": "TaskConsumer",
     "celery.app.amqp:Router": "expand_destination lookup_route",
-    "celery.app.base:Celery": "_get_backend connection_for_read connection_for_write type_checker",
+    "celery.app.base:Celery": "connection_for_read connection_for_write type_checker",
     "celery.backends.database:DatabaseBackend": "ResultSession",
+    "celery.backends.database.session:SessionManager": "create_session get_engine invalidate prepare_models session_factory",
     "celery.fixups.django:DjangoWorkerFixup": "close_cache close_database",
     "celery.loaders.default:Loader": "setup_settings",
 }

@@ -1,10 +1,11 @@
-"""The parameters of Celery's `send_task`, and the attributes of its settings that Celeriac's lack."""
+"""The parameters of Celery's `send_task`, and the attributes of its settings and pool that Celeriac's lack."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from celeriac import Celeriac
+from celeriac.app.connection import ConnectionPool
 from celeriac.settings import Settings
 from celeriac.settings.defaults import OLD_NAMES
 from celery._attributes import extends, positional
@@ -20,6 +21,12 @@ class _Celeriac:
     # Not a method of `Celery`, because an app that overrides `send_task` sends every task through it.
     send_task = positional(_send_task, _SEND_TASK)
     default_send_task = send_task
+
+
+@extends(ConnectionPool)
+class _ConnectionPool:
+    def force_close_all(self, close_pool: bool = True) -> None:
+        """Do nothing, because the pool keeps no connections."""
 
 
 @extends(Settings)

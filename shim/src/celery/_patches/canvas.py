@@ -137,8 +137,8 @@ class _Group:
         return Signature.link(self, sig)
 
     def link_error(self: Any, sig: Any) -> Any:
-        """Add an error callback, as `Signature.link_error` does."""
-        return Signature.link_error(self, sig)
+        """Add an error callback, as `Signature.link_error` does. Return it once for each member."""
+        return (Signature.link_error(self, sig),) * len(self.tasks)
 
 
 @extends(chord)

@@ -78,7 +78,12 @@ class _Bind:
     """``bind``, which Celery's programs call on the class."""
 
     def __get__(self, task: Any, cls: Any) -> Callable[[Any], Any]:
-        return functools.partial(_bind_class, cls) if task is None else functools.partial(_bind, task)
+        return functools.partial(_bind_class, cls) if task is None else functools.partial(_bind_task, task)
+
+
+def _bind_task(task: Any, app: Celeriac) -> Celeriac:
+    _bind(task, app)
+    return app
 
 
 def _bind_class(cls: Any, app: Celeriac) -> Any:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import sys
 from abc import ABC
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta, timezone
 from traceback import format_exc
 from types import MappingProxyType, SimpleNamespace
@@ -29,7 +29,7 @@ from celeriac.settings.adapters import result_formats
 from celeriac.wire.exceptions import exception_from
 from celeriac.wire.records import stored_error
 from celeriac.wire.serialization.serializers import load_body, serializer_named
-from celery._attributes import derived, extends
+from celery._attributes import derived, extends, positional
 from celery._overrides.results import PREFIX
 from celery._patches.canvas import maybe_signature
 from celery.backends._adapter import CeleryBackendAdapter
@@ -135,9 +135,13 @@ class _ResultStore:
     def store_result(
         self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
     ) -> Any:
-        """Store the state of a task, and return `result`."""
+        """Store the state of a task, and return `result` in the form in which it is stored."""
         write_state(self.app, task_id, state, result, request, traceback)
-        return result
+        return self.encode_result(result, state)
+
+    def mark_as_started(self, task_id: str, **meta: Any) -> Any:
+        """Store the state STARTED with `meta`, and return that."""
+        return self.store_result(task_id, meta, states.STARTED)
 
     def mark_as_retry(
         self,
@@ -147,15 +151,21 @@ class _ResultStore:
         request: Any = None,
         store_result: bool = True,
         state: str = states.RETRY,
-    ) -> None:
+    ) -> Any:
         """Store the state RETRY, with `exc` as its cause. This does not send the task again."""
-        if store_result:
-            self.store_result(task_id, exc, state, traceback, request)
+        return self.store_result(task_id, exc, state, traceback, request) if store_result else None
 
     def fail_from_current_stack(self, task_id: str, exc: BaseException | None = None) -> ExceptionInfo:
         """Store `exc`, by default the exception that is being handled, with the traceback of the latter."""
         info = ExceptionInfo(exc or sys.exc_info()[1], format_exc())
         self.mark_as_failure(task_id, info.exception, info.traceback)
+        return info
+
+    def chord_error_from_stack(self, callback: Any, exc: BaseException | None = None) -> ExceptionInfo:
+        """Fail the body of a chord that the caller has counted, and send its error callbacks with its id."""
+        info = self.fail_from_current_stack(callback.id, exc)
+        for errback in as_signatures(callback.options.get("link_error")):
+            maybe_signature(errback, self.app).apply_async((callback.id,))
         return info
 
     def _get_task_meta_for(self, task_id: str) -> Any:
@@ -173,6 +183,21 @@ class _ResultStore:
         """Return the record of a saved group, or None."""
         group = self.restore_group(group_id)
         return None if group is None else {"result": group}
+
+    get_many = positional(ResultStore.get_many, "task_ids timeout interval no_ack on_message on_interval")
+    wait_for = positional(ResultStore.wait_for, "task_id timeout interval no_ack on_interval")
+
+    def add_pending_result(self, result: Any, weak: bool = False, start_drainer: bool = True) -> Any:
+        """Return `result`. It needs no registration, because it subscribes when it waits."""
+        return result
+
+    def add_pending_results(self, results: Iterable[Any], weak: bool = False) -> list[Any]:
+        """Return the results as a list; see `add_pending_result`."""
+        return list(results)
+
+    def remove_pending_result(self, result: Any) -> Any:
+        """Return `result`; see `add_pending_result`."""
+        return result
 
     def wait_for_pending(self, result: Any, timeout: float | None = None, **options: Any) -> Any:
         """Return ``result.get(timeout, **options)``."""
@@ -267,13 +292,6 @@ class BaseBackend(ResultStore, ABC):
         if getattr(request, "chord", None) and hasattr(type(self), "on_chord_part_return"):
             self.on_chord_part_return(request, state, result)
 
-    def chord_error_from_stack(self, callback: Any, exc: BaseException | None = None) -> ExceptionInfo:
-        """Fail the body of a chord that a subclass has counted, and send its error callbacks with its id."""
-        info = self.fail_from_current_stack(callback.id, exc)
-        for errback in as_signatures(callback.options.get("link_error")):
-            maybe_signature(errback, self.app).apply_async((callback.id,))
-        return info
-
     def _get_task_meta_for(self, task_id: str) -> Any:
         raise NotImplementedError(f"{type(self).__name__} must implement _get_task_meta_for()")
 
@@ -315,11 +333,13 @@ class BaseKeyValueStoreBackend(BaseBackend):
         for name in "task_keyprefix", "group_keyprefix", "chord_keyprefix":
             setattr(self, name, self._key(prefix, getattr(self, name)))
 
-    def key_t(self, key: str) -> Any:
+    def key_t(self, key: str | bytes) -> Any:
         """Convert a key to the type that the store needs."""
-        return key.encode()
+        return _text(key).encode()
 
     def _key(self, *parts: Any) -> Any:
+        if None in parts:
+            raise ValueError("a key needs the id of a task or group, not None")
         return self.key_t("".join(map(_text, parts)))
 
     def get_key_for_task(self, task_id: str, key: str = "") -> Any:

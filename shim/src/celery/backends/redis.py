@@ -84,6 +84,10 @@ class RedisBackend(KeyValueStoreBackend):
         """The exceptions after which an operation is retried."""
         return (self.redis.ConnectionError, self.redis.TimeoutError, OSError)
 
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        """Return whether `exc` is an error of the connection."""
+        return isinstance(exc, self.connection_errors) or super().exception_safe_to_retry(exc)
+
     def ensure(self, fun: Callable[..., Any], args: Sequence[Any], **policy: Any) -> Any:
         """Return ``fun(*args)``, retried after connection errors as `retry_policy` and `policy` say."""
         from kombu.utils.functional import retry_over_time

@@ -13,9 +13,11 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Callable, Sequence
+from contextlib import closing
+from functools import cache
 from typing import NamedTuple
 
-from celeriac.adapters.base.errors import StoreMisconfigured
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.versions import UnreleasedSchema, check_usable, oldest_version
 
 _SCHEMA = """
@@ -160,6 +162,20 @@ def _create(conn: sqlite3.Connection) -> None:
 
 MIGRATIONS: tuple[MigrationStep, ...] = (MigrationStep(_create, is_compatible=False),)
 """Entry n migrates version n to n + 1. To change the schema, add an entry."""
+
+
+@cache
+def is_store_file(path: str) -> bool:
+    """Return whether an existing database is a store. Raises StoreUnavailable if it cannot be read.
+
+    SQLite reads the header, because closing a plain file object would release this process's locks on the database.
+    """
+    try:
+        with closing(sqlite3.connect(path)) as conn:
+            (application_id,) = conn.execute("pragma application_id").fetchone()
+    except sqlite3.Error as exc:
+        raise StoreUnavailable(f"cannot read {path}: {exc}") from exc
+    return application_id in (APPLICATION_ID, _PRERELEASE_ID)
 
 
 def version_of(conn: sqlite3.Connection) -> int:

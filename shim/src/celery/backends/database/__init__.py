@@ -5,16 +5,19 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from datetime import timezone
 from typing import Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 
 from celeriac.result.backend import STORE_CLASSES, ResultStore
+from celery.utils.time import maybe_iso8601, to_utc
 from celery.backends import base  # noqa: F401 - it extends `ResultStore`
 from celery.backends.database.models import Row, Task, TaskSet
+from celery.backends.database.session import SessionManager
 
-__all__ = ["DatabaseBackend", "Task", "TaskSet", "retry", "session_cleanup"]
+__all__ = ["DatabaseBackend", "SessionManager", "Task", "TaskSet", "retry", "session_cleanup"]
 
 T = TypeVar("T")
 
@@ -43,6 +46,17 @@ class DatabaseBackend(ResultStore):
     """The class of `app.backend` if results are in a SQL database."""
 
     taskset_cls = TaskSet
+
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the database's SQLAlchemy URL, with the password masked unless `include_password` is true."""
+        return super().as_uri(include_password).removeprefix("db+").removeprefix("database+")
+
+    def get_task_meta(self, task_id: str, cache: bool = True) -> dict[str, Any]:
+        """Return the record of a task. Its ``date_done`` is a naive datetime in UTC, as in the table."""
+        meta = super().get_task_meta(task_id)
+        if done_at := maybe_iso8601(meta["date_done"]):
+            meta["date_done"] = to_utc(done_at).replace(tzinfo=None)
+        return meta
 
     def ResultSession(self) -> orm.Session:  # noqa: N802 - Celery's public name
         """Return a new session on the result database, whose tables then exist."""

@@ -1,0 +1,43 @@
+"""The app and the tasks that the tables use."""
+
+import os
+import time
+from pathlib import Path
+
+from celery import Celery
+
+app = Celery("jobs", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
+
+
+@app.task
+def add(a=1, b=1):
+    return a + b
+
+
+@app.task
+def echo(*args, **kwargs):
+    return [*args, *kwargs.values()]
+
+
+@app.task
+def fail():
+    raise KeyError("key")
+
+
+@app.task
+def spawn():
+    add.apply_async((2, 3), task_id="child")
+    return "spawned"
+
+
+@app.task
+def hold(name):
+    """Create a file, and run until it is deleted."""
+    Path(name).touch()
+    while Path(name).exists():
+        time.sleep(0.02)
+
+
+@app.task(bind=True)
+def inside(self, expression):
+    return eval(expression)
