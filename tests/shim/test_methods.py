@@ -26,7 +26,7 @@ def compare(tmp_path, redis_url):
         project = Project(SOURCE, tmp_path / str(database), python=python)
         broker = f"{redis_url.rpartition('/')[0]}/{database}"
         del project.environment["CELERY_BROKER_URL"], project.environment["CELERY_RESULT_BACKEND"]
-        project.environment.update(BROKER=broker, BACKEND=backend or broker)
+        project.environment.update(BROKER=broker, BACKEND=(backend + broker if backend and backend[-1]=="+" else backend or broker))
         for table in tables:
             shutil.copy(SOURCE / table, project.folder)
         command = ("python", "call.py", *tables)
@@ -73,7 +73,7 @@ def test_the_methods_of_the_app_tasks_results_signatures_and_control(compare, t)
         pytest.param(None, None, ["backend_redis.txt"], id="redis"),
         pytest.param("db+sqlite:///results.db", "db+sqlite:///results.db", ["backend_polled.txt", "backend_sql.txt"], id="sql"),
         pytest.param("sqlite:///results.db", "db+sqlite:///results.db", ["backend_polled.txt"], id="sqlite"),
-        pytest.param("cache+memory://", "cache+memory://", ["backend_polled.txt"], id="memory"),
+        pytest.param("celery.backends.redis:RedisBackend+", None, ["backend_redis.txt"], id="class"),
     ],
 )
 def test_the_methods_of_the_backend(compare, ours, theirs, tables):

@@ -116,7 +116,9 @@ class _Signature:
         self.options[key] = [*as_signatures(self.options.get(key)), *as_signatures(value)]
 
     def stamp_links(self: Any, visitor: Any, append_stamps: bool = False, **headers: Any) -> None:
-        """Stamp the callbacks and error callbacks of a task, but not the task."""
+        """Stamp the callbacks and error callbacks of each task, but not the tasks."""
+        for part in self.parts():
+            part.stamp_links(visitor, append_stamps, **headers)
         if isinstance(self.node, Leaf):
             stamped = self.clone().stamp(visitor, append_stamps, **headers).node
             self.set_node(replace(self.node, links=stamped.links, errlinks=stamped.errlinks))

@@ -27,6 +27,7 @@ EXPRESSIONS = {
         list(evaluate_promises([1, __import__("vine").promise(lambda: 2)]))
         list(chunks(it=iter(range(3)), n=2)), first(None, it=[None, 0]), maybe(typ=int, val="1"), padlist(container=[1], size=2)
         list(lookahead(it=[1, 2])), list(uniq(it=[1, 1, 2])), list(regen(it=iter([1]))), fun_accepts_kwargs(fun=lambda **k: 0)
+        firstmethod("ask")([NS(), NS(ask=lambda x: None), NS(ask=lambda x: x + 1)], 1), firstmethod("ask")([])
     """,
     "utils.text": r"""
         dedent_initial("    a\n    b"), dedent_initial("  a"), dedent_initial("  a", 2), dedent("    a\n      b\n  c")
@@ -52,6 +53,9 @@ EXPRESSIONS = {
         NAIVE.replace(tzinfo=LocalTimezone()).utcoffset() == NAIVE.astimezone().utcoffset()
         is_naive(dt=NAIVE), str(localize(dt=NAIVE.replace(tzinfo=ZoneInfo("UTC")), tz=BERLIN)), str(localize(NAIVE, BERLIN)), str(make_aware(dt=NAIVE, tz=BERLIN)), str(to_utc(dt=NAIVE)), rate(r="6/m")
         str(maybe_make_aware(dt=NAIVE)), str(maybe_make_aware(NAIVE, BERLIN, False)), str(maybe_make_aware(NAIVE, naive_as_utc=False)), str(maybe_make_aware(NAIVE, tz=BERLIN)), str(maybe_iso8601(dt="2024-01-02T03:04:05+00:00"))
+        timezone.tz_or_local("Europe/Berlin"), timezone.tz_or_local().utcoffset(dt.datetime.now()), timezone.to_local(NAIVE, BERLIN), timezone.to_system(AWARE) == AWARE
+        maybe_timedelta(1.5), maybe_timedelta(None), [get_exponential_backoff_interval(2, retries, 10) for retries in range(4)]
+        remaining(AWARE, TD(hours=1), AWARE), remaining(AWARE, TD(hours=1), AWARE, relative=True), remaining(AWARE, TD(days=1), AWARE + TD(days=1))
     """,
     "utils.objects": r"""
         within(FallbackContext("given", None)), within(FallbackContext(None, contextlib.nullcontext, "made"))
@@ -67,6 +71,7 @@ EXPRESSIONS = {
         import_from_cwd("x", imp=lambda name, package=None: (name, package), package="p"), reload_from_cwd(json, lambda m: m.__name__)
         list(load_extension_class_names("no.such.group")), list(load_extension_classes("no.such.group"))
         dict(load_extension_class_names("console_scripts"))["celery"], callable(dict(load_extension_classes("celery.no"), x=len)["x"])
+        qualname(Stubborn), qualname(NS()), gen_task_name(app, "f", "json"), gen_task_name(app, "f", "__main__")
     """,
     "utils.serialization": r"""
         (c := create_exception_cls("E", "m"), c.__name__, c.__module__, c.__bases__, create_exception_cls("E", "m", KeyError).__bases__)[1:]
@@ -87,6 +92,7 @@ EXPRESSIONS = {
         NODENAME_DEFAULT, NODENAME_SEP, WORKER_DIRECT_EXCHANGE.name, WORKER_DIRECT_QUEUE_FORMAT
         node_format("%n %h %d %p %i%I %x", "w1@box.example.com", x="X"), node_format("%n %h", "box")
         host_format("%h %n %d", "box.example.com"), host_format(s="%n", host="box", name="w"), host_format("%h") == socket.gethostname()
+        anon_nodename("h") == f"gen{os.getpid()}@h", (q := worker_direct("w@h"), q.name, q.exchange.name, q.routing_key)[1:]
     """,
     "utils.log": r"""
         RESERVED_LOGGER_NAMES == {"celery", "celery.task"}, logger.name, current_process().name, current_process_index()
@@ -97,17 +103,20 @@ EXPRESSIONS = {
     "utils.debug": r"""
         hfloat(1.0), hfloat(1.23456789), hfloat(1.23456789, 2), list(sample(list(range(10)), 3)), list(sample(list(range(10)), 5, 1))
         humanbytes(s=1536), humanbytes(3 << 20), humanbytes(5), UNITS
+        ps() is None or ps().pid == os.getpid(), ps() is None or mem_rss().endswith("MB")
     """,
     "utils.deprecated": r"""
         warned(lambda: warn("x", "1", "2", "use y")), warned(lambda: warn("x", removal="2"))
         warned(lambda: Callable(removal="2")(lambda a: a)(1))
         warned(lambda: subclass(x=Property(removal="2")(lambda self: 1))().x)
         warned(lambda: setattr(subclass(x=Property(removal="2")(lambda self: 1).setter(lambda self, value: 0))(), "x", 1))
+        warned(lambda: delattr(subclass(old=Property("1")(id).deleter(id))(), "old"))
     """,
     "utils.graph": r"""
         (g := DependencyGraph([("a", ["b", "c"]), ("b", ["c"]), ("c", [])]), g.topsort(), g.valency_of("a"), g.valency_of("x"), len(g), g["a"], "b" in g, list(g.edges()))[1:]
         (g := DependencyGraph(), g.add_arc(1), g.add_arc(2), g.add_edge(1, 2), g.connect(DependencyGraph([(3, [])])), dict(g.items()))[-1]
         (f := io.StringIO(), DependencyGraph([("a", ["b"]), ("b", [])]).to_dot(f), f.getvalue().split()[0], f.getvalue().count("->"))[2:]
+        DependencyGraph().format("a")
     """,
     "utils.sysinfo": r"""
         len(load_average()), available_cpu_count(), is_auto_concurrency(" Auto "), is_auto_concurrency(2), AUTO_CONCURRENCY
@@ -117,6 +126,8 @@ EXPRESSIONS = {
         within(default_socket_timeout(3), lambda _: socket.getdefaulttimeout()), socket.getdefaulttimeout()
         (ran := threading.Event(), t := subclass(bgThread, body=lambda _: ran.set())(), t.name, t.daemon, t.start(), ran.wait(20), t.stop(), t.is_alive())[2:]
         (l := Local(), setattr(l, "a", 1), release_local(l), hasattr(l, "a"))[-1]
+        (s := LocalStack(), s.top, s.push(1), s.push(2)) and (len(s), s.top, s.pop(), s.pop(), s.pop())
+        bgThread().body()
     """,
     "utils.timer2": r"""
         (t := Timer(), far := t.call_after(500, abs), ran := threading.Event(), t.call_after(0.01, ran.set), ran.wait(20), t.running, t.empty(), len(t.queue), t.clear(), t.empty(), t.stop(), t.is_alive())[4:]
@@ -194,6 +205,7 @@ EXPRESSIONS = {
         find_related_module("json", "decoder").__name__, find_related_module("json", "tasks"), find_related_module("json", None).__name__
         find_related_module("no_such_package", "tasks")
         [found and found.__name__ for found in autodiscover_tasks(["json", "email"], "decoder")]
+        BaseLoader(app).autodiscover_tasks(["json"], "tool"), json.tool.__name__
     """,
     "loaders.default": r"""
         Loader(app).setup_settings(NS(a=1))["a"]
@@ -216,12 +228,55 @@ EXPRESSIONS = {
     "events.state": r"""
         HEARTBEAT_EXPIRE_WINDOW, HEARTBEAT_DRIFT_MAX, TASK_EVENT_TO_STATE, heartbeat_expires(10, 5), heartbeat_expires(10, 5, 100), Worker.expire_window, Worker.heartbeat_max
         (s := State(), s.worker_event("online", event("")), s.task_event("started", event("", uuid="1")), list(s.workers), s.tasks["1"].state)[3:]
+        (s := State(), s.event(event("task-started", uuid="1")), s.event(event("task-succeeded", uuid="2")), s.clear_tasks(), list(s.tasks), s._clear_tasks(False), list(s.tasks))[3:]
     """,
     "contrib.testing.manager": r"""
         (seen := [], Manager(app).wait_for(lambda: seen[1], IndexError, errback=lambda exc, wait, tries: seen.append((tries, wait)), interval_start=0.01, interval_step=0.01))[-1]
         Manager(app).wait_for(int, ValueError, args=("x",), max_retries=1, interval_start=0.01)
+        Manager(app).retry_over_time(int, ValueError, ("1",)), (m := Manager(app), setattr(m, "stdout", io.StringIO()), m.remark("text"), m.stdout.getvalue())[-1]
+        Manager(app).ensure_not_for_a_while(lambda: int("x"), ValueError, max_retries=1, interval_start=0.01)
+        Manager(app).ensure_not_for_a_while(int, ValueError)
+        Manager(app).assert_result_tasks_in_progress_or_completed([NS(state="STARTED")]), Manager.is_result_task_in_progress([NS(state="PENDING")])
     """,
     "events.snapshot": r"""
         (p := Polaroid(app.events.State(), app=app), seen := [], p.shutter_signal.connect(f := lambda **_: seen.append(1)), p.cleanup_signal.connect(g := lambda **_: seen.append(2)), p.shutter(), p.cleanup(), seen, p.app is app)[-2:]
+    """,
+    "_state": r"""
+        app_or_default(app) is app, app_or_default() is get_current_app(), _register_app(app)
+        (t := app.task(lambda: 1, name="stacked"), _task_stack.push(t), _task_stack.top.name, current_task.name, _task_stack.pop(), _task_stack.top)[2:]
+        (s := app.tasks["stacked"].request_stack, s.top, s.push(celery.app.task.Context(id="i")), s.top.id, app.tasks["stacked"].request.id, s.pop(), s.top)[1:]
+    """,
+    "app.amqp": r"""
+        (q := Queues({"a": {}, "b": {}}), q.select(["a"]), list(q.consume_from), app.amqp.default_queue.name)[2:]
+        (p := app.amqp.producer_pool, p.release(p.acquire()), p.force_close_all(), app.pool.force_close_all())[1:]
+    """,
+    "app.control": r"""
+        flatten_reply([{"a": 1}, {"b": 2}])
+    """,
+    "app.trace": r"""
+        trace_task(app.task(lambda x: x + 1, name="traced"), "i", (1,), {}, eager=True, app=app).retval
+    """,
+    "backends.database": r"""
+        (s := SessionManager().session_factory("sqlite:///sessions.db", pool_size=2), s.query(Task).count(), s.query(TaskSet).count(), s.close())[1:]
+        (m := SessionManager(), e := m.get_engine("sqlite:///prepared.db"), m.prepare_models(e), m.invalidate("sqlite:///prepared.db"), importlib.import_module("sqlalchemy").inspect(e).get_table_names())[2:]
+    """,
+    "bin.base": r"""
+        (o := CeleryOption(["--own"], help_group="Own", default=2), o.name, o.help_group, o.default, handle_preload_options(within).__name__)[1:]
+    """,
+    "canvas": r"""
+        (s := [signature("a"), signature("b")], g := group(s), g.tasks == s, g.tasks != s, pickle.loads(pickle.dumps(g.tasks)) == s)[2:]
+    """,
+    "events.event": r"""
+        group_from("task-sent"), group_from("own")
+    """,
+    "security": r"""
+        setup_security(app=app)
+    """,
+    "worker.control": r"""
+        ok(1), nok(2), Panel.register(within) is within
+    """,
+    "worker.state": r"""
+        list(active_requests), "i" in active_requests, len(reserved_requests - {1}), list(requests), len(requests), list(requests.items()), list(requests.values())
+        revoked.add("i"), len(revoked), revoked.clear(), len(revoked), revoked_stamps.update(a=1), revoked_stamps.pop("a"), len(revoked_stamps)
     """,
 }

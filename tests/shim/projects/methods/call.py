@@ -219,7 +219,7 @@ def main(*tables):
             try:
                 report["values"][name] = run_row(subject, method, code, key=name)
             except Exception:
-                report["errors"][name] = traceback.format_exc(limit=-2)
+                report["errors"][name] = traceback.format_exc(limit=-1)
             app.set_current()
     Path("report.json").write_text(json.dumps(report))
 
