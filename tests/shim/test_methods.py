@@ -3,8 +3,8 @@
 The tables are in `projects/methods`, whose `call.py` explains them.
 """
 
+import itertools
 import json
-import shutil
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -13,46 +13,46 @@ from shim.conftest import PROJECTS, PYTHON, Project
 from support.paths import celery_python
 
 SOURCE = PROJECTS / "methods"
-DIFFERENCES = {}
+DIFFERENCES = {
+    # Celery drops the flag when the chain becomes part of another.
+    "chain.set_immutable": [None, [[1], 2]],
+    # Chunks are a group here, and in Celery a task that sends one.
+    "chunks.apply": [[3, 7], [11]],
+    "chunks.flatten_links": ["celery.group"],
+    "chunks.items": [["args", "immutable", "kwargs", "options", "subtask_type", "task"], ["celery.group", "group", False]],
+    "chunks.link_error": [True, True],
+    "chunks.reprcall": "celery.group(5",
+}
+"""Our values where the migration guide lists a difference."""
+
+pytestmark = pytest.mark.skipif(celery_python() is None, reason="no environment with Celery (.ci/celery-venv makes one)")
 
 
 @pytest.fixture
-def compare(tmp_path, redis_url):
-    """Returns a function that runs tables with both libraries, and checks their reports."""
-    if celery_python() is None:
-        pytest.skip("no environment with Celery (.ci/celery-venv makes one)")
+def report(tmp_path, redis_url):
+    """Returns a function that runs tables with one library. In a URL, `{redis}` is a database of that run alone."""
+    databases = itertools.count(1)
 
-    def report(python, database, backend, tables, has_worker):
+    def run(python, tables, backend="{redis}", broker="{redis}", has_worker=False):
+        database = next(databases)
+        redis = f"{redis_url.rpartition('/')[0]}/{database}"
         project = Project(SOURCE, tmp_path / str(database), python=python)
-        broker = f"{redis_url.rpartition('/')[0]}/{database}"
         del project.environment["CELERY_BROKER_URL"], project.environment["CELERY_RESULT_BACKEND"]
-        project.environment.update(BROKER=broker, BACKEND=(backend + broker if backend and backend[-1]=="+" else backend or broker))
-        for table in tables:
-            shutil.copy(SOURCE / table, project.folder)
-        command = ("python", "call.py", *tables)
+        project.environment.update(BROKER=broker.format(redis=redis), BACKEND=backend.format(redis=redis))
+        command = ("python", "call.py", *(str(SOURCE / f"{table}.txt") for table in tables))
         if has_worker:
             project.run_with_worker("jobs", *command, options=("-n", "node@test", "--without-mingle"))
         else:
             project.run(*command)
         return json.loads((project.folder / "report.json").read_text())
 
-    def run(tables, our_backend=None, their_backend=None, has_worker=False):
-        with ThreadPoolExecutor() as threads:
-            ours = threads.submit(report, PYTHON, 1, our_backend, tables, has_worker)
-            theirs = threads.submit(report, celery_python(), 2, their_backend, tables, has_worker)
-        faults = list(find_faults(ours.result(), theirs.result()))
-        assert not faults, "\n".join(faults)
-
     return run
 
 
 def find_faults(ours, theirs):
-    for library, report in (("Celeriac", ours), ("Celery", theirs)):
-        for name, error in report["errors"].items():
+    for library, errors in (("Celeriac", ours["errors"]), ("Celery", theirs["errors"])):
+        for name, error in errors.items():
             yield f"{name} raises on {library}: {error}"
-    methods = {f"{kind}.{method}" for kind, names in theirs["methods"].items() for method in names}
-    for name in sorted(methods - {*theirs["values"], *theirs["errors"], *theirs["refused"]}):
-        yield f"{name} has no row"
     for name, is_refused in ours["refused"].items():
         if not is_refused:
             yield f"{name} is not refused with advice"
@@ -62,19 +62,40 @@ def find_faults(ours, theirs):
             yield f"{name} gives {ours['values'][name]} instead of {expected}"
 
 
-@pytest.mark.parametrize("t", ["app.txt", "signatures.txt", "results.txt", "control.txt"])
-def test_the_methods_of_the_app_tasks_results_signatures_and_control(compare, t):
-    compare([t], has_worker=True)
+def compare(report, tables, **options):
+    with ThreadPoolExecutor() as threads:
+        ours, theirs = threads.map(lambda python: report(python, tables, **options), (PYTHON, celery_python()))
+    methods = {f"{kind}.{method}" for kind, names in theirs["methods"].items() for method in names}
+    without_row = methods - {*theirs["values"], *theirs["errors"], *theirs["refused"]}
+    faults = [*find_faults(ours, theirs), *(f"{name} has no row" for name in sorted(without_row))]
+    assert not faults, "\n".join(faults)
+
+
+def test_the_methods_of_the_app_tasks_signatures_results_and_control(report):
+    compare(report, ["app", "signatures", "results", "control"], has_worker=True)
 
 
 @pytest.mark.parametrize(
-    ("ours", "theirs", "tables"),
+    ("backend", "tables"),
     [
-        pytest.param(None, None, ["backend_redis.txt"], id="redis"),
-        pytest.param("db+sqlite:///results.db", "db+sqlite:///results.db", ["backend_polled.txt", "backend_sql.txt"], id="sql"),
-        pytest.param("sqlite:///results.db", "db+sqlite:///results.db", ["backend_polled.txt"], id="sqlite"),
-        pytest.param("celery.backends.redis:RedisBackend+", None, ["backend_redis.txt"], id="class"),
+        pytest.param("{redis}", ["backend_redis"], id="redis"),
+        pytest.param("jobs:OwnBackend+{redis}", ["backend_redis"], id="subclass"),
+        pytest.param("db+sqlite:///results.db", ["backend_polled", "backend_sql"], id="sql"),
     ],
 )
-def test_the_methods_of_the_backend(compare, ours, theirs, tables):
-    compare(["backend.txt", *tables], ours, theirs)
+def test_the_methods_of_the_backend(report, backend, tables):
+    compare(report, ["backend", "backend_stored", *tables], backend=backend)
+
+
+def test_the_methods_of_the_backend_with_replies_through_rabbitmq(report, rabbit_url):
+    compare(report, ["backend", "backend_rpc"], backend="rpc://", broker=rabbit_url)
+
+
+def test_the_sqlite_store_answers_as_celery_does_on_redis(report):
+    tables = ["backend", "backend_stored"]
+    assert not list(find_faults(report(PYTHON, tables, "sqlite:///results.db"), report(celery_python(), tables)))
+
+
+def test_a_method_without_a_row_fails(report):
+    with pytest.raises(AssertionError, match=r"backend\.get_task_meta has no row"):
+        compare(report, ["backend"])

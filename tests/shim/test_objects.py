@@ -106,29 +106,3 @@ def test_a_task_that_imports_billiard_finds_the_index_of_its_process(project):
     copy = project("started")
     (copy.folder / "late.py").write_text(LATE_BILLIARD)
     assert copy.run_with_worker("late", "python", "-c", "import late; print(late.index.delay().get(40))") == "0\n"
-
-
-BACKEND_READS = """
-from celery import Celery
-backend = Celery().backend
-backend.mark_as_done("done", 7)
-backend.mark_as_failure("failed", KeyError("key"), "the traceback")
-backend.store_result("running", {"step": 1}, "PROGRESS")
-for task_id in ("done", "failed", "running", "unknown"):
-    for method in ("get_state", "get_status", "get_result", "get_traceback"):
-        print(task_id, method, repr(getattr(backend, method)(task_id)))
-    print(backend.get_task_meta(task_id)["status"], list(backend.get_children(task_id) or ()))
-    backend.forget(task_id)
-"""
-
-
-def test_the_backend_reads_a_result_as_in_celery_on_each_store(tmp_path, redis_url):
-    if celery_python() is None:
-        pytest.skip("no environment with Celery (.ci/celery-venv makes one)")
-
-    def read(store, python):
-        return Project(PROJECTS / "objects", tmp_path, store, python).run("python", "-c", BACKEND_READS)
-
-    expected = read(redis_url, celery_python())
-    for store in (redis_url, "sqlite:///own.db", "db+sqlite:///tables.db"):
-        assert read(store, PYTHON) == expected, store

@@ -143,17 +143,17 @@ class _WorkerConsumer:
     @cached_property
     def connection(self: Any) -> Any:
         """A connection for user code, which opens on first use. The worker takes its tasks through another."""
-        return self.connection_for_read()
+        return self.app.connection_for_read()
 
     conninfo = _path("connection")
 
     def connection_for_read(self: Any, heartbeat: float | None = None) -> Any:
-        """Return a new connection to the broker that the worker consumes from."""
-        return self.app.connection_for_read(heartbeat=heartbeat)
+        """Return a new, open connection to the broker that the worker consumes from."""
+        return self.ensure_connected(self.app.connection_for_read(heartbeat=heartbeat))
 
     def connection_for_write(self: Any, url: str | None = None, heartbeat: float | None = None) -> Any:
-        """Return a new connection to the broker that tasks are published to."""
-        return self.app.connection_for_write(url, heartbeat=heartbeat)
+        """Return a new, open connection to the broker that tasks are published to."""
+        return self.ensure_connected(self.app.connection_for_write(url, heartbeat=heartbeat))
 
     def ensure_connected(self: Any, conn: Any) -> Any:
         """Open a connection, with as many attempts as `broker_connection_max_retries` allows, and return it."""
@@ -161,7 +161,7 @@ class _WorkerConsumer:
 
     def connect(self: Any) -> Any:
         """Return a new, open connection."""
-        return self.ensure_connected(self.connection_for_read())
+        return self.connection_for_read()
 
 
 _answer = CommandHandlers.answer

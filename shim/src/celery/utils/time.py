@@ -107,6 +107,8 @@ def remaining(start: datetime, ends_in: timedelta, now: datetime | None = None, 
     if relative:
         end = next_rounded(start.timestamp(), ends_in, start.tzinfo or timezone.local)
         return timedelta(seconds=end - (now or datetime.now(start.tzinfo)).timestamp())
+    if not is_naive(start):
+        start = to_utc(start)  # so that a change of the clocks does not change the length
     return start + ends_in - (now or datetime.now(start.tzinfo))
 
 

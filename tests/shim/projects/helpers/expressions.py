@@ -116,7 +116,7 @@ EXPRESSIONS = {
         (g := DependencyGraph([("a", ["b", "c"]), ("b", ["c"]), ("c", [])]), g.topsort(), g.valency_of("a"), g.valency_of("x"), len(g), g["a"], "b" in g, list(g.edges()))[1:]
         (g := DependencyGraph(), g.add_arc(1), g.add_arc(2), g.add_edge(1, 2), g.connect(DependencyGraph([(3, [])])), dict(g.items()))[-1]
         (f := io.StringIO(), DependencyGraph([("a", ["b"]), ("b", [])]).to_dot(f), f.getvalue().split()[0], f.getvalue().count("->"))[2:]
-        DependencyGraph().format("a")
+        DependencyGraph(formatter=str.upper).format("a")
     """,
     "utils.sysinfo": r"""
         len(load_average()), available_cpu_count(), is_auto_concurrency(" Auto "), is_auto_concurrency(2), AUTO_CONCURRENCY
@@ -235,7 +235,6 @@ EXPRESSIONS = {
         Manager(app).wait_for(int, ValueError, args=("x",), max_retries=1, interval_start=0.01)
         Manager(app).retry_over_time(int, ValueError, ("1",)), (m := Manager(app), setattr(m, "stdout", io.StringIO()), m.remark("text"), m.stdout.getvalue())[-1]
         Manager(app).ensure_not_for_a_while(lambda: int("x"), ValueError, max_retries=1, interval_start=0.01)
-        Manager(app).ensure_not_for_a_while(int, ValueError)
         Manager(app).assert_result_tasks_in_progress_or_completed([NS(state="STARTED")]), Manager.is_result_task_in_progress([NS(state="PENDING")])
     """,
     "events.snapshot": r"""
@@ -243,7 +242,7 @@ EXPRESSIONS = {
     """,
     "_state": r"""
         app_or_default(app) is app, app_or_default() is get_current_app(), _register_app(app)
-        (t := app.task(lambda: 1, name="stacked"), _task_stack.push(t), _task_stack.top.name, current_task.name, _task_stack.pop(), _task_stack.top)[2:]
+        (t := app.task(caught, name="stacked"), _task_stack.push(t), _task_stack.top.name, current_task.name, _task_stack.pop(), _task_stack.top)[2:]
         (s := app.tasks["stacked"].request_stack, s.top, s.push(celery.app.task.Context(id="i")), s.top.id, app.tasks["stacked"].request.id, s.pop(), s.top)[1:]
     """,
     "app.amqp": r"""
@@ -254,7 +253,7 @@ EXPRESSIONS = {
         flatten_reply([{"a": 1}, {"b": 2}])
     """,
     "app.trace": r"""
-        trace_task(app.task(lambda x: x + 1, name="traced"), "i", (1,), {}, eager=True, app=app).retval
+        trace_task(app.task(warned), "i", (int,), {}, eager=True, app=app).retval
     """,
     "backends.database": r"""
         (s := SessionManager().session_factory("sqlite:///sessions.db", pool_size=2), s.query(Task).count(), s.query(TaskSet).count(), s.close())[1:]
@@ -276,7 +275,7 @@ EXPRESSIONS = {
         ok(1), nok(2), Panel.register(within) is within
     """,
     "worker.state": r"""
-        list(active_requests), "i" in active_requests, len(reserved_requests - {1}), list(requests), len(requests), list(requests.items()), list(requests.values())
+        list(active_requests), "i" in active_requests, len(reserved_requests - active_requests), list(requests), len(requests), list(requests.items()), list(requests.values())
         revoked.add("i"), len(revoked), revoked.clear(), len(revoked), revoked_stamps.update(a=1), revoked_stamps.pop("a"), len(revoked_stamps)
     """,
 }

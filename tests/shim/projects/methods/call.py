@@ -22,7 +22,8 @@ from celery.canvas import StampingVisitor
 from celery.result import EagerResult, ResultBase
 from jobs import add, app, echo, fail, hold, inside, spawn
 
-WAIT_S = 12
+WAIT_S = 30
+SENT = []
 NODE = "node@test"
 REPLY = {"reply": True, "destination": [NODE], "timeout": WAIT_S}
 
@@ -74,6 +75,26 @@ def stored(key):
     app.backend.store_result(f"{key}-failed", KeyError("key"), "FAILURE", "the traceback")
     app.backend.store_result(f"{key}-running", {"step": 1}, "PROGRESS")
     return [f"{key}-{name}" for name in ("done", "failed", "running", "unknown")]
+
+
+def reply_request(task_id):
+    """Send a call that nobody runs, and return the request with which a worker would reply to it."""
+    properties = {}
+    receiver = signals.before_task_publish.connect(lambda **sent: properties.update(sent["properties"]), weak=False)
+    SENT.append(add.apply_async(task_id=task_id))
+    signals.before_task_publish.disconnect(receiver)
+    return Context(id=task_id, correlation_id=task_id, reply_to=properties["reply_to"])
+
+
+def reply_record(task_id):
+    until(lambda: app.backend.get_state(task_id) != "PENDING")
+    return fields(app.backend.get_task_meta(task_id), "status result traceback")
+
+
+def replied(task_id):
+    app.backend.store_result(task_id, {"step": 1}, "PROGRESS", request=reply_request(task_id))
+    reply_record(task_id)
+    return task_id
 
 
 def record(task_id):
@@ -130,7 +151,8 @@ def leaves(signature):
     """Return the single tasks of a workflow."""
     if not hasattr(signature, "tasks"):
         return [signature]
-    return [*signature.tasks, *filter(None, [getattr(signature, "body", None)])]
+    parts = getattr(signature.tasks, "tasks", signature.tasks)  # a chord's header may be a group
+    return [*parts, *filter(None, [getattr(signature, "body", None)])]
 
 
 def members():

@@ -9,6 +9,15 @@ from celery import Celery
 app = Celery("jobs", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 
 
+def __getattr__(name):
+    """Return OwnBackend. The other stores have to work without this import."""
+    if name != "OwnBackend":
+        raise AttributeError(name)
+    from celery.backends.redis import RedisBackend
+
+    return type(name, (RedisBackend,), {})
+
+
 @app.task
 def add(a=1, b=1):
     return a + b
