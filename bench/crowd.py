@@ -36,7 +36,7 @@ class IdleNode:
 
     def __init__(self, app: Celeriac, number: int) -> None:
         self._clock = SystemClock()
-        self._broker: Any = app.make_broker()
+        self._broker: Any = app._celeriac.make_broker()
         self._broker.open()
         self._selector = selectors.DefaultSelector()
         self._consumer = BrokerConsumer(

@@ -130,7 +130,7 @@ def consumers(made, count, queues):
 
     with everyone, contextlib.ExitStack() as stack:
         for _ in range(count):
-            broker = stack.enter_context(contextlib.closing(made.make_broker()))
+            broker = stack.enter_context(contextlib.closing(made._celeriac.make_broker()))
             broker.open()
             selector = stack.enter_context(selectors.DefaultSelector())
             consumer = BrokerConsumer(broker, Committer(broker, None, print), tuple(queues), selector, clock, print)

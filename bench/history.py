@@ -76,7 +76,7 @@ def rate(kind, folder, count=50_000):
 
 def fill(app, count, ends_at):
     """Record runs of 20 task names on 4 queues, of which 2% failed."""
-    writer = HistoryWriter(app.state_store.backend("the task history"))
+    writer = HistoryWriter(app._celeriac.state_store.backend("the task history"))
     choose = random.Random(1)
     for start in range(0, count, RUNS_PER_S // 2):
         runs = []

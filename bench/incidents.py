@@ -59,7 +59,7 @@ def seconds(call, *arguments):
 
 
 def first_and_repeated(listing, app, last_id):
-    with contextlib.closing(Operations(app, app.make_broker)) as operations:
+    with contextlib.closing(Operations(app, app._celeriac.make_broker)) as operations:
         operations.queues.check_name(QUEUE)  # connects
         return [seconds(listing, operations, last_id) for _ in range(2)]
 

@@ -111,7 +111,7 @@ def wait(kind):
 
 
 def claim_rate(kind, name):
-    with empty_app(kind) as made, contextlib.closing(made.make_broker()) as broker:
+    with empty_app(kind) as made, contextlib.closing(made._celeriac.make_broker()) as broker:
         fill(made, name, CLAIMED, LANES)
         broker.open()
         claim, count, began = Claim(("celery",), STEP), 0, time.perf_counter()
@@ -135,7 +135,7 @@ def limited(kind):
     for name in ("one_at_a_time", "ten_a_second"):
         with empty_app(kind) as made:
             mark, ids = "bench-", ["bench-00000000"]
-            made.producer.broker()  # creates the tables
+            made._celeriac.producer.broker()  # creates the tables
             with contextlib.closing(make_audit_log(made.conf.broker_url, mark, ids, folder="")[1]) as log:
                 log.open()
                 first = fill(made, name, 10_000, mark=mark)

@@ -298,9 +298,9 @@ def _parts_of(name: str | Step) -> tuple[str, Mapping[str, Any]]:
 def _current(name: object, blocking_call: str = "") -> DurableRun:
     """Check a durable call, and return its run."""
     run = get_current_run()
-    if run is None or not run.task.durable or not isinstance(run.durable, DurableRun):
+    if run is None or not run.task._celeriac.is_durable or not isinstance(run.durable, DurableRun):
         caller = "no task is running in this thread" if run is None else f"task {run.task.name} lacks durable=True"
-        if run is not None and run.task.durable:
+        if run is not None and run.task._celeriac.is_durable:
             caller = "hooks and signal receivers cannot make them"
         raise RuntimeError(f"step {name!r:.220}: durable calls belong in the body of a durable task, but {caller}")
     try:

@@ -300,7 +300,7 @@ class BrokerEndToEnd(EndToEnd):
 
     def test_a_failed_task_is_kept_in_the_state_store_and_runs_again(self, tmp_path):
         with self.stage(tmp_path, state_backend=f"sqlite:///{tmp_path}/state.db", task_keep_failures=True) as stage:
-            if not stage.app.make_broker().needs_state:
+            if not stage.app._celeriac.make_broker().needs_state:
                 pytest.skip(f"{self.system.title} uses no state store")
             result = stage.task("touch", "missing/file").delay()
             stage.begin()

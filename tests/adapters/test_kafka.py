@@ -401,7 +401,7 @@ if not os.fork():
     app.send_task("child")
     sys.exit(0)
 assert os.wait()[1] == 0
-broker = app.make_broker()
+broker = app._celeriac.make_broker()
 broker.open()
 print(broker.admin.depth([app.conf.task_default_queue])[0].ready)
 """

@@ -24,8 +24,10 @@ INTERNALS = {
     "celeriac:AsyncResult": "_app _final _meta",
     "celeriac:Celeriac": "_config_source _load_configuration _read_source_again _register _task_from_function _tasks",
     "celeriac:Signature": "_by_kind base_kind linked_parts node set_node wrap_node",
-    "celeriac:Task": """_autoretry_for _body _calls_itself _check_arguments _checks_arguments _first_body _from_settings
-        _end_direct_call _policy _read_models _read_options _resolved _retry_automatically perform policy""",
+    "celeriac:Task": "_celeriac",
+    "celeriac.app.internals:AppInternals": "is_eager_like_celery load_tasks make_backend worker_config",
+    "celeriac.app.task_internals:TaskInternals": """bind_on_use call_through check_arguments checks_arguments
+        end_direct_call perform policy read_options retry_automatically""",
     "celeriac._state:Proxy": "_get_current_object",
     "celeriac.adapters.base.key_value:KeyValueBackend": "_calling _connect _delete _get _set _translate _write",
     "celeriac.app.control:Inspect": "_ask",

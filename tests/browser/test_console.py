@@ -121,7 +121,7 @@ def test_a_queue_is_paused_resumed_and_purged_after_a_question(page, shop):
     expect(page.locator(".heading")).to_contain_text("No worker")
     press(page, "Purge")
     press(page.get_by_role("dialog"), "Cancel")
-    assert shop.producer.broker().admin.depth(["mail"])[0].ready == 1
+    assert shop._celeriac.producer.broker().admin.depth(["mail"])[0].ready == 1
     press(page, "Purge")
     press(page.get_by_role("dialog"), "Purge")
     expect(page.get_by_text("Deleted 1 message.")).to_be_visible()

@@ -51,7 +51,9 @@ def press(within, label: str) -> None:
 
 @pytest.mark.parametrize("width", [1280, 390])
 def test_the_warnings_lead_to_their_remedies(page, shop, width):
-    WorkerRegistry(shop.state_store.open("test")).write(WorkerRecord("batch@gone", ("celery",), time.time() - 600))
+    WorkerRegistry(shop._celeriac.state_store.open("test")).write(
+        WorkerRecord("batch@gone", ("celery",), time.time() - 600)
+    )
     page.set_viewport_size({"width": width, "height": 900})
     page.goto("")
     warnings = page.locator(".warnings .notice")

@@ -111,9 +111,11 @@ def of_messages(messages):
 
 @pytest.mark.parametrize("name", SENDS)
 def test_a_workflow_is_sent_as_celery_sends_it(app, name):
-    app.producer.broker()
+    app._celeriac.producer.broker()
     SENDS[name](Tasks(app))
-    queued = [w.message for queue in ("celery", "other") for w in app.producer.broker().admin.peek(queue, 100)]
+    queued = [
+        w.message for queue in ("celery", "other") for w in app._celeriac.producer.broker().admin.peek(queue, 100)
+    ]
     assert told(of_messages(queued)) == told(of_vector(name))
 
 
@@ -121,7 +123,7 @@ def test_members_of_nested_groups_get_consecutive_indexes(app):
     """Celery repeats numbers here (0, 0, 1), which makes them useless as places."""
     t = Tasks(app)
     group(t.add.s(0, 0), group(t.add.s(1, 1), t.add.s(2, 2))).delay()
-    ours = of_messages(waiting.message for waiting in app.producer.broker().admin.peek("celery", 100))
+    ours = of_messages(waiting.message for waiting in app._celeriac.producer.broker().admin.peek("celery", 100))
     theirs = of_vector("group-in-group")
     assert [headers["group_index"] for headers, _ in ours] == [0, 1, 2]
     assert [headers["group_index"] for headers, _ in theirs] == [0, 0, 1]
@@ -132,9 +134,9 @@ def test_members_of_nested_groups_get_consecutive_indexes(app):
 def test_a_worker_goes_on_as_celery_does(app, name):
     t = Tasks(app)
     captured = vectors.messages_of(vectors.load(f"{name}.redis.json"))
-    broker = app.producer.broker()
+    broker = app._celeriac.producer.broker()
     broker.publish([captured[0][0]])
-    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app._celeriac.worker_config().results))
     followed = []
     while deliveries := broker.take(("celery",), 10, 0):
         for delivery in deliveries:
@@ -148,7 +150,7 @@ def test_a_worker_goes_on_as_celery_does(app, name):
     for write in vectors.load(f"{name}.redis.json")["decoded"]["result_writes"]:
         value, known = write["value"], {delivery["id"] for delivery, _ in theirs[:1]}
         if value["task_id"] in known or name == "result-chain":
-            meta = app.decode_result(app.result_consumer.backend().read((value["task_id"],))[0])
+            meta = app._celeriac.decode_result(app._celeriac.result_consumer.backend().read((value["task_id"],))[0])
             assert meta.status == value["status"]
             assert told_children(meta.children) == told_children(value["children"])
 
@@ -157,9 +159,9 @@ def test_a_worker_goes_on_as_celery_does(app, name):
 def test_a_chain_of_protocol_1_is_callbacks_in_callbacks(app, transport):
     Tasks(app)
     ((message, _, _),) = vectors.messages_of(vectors.load(f"proto1-chain.{transport}.json"))
-    broker = app.producer.broker()
+    broker = app._celeriac.producer.broker()
     broker.publish([message])
-    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app._celeriac.worker_config().results))
     while deliveries := broker.take(("celery",), 10, 0):
         for delivery in deliveries:
             ended = perform(app.tasks, delivery.message, seat)

@@ -56,6 +56,6 @@ def test_migrate_empties_kombus_tables_into_ours_in_the_same_database(request, d
     subprocess.run([celery_python(), "-c", send], check=True)
     with Celeriac("client", broker=url, set_as_current=False) as app:
         assert migrate_tasks(url, url, app=app, ack_messages=True, timeout=0).count == 2
-        waiting = app.producer.broker().admin.peek("celery", 9)
+        waiting = app._celeriac.producer.broker().admin.peek("celery", 9)
     assert [(each.message.id, each.state) for each in waiting] == [("now", "ready"), ("later", "delayed")]
     assert sql(plain, "SELECT * FROM kombu_message") == []

@@ -65,7 +65,7 @@ def displayed(url):
     backend = Celeriac(broker="memory://", backend=url, task_blob_store=url, set_as_current=False)
 
     def stats():
-        facts = broker.make_broker().facts
+        facts = broker._celeriac.make_broker().facts
         return facts, broker_facts(facts.name, facts.store_id)
 
     for show in (
@@ -74,7 +74,7 @@ def displayed(url):
         broker.bugreport,
         broker.connection_for_read,
         backend.conf.table,
-        lambda: backend.make_backend().facts,
+        lambda: backend._celeriac.make_backend().facts,
         lambda: backend.backend,
     ):
         try:

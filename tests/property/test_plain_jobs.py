@@ -123,7 +123,7 @@ def observe(
 
     task = SampleTask(run, **dict(options))
     if not has_hooks:
-        task.own_hooks = frozenset()
+        task._celeriac.own_hooks = frozenset()
     env = ProcessEnv(RunEnvironment("here"), ResultPolicy(**dict(results)), on_started=seen.append, clock=ManualClock())
     slot = JobSlot({"sample": task}, env)
     handler = BufferingHandler(100)
@@ -192,7 +192,7 @@ def test_a_signal_that_is_connected_during_a_series_is_sent_for_the_next_job():
         received.append(task_id)
 
     task = SampleTask(int, ignore_result=True)
-    task.own_hooks = frozenset()
+    task._celeriac.own_hooks = frozenset()
     slot = JobSlot({"sample": task}, ProcessEnv(RunEnvironment(), ResultPolicy()))
     job = job_of(message_of())
     slot.perform(job)

@@ -593,7 +593,7 @@ def test_a_worker_gets_the_same_configuration_from_text_as_from_numbers(run):
         by_defaults = Celery()
         by_defaults.add_defaults(texts)
         for app in (Celery(**texts), Celery(config_source=texts), by_defaults):
-            assert app.worker_config() == Celery(**numbers).worker_config() != Celery().worker_config()
+            assert app._celeriac.worker_config() == Celery(**numbers)._celeriac.worker_config() != Celery()._celeriac.worker_config()
     """)
 
 

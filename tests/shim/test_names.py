@@ -54,7 +54,7 @@ def test_the_webhook_tasks_of_celery_3_are_registered_by_importing_their_module(
     program = """
 from celery import Celery
 app = Celery(broker="memory://", imports=["celery.task.http"], task_always_eager=True)
-print("celery.task.http.dispatch" in app.load_tasks())
+print("celery.task.http.dispatch" in app._celeriac.load_tasks())
 from celery.task.http import URL, HttpDispatch, HttpDispatchTask, InvalidResponseError, RemoteExecuteError
 print(type(URL("http://example.com/multiply").get_async(x=1).result).__name__)
 """

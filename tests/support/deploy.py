@@ -56,4 +56,4 @@ def seed_failures(app: Celeriac, orders: range, tenant: str = "acme", exception:
         verdicts = [
             Bury(f"{exception}: 'price'", error=error, failed=True, message=encode_call(call)) for call in calls
         ]
-        app.producer.broker().settle([Settlement(None, verdict) for verdict in verdicts])
+        app._celeriac.producer.broker().settle([Settlement(None, verdict) for verdict in verdicts])

@@ -41,7 +41,7 @@ class Shop:
         self.refunds: list[str] = []
         self.replacements: dict[str, Any] = {}
         self.held: list[Any] = []
-        self.broker = app.make_broker()
+        self.broker = app._celeriac.make_broker()
         self.broker.open()
 
         @app.task(name="step", bind=True)
@@ -71,12 +71,14 @@ class Shop:
         self.held += self.broker.take(["celery"], 64, 0)
         if not self.held:
             return None
-        delivery, config = self.held.pop(pick(len(self.held))), self.app.worker_config()
+        delivery, config = self.held.pop(pick(len(self.held))), self.app._celeriac.worker_config()
         slot = ExecutionSlot(ProcessEnv(RunEnvironment("celery@test"), config.results))
-        ended = perform(self.app.load_tasks(), delivery.message, slot, history=history_of(delivery))
+        ended = perform(self.app._celeriac.load_tasks(), delivery.message, slot, history=history_of(delivery))
         slot.close()
         settlement = Settlement(delivery.receipt, ended.verdict, ended.records, ended.follow_ups)
-        committer = Committer(self.broker, self.app.result_consumer.backend(), lambda _, text: pytest.fail(text))
+        committer = Committer(
+            self.broker, self.app._celeriac.result_consumer.backend(), lambda _, text: pytest.fail(text)
+        )
         return lambda: committer.commit([settlement], None)
 
     def work(self) -> None:

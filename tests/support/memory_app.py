@@ -35,10 +35,10 @@ def drain() -> Drain:
     """A function that runs an app's ready messages as a worker would, and returns their outcomes."""
 
     def run(app: Celeriac, *queues: str) -> list[JobResult]:
-        config = app.worker_config()
+        config = app._celeriac.worker_config()
         seat = ExecutionSlot(ProcessEnv(RunEnvironment("celery@test"), config.results))
-        tasks = app.load_tasks()
-        broker = app.make_broker()
+        tasks = app._celeriac.load_tasks()
+        broker = app._celeriac.make_broker()
         broker.open()
         done = []
         try:
@@ -61,6 +61,6 @@ def peek() -> Callable[..., list]:
     """The messages that wait in a queue."""
 
     def look(app: Celeriac, queue: str = "celery") -> list:
-        return [waiting.message for waiting in app.producer.broker().admin.peek(queue, 1000)]
+        return [waiting.message for waiting in app._celeriac.producer.broker().admin.peek(queue, 1000)]
 
     return look

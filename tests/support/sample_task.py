@@ -15,6 +15,7 @@ from celeriac.worker.child.execute import perform
 class SampleTask:
     """A registered task around one function; remembers which hooks were called."""
 
+    batch_buffer = None
     throws = ()
     retried_errors = ()
     preload_function = None
@@ -22,6 +23,7 @@ class SampleTask:
     resultrepr_maxsize = 1024
 
     def __init__(self, body, name="sample", **options):
+        self._celeriac = self
         self.name = name
         self._body = body
         self.policy = TaskPolicy(name, **options)

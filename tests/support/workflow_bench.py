@@ -216,7 +216,7 @@ class Case:
                 repeats = crash is not None and crash[0] in {"after_body", "before_commit"}
                 # What ran and was lost has run again, under the same ids; nothing else has.
                 assert bench.runs(set(bench.log) if repeats else None) == self.runs
-                (depth,) = bench.app.producer.broker().admin.depth(["celery"])
+                (depth,) = bench.app._celeriac.producer.broker().admin.depth(["celery"])
                 assert (depth.ready, depth.delayed, depth.claimed) == (0, 0, 0)
                 return sum(run.state != "CRASHED" for run in sandbox.ran)
         finally:

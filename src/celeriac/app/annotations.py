@@ -38,7 +38,7 @@ def annotate(task: TaskLike, annotations: Any) -> None:
                 plain = name[len(DECORATOR_PREFIX) :]
                 _set_attribute(task, plain, _decorated(task, plain, value))
             elif name == "preload":
-                _set_attribute(task, "has_preload_option", True)
+                _set_attribute(task, "_has_preload_option", True)
                 _set_attribute(task, name, value)
             elif would_hide_method(type(task), name, value):
                 _warn_if_guessed(name)

@@ -66,7 +66,7 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
     try:
         if completion is None and (completion := transaction.begin(control.call)) is None:
             phase = "body"
-            sends = AtomicBatch(app.producer, transaction.connection)
+            sends = AtomicBatch(app._celeriac.producer, transaction.connection)
             with sends.collecting():
                 with _inside(run, transaction):
                     value = body()
@@ -90,7 +90,7 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
 def find_completion(app: AppLike, call: AtomicCall) -> Record | None:
     """Return the completion record of a call. If there is none, no earlier run of this message can commit any more."""
     if _is_simulated(app):
-        (data,) = app.state_store.open("atomic tasks").get_many([_key_of(call)])
+        (data,) = app._celeriac.state_store.open("atomic tasks").get_many([_key_of(call)])
         return None if data is None else msgspec.msgpack.decode(data, type=Record)
     transaction = _store_of(app).task_transaction()
     completion = transaction.begin(call)
@@ -191,7 +191,7 @@ def _requeued(run: Run, control: AtomicControl, error: BaseException, after_s: f
 
 
 def _store_of(app: AppLike) -> Transactions:
-    return _required(app.producer.broker())
+    return _required(app._celeriac.producer.broker())
 
 
 def _required(broker: Broker) -> Transactions:
@@ -208,7 +208,7 @@ def _required(broker: Broker) -> Transactions:
 
 def _is_simulated(app: AppLike) -> bool:
     """Return whether messages stay in memory, as in a sandbox. The body still uses the configured database."""
-    return app.producer.facts().name == "memory"
+    return app._celeriac.producer.facts().name == "memory"
 
 
 def _key_of(call: AtomicCall) -> str:
@@ -225,12 +225,12 @@ def _unblocked_broker(app: AppLike) -> Broker:
 def _perform_unrecorded(app: AppLike, run: Run, body: Callable[[], Any]) -> Any:
     """Run a plain call, an eager run or that of a sandbox. Inside another atomic task, it has a savepoint."""
     is_simulated = _is_simulated(app)
-    with closing(_unblocked_broker(app)) if is_simulated else nullcontext(app.producer.broker()) as broker:
+    with closing(_unblocked_broker(app)) if is_simulated else nullcontext(app._celeriac.producer.broker()) as broker:
         transaction = _required(broker).task_transaction(_enclosing(run))
-        with BatchBlock(app.producer) if is_simulated else nullcontext():
+        with BatchBlock(app._celeriac.producer) if is_simulated else nullcontext():
             try:
                 transaction.begin(None)
-                sends = AtomicBatch(app.producer, transaction.connection)
+                sends = AtomicBatch(app._celeriac.producer, transaction.connection)
                 with nullcontext() if is_simulated else sends.collecting(), _inside(run, transaction):
                     value = body()
                 transaction.commit()
@@ -246,5 +246,5 @@ def _perform_simulated(app: AppLike, run: Run, control: AtomicControl, body: Cal
     if (completion := find_completion(app, control.call)) is not None:
         return control.replay(completion)
     value, completion = _perform_unrecorded(app, run, lambda: (made := body(), control.encode(made, run.check_result)))
-    app.state_store.open("atomic tasks").set(_key_of(control.call), msgspec.msgpack.encode(completion), None)
+    app._celeriac.state_store.open("atomic tasks").set(_key_of(control.call), msgspec.msgpack.encode(completion), None)
     return value

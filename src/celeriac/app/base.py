@@ -16,12 +16,10 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import datetime, timedelta, timezone, tzinfo
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, TypeVar, cast
 from uuid import UUID
 from weakref import WeakSet
-
-from msgspec.structs import replace
 
 from celeriac._state import (
     get_current_task,
@@ -32,7 +30,6 @@ from celeriac._state import (
     set_default_app_factory,
     unset_current,
 )
-from celeriac.adapters.table import backend_row
 from celeriac.app.batches import batch_decorator
 from celeriac.app.connection import Connection, ConnectionPool
 from celeriac.app.decorators import (
@@ -43,13 +40,12 @@ from celeriac.app.decorators import (
     warn_if_duplicate,
 )
 from celeriac.app.integration import Integration
+from celeriac.app.internals import AppInternals
 from celeriac.app.loader import (
     AppLoader,
     TaskDiscovery,
-    make_router,
     read_default_module,
     resolve_timezone,
-    setup_django,
 )
 from celeriac.app.queue_selection import QueueSelection
 from celeriac.app.registry import TaskRegistry
@@ -65,25 +61,13 @@ from celeriac.app.task_options import (
 )
 from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
-from celeriac.client.blobs import make_blobs, make_body_offloader
 from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector
 from celeriac.client.options import check_shared_limits, resolve_options_by_name
-from celeriac.client.other_brokers import producer_for
-from celeriac.client.producer import MessageProducer
-from celeriac.client.resolved import ResolvedOptions
-from celeriac.client.results import ResultConsumer
-from celeriac.client.state import StateConnection
 from celeriac.client.unawaited import logged_unless_awaited
-from celeriac.core.route import Router
-from celeriac.model.blobs import BLOB
 from celeriac.model.call_options import CallOptions
-from celeriac.model.canvas import Node
-from celeriac.model.clock import AppClock, SystemClock
-from celeriac.model.errors import AlwaysEagerIgnored, BrokerMisconfigured, CeleriacWarning, ImproperlyConfigured
+from celeriac.model.errors import AlwaysEagerIgnored, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import as_text
 from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.message import PeekedMessage, Record
-from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.tolerance import convert_or_raise
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.model.urls import mask_url
@@ -91,36 +75,19 @@ from celeriac.result import AsyncResult as Result
 from celeriac.result import ResultBase
 from celeriac.result import ResultSet as Results
 from celeriac.result.backend import ResultStore, store_class
-from celeriac.result.diagnosis import warn_if_stuck
 from celeriac.result.groups import BoundGroupResult
-from celeriac.result.remote_tracebacks import attach_frames
 from celeriac.runtime.alchemy import is_asynchronous
 from celeriac.runtime.dispatch import Signal, StartupSignal
-from celeriac.runtime.signals import import_modules
 from celeriac.security import enable_signing
 from celeriac.settings import Settings
 from celeriac.settings.adapters import (
-    DEFAULT_URL,
-    BrokerAddress,
-    backend_url,
     broker_address,
-    broker_url,
-    implicit_transactions,
-    is_own_broker,
-    is_same_server,
-    make_backend,
-    make_broker,
-    make_broker_at,
-    make_state_store,
-    result_formats,
 )
-from celeriac.settings.default_store import Doubt, django_settings, doubt_default_store, uses_default_store
+from celeriac.settings.default_store import django_settings
 from celeriac.settings.django_changes import affects_connections, setting_names, watch_settings
-from celeriac.settings.near_misses import find_unread
-from celeriac.settings.sources import outside_namespace, read_source, resolve
+from celeriac.settings.sources import read_source, resolve
 from celeriac.system.fork import after_fork_each
 from celeriac.wire.arguments import with_pydantic_validation
-from celeriac.wire.records import ResultMeta, decode_record
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -133,7 +100,6 @@ if TYPE_CHECKING:
     from celeriac.beat.program import Beat as BeatProgram
     from celeriac.history import TaskHistory
     from celeriac.operations import Operations
-    from celeriac.worker.config import WorkerConfig
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -179,14 +145,8 @@ class Celeriac(MissingAttributeHints):
         ImproperlyConfigured: A setting is misspelled or has an invalid value.
     """
 
-    instead: ClassVar[Mapping[str, str]] = _ALTERNATIVES
-    is_fallback = False
-    """Whether this app was created for a program that has created none."""
-    integration: Integration | None = None
-    """The web framework in whose context tasks run. The modules of `celeriac.contrib` set it."""
-
-    is_eager_like_celery: bool = False
-    """Whether eager calls log their outcome, raise `Retry` if errors propagate, and raise an earlier step's error."""
+    _alternatives: ClassVar[Mapping[str, str]] = _ALTERNATIVES
+    _internals_cls: ClassVar[type[AppInternals]] = AppInternals
 
     def __init__(
         self,
@@ -213,9 +173,6 @@ class Celeriac(MissingAttributeHints):
         self.finalized = False
         self.namespace = namespace
         self._config_source = config_source
-        self._is_broker_none = broker is None  # it must not hide a URL in the configuration source
-        self._has_doubted_store = False
-        self._resolved_source: object = None
         given = {"broker_url": None if broker is _NOT_GIVEN else broker, "result_backend": backend, "include": include}
         given = {name: value for name, value in given.items() if value is not None}
         if not hasattr(type(self), "on_configure"):  # a subclass may define a method instead
@@ -226,29 +183,17 @@ class Celeriac(MissingAttributeHints):
         self.conf = Settings(
             {**(changes or {}), **settings, **given}, self._load_configuration, self._after_configure, self
         )
-        self.queue_selection = QueueSelection()
-        self._has_sent_import_modules = False
+        self._celeriac = self._internals_cls(self, is_broker_none=broker is None)
+        """Everything that only the engine uses, so that all other names are free for subclasses."""
         self._task_cls = task_cls
         self._class_factories: list[tuple[BaseTask[Any, Any], Callable[..., type[BaseTask[Any, Any]]]]] = []
         """Each task that was declared without `base`, and the function that makes its class from a base."""
         self._tasks = TaskRegistry()
-        self._discoveries: list[TaskDiscovery] = []
-        self._periodic_tasks: dict[str, dict[str, Any]] = {}
-        self._schedules: Schedules | None = None
-        self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
-        self.options_by_name: dict[str, ResolvedOptions] = {}  # cache of `resolve_options_by_name`
         self.steps: defaultdict[str, set[Any]] = defaultdict(set)
         """The bootsteps of the ``"worker"`` and of its ``"consumer"``, as classes or dotted names."""
         self.user_options: defaultdict[str, set[Any]] = defaultdict(set)
         """Further click options, by the name of a command such as ``"worker"``, or ``"preload"`` for all commands."""
         self.clock = LogicalClock()
-        self.times: AppClock = SystemClock()
-        """The clock that timestamps and schedules this app's calls."""
-        self.producer = MessageProducer(
-            self._make_open_broker, lambda: self.conf.derived(implicit_transactions), self._make_other_producer
-        )
-        self.result_consumer = ResultConsumer(self.make_backend, on_stall=partial(warn_if_stuck, self))
-        self.state_store = StateConnection(self.make_state_store)
         self._backend = ResultStore(self)
         if set_as_current:
             self.set_current()
@@ -269,7 +214,7 @@ class Celeriac(MissingAttributeHints):
             namespace: Read only names with this prefix, such as ``CELERY``.
         """
         self._config_source = obj
-        self._resolved_source = None
+        self._celeriac.resolved_source = None
         self.namespace = namespace if namespace is not None else self.namespace
         self.conf.reload(lambda: self._load_configuration(silent=silent))
         if force:
@@ -320,7 +265,7 @@ class Celeriac(MissingAttributeHints):
             return {}
         try:
             source = resolve(self._config_source)
-            self._resolved_source = source
+            self._celeriac.resolved_source = source
         except ImportError:
             if silent:
                 return {}
@@ -331,29 +276,25 @@ class Celeriac(MissingAttributeHints):
         return settings
 
     def _read_source_again(self) -> Mapping[str, Any]:
-        return read_source(self._resolved_source, self.namespace)
+        return read_source(self._celeriac.resolved_source, self.namespace)
 
     def _follow_source(self, source: object, keys: set[str]) -> None:
         """Apply a change of these keys, if `source` is the app's configuration source."""
         names = setting_names(keys, self.namespace)
-        if source is not self._resolved_source or not names:
+        if source is not self._celeriac.resolved_source or not names:
             return
         # An invalid value raises at the next use. Raising here would keep Django from undoing an override.
         self.conf.expire(self._read_source_again)
         if any(map(affects_connections, names)):
-            self._close_connections()
+            self._celeriac.close_connections()
         if "task_annotations" in names:  # they are attributes, which a test may read without sending the task
             for task in tuple(self._tasks.values()):
                 with suppress(ImproperlyConfigured, TypeError, ValueError):  # as above
                     task.annotate()
 
     def _after_configure(self) -> None:
-        self._merge_periodic_tasks()
+        self._celeriac.merge_periodic_tasks()
         self.on_after_configure.send(self, source=self.conf)
-
-    def version(self) -> int:
-        """Return a counter that grows when a setting changes or the process forks, invalidating cached options."""
-        return int(self.conf.version) + self.producer.generation
 
     @property
     def timezone(self) -> tzinfo | None:
@@ -408,6 +349,15 @@ class Celeriac(MissingAttributeHints):
             serializer=serializer,
         )
 
+    @property
+    def integration(self) -> Integration | None:
+        """The web framework in whose context tasks run. The modules of `celeriac.contrib` set it."""
+        return self._celeriac.integration
+
+    @integration.setter
+    def integration(self, integration: Integration | None) -> None:
+        self._celeriac.integration = integration
+
     def bugreport(self) -> str:
         """Return versions and settings as text for a bug report, with secrets masked."""
         return bugreport(self)
@@ -433,8 +383,7 @@ class Celeriac(MissingAttributeHints):
         self._task_cls = cls
         # Modules hold references to the tasks, so each object stays and gets a new class.
         for task, make_class in tuple(self._class_factories):
-            for derived in ("throws", "custom_call"):  # `bind` has derived them from the old class
-                vars(task).pop(derived, None)
+            vars(task).pop("throws", None)  # `bind` has derived it from the old class
             task.__class__ = make_class(cls)
             cls.__init__(task)
             task.bind(self)
@@ -521,7 +470,7 @@ class Celeriac(MissingAttributeHints):
             if not would_hide_method(type(instance), option, value):
                 setattr(instance, option, value)
         if "preload" in options:
-            instance.has_preload_option = True
+            vars(instance)["_has_preload_option"] = True
         if not getattr(instance, "name", None):
             cls = type(instance)
             instance.name = self.gen_task_name(cls.__name__, cls.__module__)
@@ -535,7 +484,7 @@ class Celeriac(MissingAttributeHints):
         self._tasks.register(cast("BaseTask[Any, Any]", task))
         if schedule is not None:
             fields = schedule if isinstance(schedule, Mapping) else {"schedule": schedule}
-            self._declare_periodic_task(task.name, {**fields, "task": task.name})
+            self._celeriac.declare_periodic_task(task.name, {**fields, "task": task.name})
         return task
 
     def gen_task_name(self, name: str, module: str) -> str:
@@ -592,31 +541,12 @@ class Celeriac(MissingAttributeHints):
         if force:
             discovery.load()
         else:
-            self._discoveries.append(discovery)
-
-    def load_tasks(self) -> TaskRegistry:
-        """Import the modules from `imports`, `include` and autodiscovery, and return all tasks by name.
-
-        The first call sends the signal `import_modules`, and raises what a receiver raises.
-        """
-        if not self._has_sent_import_modules:
-            self._has_sent_import_modules = True
-            setup_django()
-            len(self.conf)  # reads the configuration
-            import_modules.send_or_raise(self)
-        try:
-            for module in (*self.conf["imports"], *self.conf["include"]):
-                importlib.import_module(module)
-            for discovery in self._discoveries:
-                discovery.load()
-        except SystemExit as exc:  # it would end a worker without a word, perhaps with status 0
-            raise ImportError(f"a task module called exit({exc.code!r}) while it was imported") from exc
-        return self.tasks
+            self._celeriac.discoveries.append(discovery)
 
     @property
     def loader(self) -> AppLoader:
         """Celery's way to call `load_tasks`: ``app.loader.import_default_modules()``."""
-        return AppLoader(self.load_tasks)
+        return AppLoader(self._celeriac.load_tasks)
 
     # Periodic tasks
 
@@ -648,40 +578,16 @@ class Celeriac(MissingAttributeHints):
         policies = {key: opts.pop(key) for key in POLICY_FIELDS & opts.keys()}
         fields = {"schedule": schedule, **fields_of_call(sig, args, kwargs, **opts), **policies}
         key = name or (repr(sig) if isinstance(sig, Mapping) else str(fields["task"]))
-        if not name and self._periodic_tasks.get(key, fields) != fields:
+        if not name and self._celeriac.periodic_tasks.get(key, fields) != fields:
             message = f"the periodic task {key} replaces an earlier one with the same signature; give each a name="
             warnings.warn(message, CeleriacWarning, stacklevel=2)
-        self._declare_periodic_task(key, fields)
+        self._celeriac.declare_periodic_task(key, fields)
         return key
-
-    def _declare_periodic_task(self, name: str, fields: dict[str, Any]) -> None:
-        from celeriac.schedules.entries import make_entry
-
-        make_entry(name, fields, self._tasks, self)
-        self._periodic_tasks[name] = fields
-        if self.conf.is_loaded:  # reading the settings now could be too early, for example in Django
-            self.conf["beat_schedule"][name] = fields
-
-    def _merge_periodic_tasks(self) -> None:
-        """Add the declared entries to `beat_schedule`, which may have been loaded or assigned after them."""
-        if self._periodic_tasks and not self._periodic_tasks.keys() <= self.conf["beat_schedule"].keys():
-            self.conf["beat_schedule"] = {**self._periodic_tasks, **self.conf["beat_schedule"]}
-
-    def load_schedule(self) -> Mapping[str, Any]:
-        """Import the task modules, which may declare periodic tasks, and return `beat_schedule` with all of those."""
-        self.load_tasks()
-        self._merge_periodic_tasks()
-        entries: Mapping[str, Any] = self.conf["beat_schedule"]
-        return entries
 
     @property
     def schedules(self) -> Schedules:
         """The interface for listing, adding, changing, pausing and triggering periodic tasks at run time."""
-        if self._schedules is None:
-            from celeriac.beat import Schedules  # imported lazily: rarely needed
-
-            self._schedules = Schedules(self)
-        return self._schedules
+        return self._celeriac.schedules
 
     @property
     def Beat(self) -> Callable[..., BeatProgram]:  # noqa: N802 - Celery's public name
@@ -715,7 +621,7 @@ class Celeriac(MissingAttributeHints):
         """
         return self._send_by_name(name, args, kwargs, {**options})
 
-    default_send_task = send_task
+    _default_send_task = send_task
     """Tasks compare `send_task` with this at each call, because a test may have replaced it with a mock."""
 
     @logged_unless_awaited
@@ -728,12 +634,12 @@ class Celeriac(MissingAttributeHints):
     ) -> Result[Any]:
         """Send a task by name without blocking the event loop. See `send_task`."""
         if "transaction" in options and is_asynchronous(options["transaction"]):
-            async with self.batch(options.pop("transaction")):
+            async with self._celeriac.batch(options.pop("transaction")):
                 return await Celeriac.asend_task(self, name, args, kwargs, **options)
         resolved = resolve_options_by_name(self, name)
         if resolved.policy.sender_reads_state(has_id="task_id" in options):
-            return await self.producer.run_sync(lambda: self.send_task(name, args, kwargs, **options))
-        return await self.producer.sending(
+            return await self._celeriac.producer.run_sync(lambda: self.send_task(name, args, kwargs, **options))
+        return await self._celeriac.producer.sending(
             lambda: self.send_task(name, args, kwargs, **options), is_overridden=resolved.own_send_task
         )
 
@@ -742,7 +648,7 @@ class Celeriac(MissingAttributeHints):
     ) -> Result[Any]:
         """Send the task `name`. If it is registered in this app, its options are used as defaults."""
         if "transaction" in options:
-            with self.batch(options.pop("transaction")):
+            with self._celeriac.batch(options.pop("transaction")):
                 return self._send_by_name(name, args, kwargs, options)
         if self.conf["task_always_eager"]:
             warnings.warn(
@@ -776,10 +682,6 @@ class Celeriac(MissingAttributeHints):
 
     subtask = signature
 
-    def signature_of_node(self, node: Node) -> Signature[Any]:
-        """Return the signature of a workflow node, for the code that passes a call to a hook."""
-        return Signature.of(node, self)
-
     def batch(self, transaction: object = None) -> LoopAwareBatchBlock:
         """Return a context manager that publishes all tasks sent inside it as one batch when it exits.
 
@@ -787,11 +689,7 @@ class Celeriac(MissingAttributeHints):
         `transaction` is as for `Task.apply_async`. With the broker ``django://``, an ``atomic()`` block inside the batch
         commits or rolls back its own tasks.
         """
-        return LoopAwareBatchBlock(self.producer, transaction)
-
-    def router(self) -> Router:
-        """Return the router for the current settings."""
-        return self.conf.derived(make_router)
+        return self._celeriac.batch(transaction)
 
     # Results
 
@@ -811,41 +709,13 @@ class Celeriac(MissingAttributeHints):
     @property
     def backend(self) -> ResultStore:
         """The result store, for reading and writing results directly by task id."""
-        own = self.result_consumer.user_backend()
+        own = self._celeriac.result_consumer.user_backend()
         if own is not None:
             return cast("ResultStore", own)  # a class written for Celery has the same methods
         kind = store_class(self)
         if type(self._backend) is not kind:
             self._backend = kind(self)
         return self._backend
-
-    def decode_result(self, record: Record) -> ResultMeta:
-        """Decode a stored result record, accepting only the formats in `result_accept_content`."""
-        if record.content_type == BLOB:
-            record = self.conf.derived(make_blobs).restore_record(record)
-        version, accept = self._accepted
-        if version != self.conf.version:
-            accept = result_formats(self.conf).accepted
-            self._accepted = (self.conf.version, accept)
-        meta = decode_record(record, accept)
-        if meta.traceback and self.conf["task_remote_tracebacks"]:
-            attach_frames(meta)
-        return meta
-
-    def make_backend(self) -> Backend | None:
-        """Return a new, unopened result backend for the current settings, or None if results are disabled."""
-        return make_backend(self.conf)
-
-    def make_state_store(self, needed_by: str) -> StateBackend:
-        """Return a new, unopened store for state that all processes share.
-
-        Args:
-            needed_by: The feature that needs the store, for the error message.
-
-        Raises:
-            ImproperlyConfigured: The settings name no suitable store.
-        """
-        return make_state_store(self.conf, needed_by)
 
     # Remote control and events
 
@@ -866,19 +736,12 @@ class Celeriac(MissingAttributeHints):
             BackendUnavailable: The result backend cannot be reached.
             NotImplementedError: The broker does not support revocation.
         """
-        producer = producer_for(self, {"connection": connection})
-        self.operations.tasks.revoke(task_id, terminate=terminate, signal=signal, producer=producer)
+        self._celeriac.revoke(task_id, terminate, signal, connection)
 
-    @cached_property
+    @property
     def operations(self) -> Operations:
         """The interface for looking at and acting on queues, dead letters, tasks and workers."""
-        from celeriac.operations import Operations  # imported lazily: rarely needed
-
-        return Operations(self, self.make_broker)
-
-    def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
-        """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
-        return self.operations.queues.needs_worker(views)
+        return self._celeriac.operations
 
     def monitor_warnings(self) -> AbstractContextManager[object]:
         """Return a context manager in which a thread announces warnings and their ends.
@@ -889,9 +752,7 @@ class Celeriac(MissingAttributeHints):
         Raises:
             ImproperlyConfigured: An address or the URL is invalid, or there is no state store.
         """
-        from celeriac.operations.warning_monitor import WarningMonitor  # imported lazily: rarely needed
-
-        return WarningMonitor(self, self.make_broker)
+        return self._celeriac.monitor_warnings()
 
     @property
     def control(self) -> Control:
@@ -910,81 +771,9 @@ class Celeriac(MissingAttributeHints):
     @property
     def history(self) -> TaskHistory:
         """The interface for searching the runs that workers have recorded (`worker_task_history`)."""
-        from celeriac.history import TaskHistory  # imported lazily: rarely needed
-
-        return TaskHistory(self.state_store.backend, self.load_tasks)
+        return self._celeriac.history
 
     # Broker connections
-
-    def make_broker(self, for_writing: bool = False, url: str | None = None) -> Broker:
-        """Return a new, unopened broker for `url` or the current settings."""
-        return make_broker(self.conf, for_writing, url)
-
-    def doubt_default_store(self) -> Doubt | None:
-        """Return why this app probably uses the default SQLite file by mistake, or None."""
-        len(self.conf)  # reads the configuration
-        doubt = doubt_default_store(self.conf, self._resolved_source, is_fallback=self.is_fallback)
-        if doubt is not None or not uses_default_store(self.conf):
-            return doubt
-        if self._is_broker_none:
-            return Doubt("the app was created with broker=None, perhaps from a missing environment variable")
-        if "://" in str(self.main):
-            return Doubt("the app's first argument is its name; pass the URL as broker=")
-        if "broker_url" in vars(self):
-            return Doubt("app.broker_url is not read; assign app.conf.broker_url")
-        return None
-
-    def doubt_django_settings(self) -> str | None:
-        """Return which of Django's settings this app does not read because it has no configuration source, or None."""
-        len(self.conf)  # reads the configuration
-        settings = django_settings()
-        if settings is None or self.is_fallback or self._resolved_source is not None:
-            return None
-        unread = list(find_unread(dir(settings), self.conf.without_defaults()))
-        if not unread:
-            return None
-        fix = "call app.config_from_object('django.conf:settings', namespace='CELERY')"
-        return f"Django's settings have {', '.join(unread)}, which the app does not read; {fix}"
-
-    def settings_outside_namespace(self) -> list[tuple[str, str]]:
-        """Return the name and the advice for each setting that is not read, because it lacks the namespace's prefix."""
-        len(self.conf)  # reads the configuration
-        return outside_namespace(self._resolved_source, self.namespace, self.conf.without_defaults())
-
-    def _check_default_store(self) -> None:
-        """Raise BrokerMisconfigured, or warn once, if tasks are about to go to a file that probably nobody reads."""
-        doubt = None if self._has_doubted_store else self.doubt_default_store()
-        if doubt is not None and doubt.is_certain:
-            raise BrokerMisconfigured(doubt.text)
-        if doubt is not None:
-            self._has_doubted_store = True
-            text = f"tasks go to the file {self.conf.resolve_path('celeriac.db')}: {doubt.text}"
-            warnings.warn(
-                f"{text}. If the file is intended, set broker_url to {DEFAULT_URL}", CeleriacWarning, stacklevel=2
-            )
-
-    def _make_open_broker(self) -> Broker:
-        self._check_default_store()
-        self._set_send_hooks(self.producer)
-        return make_broker(self.conf, for_writing=True)
-
-    def _make_other_producer(self, address: BrokerAddress) -> MessageProducer | None:
-        if is_own_broker(self.conf, address):
-            return None
-        producer = MessageProducer(partial(make_broker_at, self.conf, address))
-        self._set_send_hooks(producer)
-        if not is_same_server(address.url, broker_url(self.conf)):
-            producer.on_sending = None  # no reply can come from there, and the app's own broker may be down
-        return producer
-
-    def _set_send_hooks(self, producer: MessageProducer) -> None:
-        producer.on_sent = None
-        producer.offload_bodies = make_body_offloader(self.conf)
-        producer.on_sending = self.result_consumer.before_sends()
-        if self.conf["task_send_sent_event"]:
-            from celeriac.app.events import make_sent_event_publisher  # imported lazily: rarely needed
-
-            producer.on_sent = make_sent_event_publisher(self, producer)
 
     @property
     def pool(self) -> ConnectionPool:
@@ -1032,29 +821,14 @@ class Celeriac(MissingAttributeHints):
         """
         from celeriac.client.messages import Producer  # imported lazily: rarely needed
 
-        yield Producer(self.conf, self.producer) if producer is None else producer
-
-    def declare_queue(self, queue: Any, broker: Broker | None = None) -> None:
-        """Declare a queue and its bindings for messages that are not tasks. Workers take no tasks from it.
-
-        Args:
-            queue: A `Queue` or a queue name.
-            broker: An open broker to use instead of this process's shared one.
-
-        Raises:
-            BrokerUnavailable: The broker cannot be reached.
-            BrokerRejected: The broker refuses the queue.
-        """
-        from celeriac.client.messages import declare_queue  # imported lazily: rarely needed
-
-        declare_queue(self.conf, broker or self.producer.broker(), queue)
+        yield Producer(self.conf, self._celeriac.producer) if producer is None else producer
 
     default_connection = connection_or_acquire
     default_producer = producer_or_acquire
 
     def _connection(self, url: str | None, *, for_writing: bool) -> Connection:
         address = broker_address(self.conf, for_writing, url)
-        return Connection(self.make_broker(for_writing, url), mask_url(address.url), address)
+        return Connection(self._celeriac.make_broker(for_writing, url), mask_url(address.url), address)
 
     # Running a worker or the command line
 
@@ -1065,9 +839,14 @@ class Celeriac(MissingAttributeHints):
 
         return Logging(self.conf)
 
+    @property
+    def queue_selection(self) -> QueueSelection:
+        """The changes to the queues that a worker of this app consumes from."""
+        return self._celeriac.queue_selection
+
     def select_queues(self, queues: str | Iterable[str] | None = None) -> None:
         """Make a worker of this app consume only from these queues. See `queue_selection` for other changes."""
-        self.queue_selection.select(queues)
+        self._celeriac.queue_selection.select(queues)
 
     @property
     def Worker(self) -> Callable[..., AppWorker]:  # noqa: N802 - Celery's public name
@@ -1077,19 +856,6 @@ class Celeriac(MissingAttributeHints):
         return partial(AppWorker, app=self)
 
     WorkController = Worker
-
-    def worker_config(self, **options: Any) -> WorkerConfig:
-        """Return the configuration of one worker.
-
-        Args:
-            **options: Overrides of the settings; see `celeriac.app.worker_options.worker_config`.
-        """
-        from celeriac.app.worker_options import worker_config  # imported lazily: only workers need it
-
-        config = worker_config(self.conf, self.router(), **options)
-        if backend_row(backend_url(self.conf)).name in {"", "django-cache"} and self.result_consumer.user_backend():
-            return replace(config, results=replace(config.results, written_by_task=True))
-        return config
 
     def start(self, argv: Sequence[str] | None = None) -> int:
         """Run the command line for this app, as ``celeriac -A`` does.
@@ -1147,18 +913,8 @@ class Celeriac(MissingAttributeHints):
 
     def close(self) -> None:
         """Close this process's broker and backend connections. They are reopened on the next use."""
-        self._close_connections()
+        self._celeriac.close_connections()
         unset_current(self)
-
-    def _close_connections(self) -> None:
-        self.producer.close()
-        self.result_consumer.close()
-        self.state_store.close()
-        if "operations" in vars(self):
-            self.operations.close()
-        if self._schedules is not None:
-            self._schedules.close()
-            self._schedules = None
 
     def __enter__(self) -> Celeriac:  # noqa: PYI034 - typing has Self from 3.11 only
         return self
@@ -1181,7 +937,7 @@ def _default_app() -> Celeriac:
     app = Celeriac("default", config_source=named, set_as_current=False)
     if not named:
         app.conf.reload(read_default_module)
-    app.is_fallback = True
+    app._celeriac.is_fallback = True
     return app
 
 

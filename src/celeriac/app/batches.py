@@ -93,17 +93,17 @@ class _ItemCalls:
             return partial(self._function, list(item)), False
         run = get_current_run()
         task: Any = None if run is None or run.context.called_directly else run.task
-        if run is None or task is None or task.batching is not self._batching:
+        if run is None or task is None or task._celeriac.batching is not self._batching:
             return partial(self._function, [item]), True
         if not is_batch_item(run):
             return partial(task, batches.BatchItems([item])), True
         collect = batches.collector.get()
         if collect is not None:
             return partial(collect, run, item), False
-        buffer = vars(task).get("_batch_buffer")
+        buffer = task._celeriac.batch_buffer
         if buffer is None:
             buffer = batches.BatchBuffer(task, task, self._batching.size)
-            vars(task)["_batch_buffer"] = buffer
+            task._celeriac.batch_buffer = buffer
         return partial(buffer.add, run, item, self._batching.wait_s), False
 
     def _item_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -56,7 +56,7 @@ def _retry_if_paused(self: Task[Any, Any], name: str) -> None:
     from celeriac.control.limit_table import known_pauses  # few programs need it
 
     request = self.request
-    if not (request.called_directly or request.is_eager) and name in known_pauses(self.app.state_store.open):
+    if not (request.called_directly or request.is_eager) and name in known_pauses(self.app._celeriac.state_store.open):
         retry = self.retry(countdown=_PAUSE_POLL_S, max_retries=request.retries + 1, throw=False)
         retry.message = f"{name} is paused"  # with `exc`, the run would count as an error
         raise retry
@@ -67,8 +67,8 @@ def _each(self: Task[Any, Any], mapping: Mapping[str, Any], it: Iterable[Iterabl
     sig = signature(mapping, app=self.app)
     task = sig.type
     _retry_if_paused(self, task.name)
-    task.ensure_preloaded()
-    if task.runs_on_loop:
+    task._celeriac.ensure_preloaded()
+    if task._celeriac.runs_on_loop:
         return _each_awaited(sig, it)
     return [_call(sig, items) for items in it]
 
@@ -77,9 +77,9 @@ def _call(sig: Signature[Any], items: Iterable[Any]) -> Any:
     """Call a signature with `items` before its own arguments, building the models that the task's annotations name."""
     task = sig.type
     merged = sig.clone(tuple(items))
-    models = task.models()
+    models = task._celeriac.models()
     args, kwargs = (merged.args, merged.kwargs) if models is None else models.load_arguments(merged.args, merged.kwargs)
-    return (task.custom_call or task)(*args, **kwargs)
+    return (task._celeriac.custom_call or task)(*args, **kwargs)
 
 
 async def _each_awaited(sig: Signature[Any], it: Iterable[Iterable[Any]]) -> list[Any]:
@@ -99,7 +99,7 @@ def _group(
     **_: Any,
 ) -> Any:
     """Send a group for a protocol 1 client. The members and the group result already have their ids."""
-    with self.app.batch():
+    with self.app._celeriac.batch():
         for task in tasks:
             signature(task, app=self.app).apply_async(partial_args, group_id=group_id, add_to_parent=False)
     return self.add_trail(result_from_tuple(result, self.app))
@@ -153,7 +153,7 @@ def _notify(self: Task[Any, Any], value: Any = None, has_failed: bool = False, e
         deliver_event(self.app, event)
         return
     if has_failed and isinstance(value, str):
-        error = self.app.AsyncResult(value).result if self.app.result_consumer.keeps_results() else None
+        error = self.app.AsyncResult(value).result if self.app._celeriac.result_consumer.keeps_results() else None
         if error is None and self.request.retries < _ERROR_POLLS_MAX:  # Celery stores that of a chord's body later
             raise self.retry(countdown=1)
         error = error if isinstance(error, BaseException) else TaskError(f"task {value} has failed")

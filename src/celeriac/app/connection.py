@@ -31,7 +31,7 @@ class Connection(MissingAttributeHints):
         address: Where a call goes that has this as its ``connection``.
     """
 
-    instead: ClassVar[Mapping[str, str]] = dict.fromkeys(
+    _alternatives: ClassVar[Mapping[str, str]] = dict.fromkeys(
         ("default_channel", "channel", "SimpleQueue", "Producer", "Consumer", "publish"),
         "it has no channels; use `celeriac queues --json` to count waiting messages and app.send_task() to send",
     )

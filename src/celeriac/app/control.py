@@ -186,7 +186,9 @@ class Control:
             replies.extend(self.broadcast(request.command, dict(request.arguments), destination, **options) or ())
 
         producer = producer_for(self.app, {"connection": options.get("connection") or options.get("channel")})
-        self.app.operations.tasks.revoke(task_id, terminate=terminate, signal=str(signal), send=send, producer=producer)
+        self.app._celeriac.operations.tasks.revoke(
+            task_id, terminate=terminate, signal=str(signal), send=send, producer=producer
+        )
         return replies if options.get("reply") else None
 
     def terminate(
@@ -350,10 +352,12 @@ class Control:
             NotImplementedError: The broker does not support purging.
         """
         producer = producer_for(self.app, {"connection": connection})
-        admin = self.app.operations.queues if producer is self.app.producer else producer.broker().admin
+        admin = (
+            self.app._celeriac.operations.queues if producer is self.app._celeriac.producer else producer.broker().admin
+        )
         if admin is None:
             raise NotImplementedError(f"the {producer.facts().name} broker does not support queue administration")
-        return sum(admin.purge(queue) for queue in self.app.worker_config().queues)
+        return sum(admin.purge(queue) for queue in self.app._celeriac.worker_config().queues)
 
     discard_all = purge
 

@@ -155,7 +155,7 @@ def task_class(
         **{option: value for option, value in options.items() if option not in ignored},
     }
     if "preload" in options:
-        attributes.update(preload=staticmethod(options["preload"]), has_preload_option=True)
+        attributes.update(preload=staticmethod(options["preload"]), _has_preload_option=True)
     return type(short_name, (base,), attributes)
 
 

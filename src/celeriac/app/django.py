@@ -143,7 +143,7 @@ class _TaskConnections:
             return
         if inspect.iscoroutinefunction(task.run):
             self._coroutines.add(task_id)
-        if not task.runs_on_loop:
+        if not task._celeriac.runs_on_loop:
             close_broken_connections()
 
     def after_task(self, task: TaskLike, task_id: str, **_: Any) -> None:
@@ -156,7 +156,7 @@ class _TaskConnections:
             self._coroutines.discard(task_id)
             if not self._coroutines:  # another one may be reading from a cursor
                 SyncToAsync.single_thread_executor.submit(self._release, tasks_max)
-        if not task.runs_on_loop:
+        if not task._celeriac.runs_on_loop:
             self._release(tasks_max)
 
     @contextmanager

@@ -14,8 +14,8 @@ def check_broker(**_: Any) -> list[Any]:
     """Return a message if tasks would go to the default file although the project seems to name a broker."""
     if has_current_app():
         app = get_current_app()
-        doubt = app.doubt_default_store()
-        text = None if doubt is None or (app.is_fallback and not doubt.is_certain) else doubt.text
+        doubt = app._celeriac.doubt_default_store()
+        text = None if doubt is None or (app._celeriac.is_fallback and not doubt.is_certain) else doubt.text
     else:
         name = django_broker_setting()
         text = None if name is None else MISSING_IMPORT.format(name=name)
@@ -26,7 +26,7 @@ def check_broker(**_: Any) -> list[Any]:
 
 def check_settings(**_: Any) -> list[Any]:
     """Return a message if the app does not read the project's settings."""
-    text = get_current_app().doubt_django_settings() if has_current_app() else None
+    text = get_current_app()._celeriac.doubt_django_settings() if has_current_app() else None
     if text is None:
         return []
     return [checks.Warning("Settings for tasks have no effect.", hint=text, id="celeriac.W002")]

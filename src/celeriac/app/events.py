@@ -83,7 +83,7 @@ class Events:
     @property
     def origin(self) -> str:
         """The name that identifies this process as the source of events."""
-        return self._app.producer.origin
+        return self._app._celeriac.producer.origin
 
     def ask_for_heartbeats(self) -> None:
         """Ask all workers to send a heartbeat now. Raises BrokerUnavailable."""

@@ -55,9 +55,9 @@ class Integration:
 
     def perform(self, task: TaskLike, body: Callable[[], Any]) -> Any:
         """Run a task's body through `run`, or return the coroutine that runs it through `arun`."""
-        if task.durable and (run := get_current_run()) is not None and run.durable is not None:
+        if task._celeriac.is_durable and (run := get_current_run()) is not None and run.durable is not None:
             return body()
-        if task.runs_on_loop:
+        if task._celeriac.runs_on_loop:
             return self.arun(task.request, body)
         value = self.run(task.request, body)
         # For example, `map` over a coroutine task is a plain function that returns a coroutine.

@@ -366,7 +366,7 @@ def move(
         The progress at the end. `MigrationState.filtered` is the number of moved messages.
     """
     app = app or get_current_app()
-    router = app.router()
+    router = app._celeriac.router()
     state = MigrationState()
     arrived: set[tuple[str, str]] = set()
 
@@ -472,9 +472,9 @@ def _names(value: str | Iterable[Any] | None) -> list[str]:
 def _queue_map(app: Celeriac, queues: str | Iterable[Any] | None) -> dict[str, str]:
     if not isinstance(queues, Mapping):
         queues = {old: new for old, _, new in (name.partition(":") for name in _names(queues))}
-    name_of = app.router().name_of
+    name_of = app._celeriac.router().name_of
     return {name_of(old): name_of(new or old) for old, new in queues.items()}
 
 
 def _source_queues(app: Celeriac, queues: str | Iterable[Any] | None) -> list[str]:
-    return list(_queue_map(app, queues) or app.router().queues)
+    return list(_queue_map(app, queues) or app._celeriac.router().queues)

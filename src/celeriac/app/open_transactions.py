@@ -6,15 +6,10 @@ A wait unwinds the body, which would roll such a transaction back while its step
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from celeriac.app.integration import Integration
-
-
-class _IntegratedApp(Protocol):
-    @property
-    def integration(self) -> Integration | None: ...
 
 
 class TransactionCheck:
@@ -23,8 +18,8 @@ class TransactionCheck:
     Create it on the body's thread when the body begins. It never connects to a database.
     """
 
-    def __init__(self, app: _IntegratedApp) -> None:
-        self._integration = app.integration
+    def __init__(self, integration: Integration | None) -> None:
+        self._integration = integration
         self._outer = None if self._integration is None else self._integration.current_transaction()
         self._outer_depths = {connection: _depth_of(connection) for connection in _django_connections()}
 

@@ -52,29 +52,29 @@ def collect_retry(
     if run is None:
         raise RuntimeError(f"{task.name}: retry() can only be used in a task run by a worker or by apply()")
     fields = amend_fields(fields, request)
-    if task.durable:  # it has begun, and may have had effects
+    if task._celeriac.is_durable:  # it has begun, and may have had effects
         fields = replace(fields, expires=None)
     try:
         args, kwargs = _without_repeats(task, fields, args, kwargs)
         call = prepare_retry(
             fields,
-            router=task.app.router(),
+            router=task.app._celeriac.router(),
             serializer=by_content_type(fields.content_type).name,
-            options={**_redacted_reprs(fields, args, kwargs), **task.app.times.placed(options)},
+            options={**_redacted_reprs(fields, args, kwargs), **task.app._celeriac.times.placed(options)},
             args=fields.args if args is None else args,
             kwargs=fields.kwargs if kwargs is None else kwargs,
-            now=task.app.times.wall(),
+            now=task.app._celeriac.times.wall(),
         )
-        if (models := task.models()) is not None:
+        if (models := task._celeriac.models()) is not None:
             models.check(call.args, call.kwargs, call.serializer)
-        if (hidden := ALL_HIDDEN if hides_all(fields) else task.policy.hidden) is not None:
+        if (hidden := ALL_HIDDEN if hides_all(fields) else task._celeriac.policy.hidden) is not None:
             call = with_hidden(hidden, call)
         if has_publish_receivers() and not request.is_eager:
             call, on_published = before_publish(task.app, call, fields.protocol, options.get("retry_policy"))
             on_published()  # now, while the run is current; the message is committed with its outcome
-        policy = without_secret(task.policy) if request.is_eager else task.policy
+        policy = without_secret(task._celeriac.policy) if request.is_eager else task._celeriac.policy
         call = with_retry_lane(policy, call, fields.lane)
-        is_elsewhere = not request.is_eager and producer_for(task.app, options) is not task.app.producer
+        is_elsewhere = not request.is_eager and producer_for(task.app, options) is not task.app._celeriac.producer
     except (TypeError, ValueError, EncodeError, LookupError) as exc:
         raise Reject(exc, requeue=False) from cause
     inherited: list[tuple[int | str, Any]] = []
@@ -126,16 +126,16 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
     app = task.app
     producer = producer_for(app, options)
     message = encode_call(call, app_serializer(app.conf, call.serializer), fields.protocol)
-    check_task(task.resolved())
+    check_task(task._celeriac.resolved())
     check_message(producer, message)
     if call.chord is not None:
         check_chord(app, options)
-    if message.ordered or app.producer.is_in_transaction():
+    if message.ordered or app._celeriac.producer.is_in_transaction():
         raise BrokerRejected(
             f"connection: {task.name} is ordered or in a transaction, so its retry cannot go to another broker; "
             "leave the option out"
         )
-    producer.send_now(message, task.resolved().retries)
+    producer.send_now(message, task._celeriac.resolved().retries)
 
 
 def _without_repeats(

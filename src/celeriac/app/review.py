@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from celeriac.app.annotations import ALL_TASKS
-from celeriac.client.protocols import AppLike
+from celeriac.client.protocols import AppInternalsLike, AppLike
 from celeriac.core.options import CALL_OPTIONS, advice_on_name, nearest
 from celeriac.runtime.dispatch import StartupSignal
 from celeriac.schedules import crontab
@@ -26,20 +26,25 @@ class Remark(NamedTuple):
     setting: str = ""
 
 
-class _ReviewedApp(AppLike, Protocol):
-    on_after_configure: StartupSignal
-    on_after_finalize: StartupSignal
-
+class _ReviewedInternals(AppInternalsLike, Protocol):
     def doubt_default_store(self) -> Doubt | None: ...
     def doubt_django_settings(self) -> str | None: ...
 
 
+class _ReviewedApp(AppLike, Protocol):
+    on_after_configure: StartupSignal
+    on_after_finalize: StartupSignal
+
+    @property
+    def _celeriac(self) -> _ReviewedInternals: ...
+
+
 def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
     """Yield the likely mistakes of an app whose tasks have been imported."""
-    doubt = app.doubt_default_store()
+    doubt = app._celeriac.doubt_default_store()
     if doubt is not None:
         yield Remark(f"the broker is the default file celeriac.db: {doubt.text}", setting="broker_url")
-    if unread := app.doubt_django_settings():
+    if unread := app._celeriac.doubt_django_settings():
         yield Remark(unread)
     for signal, fix in (
         (app.on_after_configure, "use app.on_after_finalize"),
@@ -50,12 +55,12 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
     yield from _review_settings(app.conf)
     for name, task in tasks.items():
         yield from (Remark(f"task {name}: {text}", task=name) for text in _review_task(app, task))
-    yield from _review_task_names("task_routes", app.router().exact_names(), tasks)
+    yield from _review_task_names("task_routes", app._celeriac.router().exact_names(), tasks)
     annotated = [name for table in _mappings_in(app.conf["task_annotations"]) for name in table if name != ALL_TASKS]
     yield from _review_task_names("task_annotations", annotated, tasks)
     timed = [name for table in _mappings_in(app.conf["warning_run_time_s"]) for name in table if "*" not in name]
     yield from _review_task_names("warning_run_time_s", timed, tasks)
-    routed = sorted(app.router().queues)
+    routed = sorted(app._celeriac.router().queues)
     for name in (name for table in _mappings_in(app.conf["warning_queue_age_s"]) for name in table):
         if name not in routed and "*" not in name and (meant := nearest(name, routed)):
             text = f"warning_queue_age_s has an entry for the queue {name!r}; did you mean {meant!r}?"
@@ -122,7 +127,12 @@ def _review_task(app: AppLike, task: Any) -> Iterator[str]:
     hard_s = task.time_limit or app.conf.seconds("task_time_limit")
     if soft_s and hard_s and soft_s > hard_s and (task.soft_time_limit or task.time_limit):
         yield f"soft_time_limit ({soft_s:g} s) is above time_limit ({hard_s:g} s), so it is never raised; lower it"
-    if task.retry_backoff and not task.autoretry_for and not task.durable and "retry_backoff" in vars(type(task)):
+    if (
+        task.retry_backoff
+        and not task.autoretry_for
+        and not task._celeriac.is_durable
+        and "retry_backoff" in vars(type(task))
+    ):
         yield "retry_backoff has no effect without autoretry_for; add that, or pass a countdown to retry()"
     yield from (f"in retry_kwargs, {text}" for text in _review_call_options(task.retry_kwargs or (), _RETRY_OPTIONS))
 

@@ -42,13 +42,13 @@ def publish_call(
     if is_in_task and is_in_dry_run():
         encoded = make_call(app, resolved, args, kwargs, options, task, is_sent=False)
         task_id = encoded.message.id
-    elif may_choose_broker and (producer := producer_for(app, options)) is not app.producer:
+    elif may_choose_broker and (producer := producer_for(app, options)) is not app._celeriac.producer:
         check_task(resolved)
         if options.get("chord"):
             check_chord(app, options)
         encoded = make_call(app, resolved, args, kwargs, options, task)
         check_message(producer, encoded.message)
-        app.producer.send_through(producer, encoded.message, encoded.retries, encoded.on_published)
+        app._celeriac.producer.send_through(producer, encoded.message, encoded.retries, encoded.on_published)
         task_id = encoded.message.id
     elif debounce is not None and task is not None and is_debounced(task, debounce, options):
         encoded = send_debounced(task, resolved, args, kwargs, options)
@@ -60,7 +60,7 @@ def publish_call(
             _warn_if_in_group(resolved.policy, options)
         encoded = make_call(app, resolved, args, kwargs, options, task)
         if task is None or resolved.policy.unique is None:
-            app.producer.send(encoded.message, encoded.retries, encoded.on_published)
+            app._celeriac.producer.send(encoded.message, encoded.retries, encoded.on_published)
             task_id = encoded.message.id
         else:
             task_id = send_unique(task, encoded, args, kwargs, options)

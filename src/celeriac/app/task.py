@@ -5,75 +5,42 @@ See `celeriac.worker.child.execute` for how each outcome of a run settles the ta
 
 from __future__ import annotations
 
-import inspect
 import logging
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextvars import Token
 from datetime import datetime
-from functools import partial
-from types import CoroutineType
-from typing import TYPE_CHECKING, Any, Generic, Literal, NoReturn, ParamSpec, TypeVar, cast, overload
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, overload
 from uuid import UUID
 
 from celeriac._state import task_named
 from celeriac.app.call_options import aapply_async_signature, apply_async_signature, on_commit_signature, typed_as
-from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
-from celeriac.app.resources import checked_preload, refuse_dependencies
-from celeriac.app.retry import collect_retry, raise_original, retry_in_batch, shown_arguments
+from celeriac.app.retry import collect_retry, retry_in_batch, shown_arguments
 from celeriac.app.sending import as_own_result, call_with_copies, publish_call
-from celeriac.canvas.errbacks import takes_errors
+from celeriac.app.task_internals import TaskInternals
 from celeriac.canvas.signature import Signature
-from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
-from celeriac.client.calls import can_roll_back, make_follow_ups
-from celeriac.client.debounce import is_repeat_superseded
 from celeriac.client.options import (
-    FROM_SETTINGS,
-    HOOKS,
     TaskOptions,
-    check_task,
-    error_classes,
-    make_task_policy,
-    missing_attribute_message,
-    resolve_options,
-    usual_queue,
 )
 from celeriac.client.other_brokers import producer_for
-from celeriac.client.overrides import with_declared_options
-from celeriac.client.resolved import ResolvedOptions
-from celeriac.client.seeds import read_id_secret
 from celeriac.client.unawaited import logged_unless_awaited
-from celeriac.core.options import TASK_OPTIONS
-from celeriac.core.prepare import ArgumentCheck
-from celeriac.core.retry import Attempt, GiveUp, backoff_s, decide_retry, retries_automatically
-from celeriac.core.unfit import as_unfit
-from celeriac.model.atomic import AtomicCall
-from celeriac.model.blobs import BodyOffloader
-from celeriac.model.call import RequestFields
+from celeriac.core.retry import Attempt, GiveUp, decide_retry
 from celeriac.model.call_options import RetryOptions
 from celeriac.model.canvas import Leaf
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import (
     Context,
     Run,
-    awaited_in,
     context_for,
-    context_of_call,
     enter_run,
-    get_current_run,
     is_in_dry_run,
     leave_run,
 )
-from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.hidden import hides_all
-from celeriac.model.ids import as_text, new_id
-from celeriac.model.message import Message, Record
-from celeriac.model.policy import Batching, TaskPolicy
-from celeriac.model.ports import AtomicKvStore
+from celeriac.model.ids import as_text
 from celeriac.model.progress import Progress, is_amount
-from celeriac.model.run import JobResult
 from celeriac.model.states import READY_STATES
 from celeriac.model.tolerance import convert_or_raise, warn_no_effect
 from celeriac.result import AsyncResult as Result
@@ -81,7 +48,6 @@ from celeriac.result import EagerResult
 from celeriac.result.backend import write_state
 from celeriac.runtime.alchemy import is_asynchronous
 from celeriac.runtime.off_loop import call_with_queries, refuses_queries
-from celeriac.wire.arguments import TaskModels, may_name_models
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -106,34 +72,13 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     app: Celeriac
     name: str
-    own_hooks: frozenset[str] = frozenset()
-    """The names of the hooks that this task or its class overrides.
-
-    They are detected when the task is bound and when a hook is set on the instance. A hook added to the class later is
-    not called, unless it replaces another override.
-    """
-    custom_call: CustomCall | None = None
-    """Runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
     connection: Connection
     """The SQLAlchemy connection whose transaction the body of an atomic task runs in. Other tasks may set their own."""
-    preload_function: Callable[[], object] | None = None
-    """The option `preload` as it takes effect."""
-    has_preload_option = False
-    """Whether `preload` was given as an option. Otherwise an attribute of that name is the application's own."""
-    _resolved: ResolvedOptions | None
-    _policy: tuple[int, TaskPolicy] | None
-    _annotations: Any = None
-    """The `task_annotations` value that `annotate` last applied."""
-    _calls_itself: bool
-    """Whether the task's class overrides `__call__`."""
-    _body: Callable[..., Any]
-    _check_arguments: ArgumentCheck
-    _checks_arguments: bool
-    _models: TaskModels | None
-    _read_models: Callable[[], TaskModels] | None
-    """Reads the models from the annotations on first use; None afterwards."""
-    _autoretry_for: tuple[type[BaseException], ...]
-    _dont_autoretry_for: tuple[type[BaseException], ...]
+
+    @cached_property
+    def _celeriac(self) -> TaskInternals:
+        """Everything that only the engine uses, so that all other names are free for subclasses."""
+        return TaskInternals(self, TaskBase)
 
     # The body
 
@@ -143,42 +88,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> C:
         """Run the task's body directly in this process, like a plain function."""
-        run = get_current_run()
-        if run is not None and run.task is self and self._calls_itself and not run.context.get("_entered"):
-            # An overriding __call__ delegated to this one, so this is still the run that the worker started.
-            run.context.update(_entered=True)
-            return self.run(*args, **kwargs)
-        run = Run(self, context_of_call(self, args, kwargs))
-        if self.durable:
-            return cast("C", self._call_durable(run, partial(self.run, *args, **kwargs)))
-        token = enter_run(run)
-        try:
-            app: Celeriac | None = getattr(self, "app", None)  # a task need not be registered to be called
-            if app is None or (app.integration is None and not self.atomic):
-                value = self.run(*args, **kwargs)
-            else:
-                value = self._enclosed(partial(self.run, *args, **kwargs))
-            return value
-        except vars(self).get("_autoretry_for", ()) as exc:
-            again = self._retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
-            if again is exc:
-                raise
-            raise again from exc
-        finally:
-            run.is_over = True
-            leave_run(token)
-
-    def _call_durable(self, run: Run, body: Callable[[], Any]) -> Any:
-        """Call the body of a durable task with a journal in memory."""
-        run.durable = self.open_eager_journal(run)
-        token = enter_run(run)
-        value = None
-        try:
-            value = run.durable.enclose(body)
-            return awaited_in(run, value) if type(value) is CoroutineType else value  # its steps have to find the run
-        finally:
-            run.is_over = type(value) is not CoroutineType
-            leave_run(token)
+        value: C = self._celeriac.call(args, kwargs)
+        return value
 
     # Sending
 
@@ -245,15 +156,16 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             BrokerRejected: The broker refused the message.
         """
         if options and "transaction" in options:
-            with self.app.batch(options.pop("transaction")):
+            with self.app._celeriac.batch(options.pop("transaction")):
                 # Not `self.apply_async`, because an override has already run.
                 return TaskBase.apply_async(self, args, kwargs, task_id, producer, link, link_error, shadow, **options)
         args, kwargs = _call_arguments(self.name, args, kwargs)
-        if not self._checks_arguments:
-            self._require_known_positions(args, kwargs)
-        elif kwargs or len(args) not in self._check_arguments.counts:
-            self._check_arguments(args, kwargs)
-        resolved = self.resolved()
+        internals = self._celeriac
+        resolved = internals.resolved()
+        if not internals.checks_arguments:
+            internals.require_known_positions(args, kwargs)
+        elif kwargs or len(args) not in internals.check_arguments.counts:
+            internals.check_arguments(args, kwargs)
         if resolved.names_shadow and not shadow:
             shadow = self.shadow_name(args, kwargs, options)
         if task_id is not None:
@@ -265,53 +177,15 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if blocking_detector.is_on:
             warn_if_send_blocks()
         if resolved.always_eager:
-            return self._apply_eagerly(args, kwargs, options)
+            return internals.apply_eagerly(args, kwargs, options)
         if producer is not None:
             options["producer"] = producer
-        if self.app.send_task != self.app.default_send_task:
-            return self._send_through_app(args, kwargs, {"producer": producer, "shadow": shadow, **options})
+        if self.app.send_task != self.app._default_send_task:  # noqa: SLF001 - our own class
+            return internals.send_through_app(args, kwargs, {"producer": producer, "shadow": shadow, **options})
         result = publish_call(self.app, resolved, args, kwargs, options, self)
         if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT:
             return result
         return as_own_result(result, self.AsyncResult)
-
-    def _require_known_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raise TypeError if a supplied argument may shift those that are keys or models, so that others are taken."""
-        check = self._check_arguments
-        missing = check.missing(args, kwargs) if args and len(args) not in check.counts else None
-        if not missing or not self.may_change_arguments:
-            return
-        models = self.models()
-        policy = self.policy
-        rules = (policy.lane, policy.unique, policy.debounce)
-        has_keys = any(rule and rule.by for rule in rules) or (policy.limits and policy.limits.key_groups)
-        if has_keys or (models is not None and models.may_be_shifted(args, missing, self.resolved().serializer)):
-            raise TypeError(
-                f"{self.name}: the call leaves out {missing}, so it is unclear which parameters its positional arguments "
-                "are for; keys and models are found by name, so pass the arguments by keyword"
-            )
-
-    def _apply_eagerly(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[R]:
-        """Pass a call to `apply`, with the options that an override of it receives in Celery."""
-        from celeriac.canvas.eager import arguments_as_sent
-
-        args, kwargs = arguments_as_sent(self, args, kwargs, options)
-        options = with_declared_options(self.resolved(), options)
-        options["task_id"] = options["task_id"] or new_id()
-        return self.apply(args, kwargs, **options)
-
-    def _send_through_app(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[R]:
-        """Pass a call to the app's override of `send_task`."""
-        resolved = self.resolved()
-        if resolved.models is not None:
-            args, kwargs = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
-        options = with_declared_options(resolved, options)
-        options.update(result_cls=self.AsyncResult, task_type=self)
-        result = self.app.send_task(self.name, args, kwargs, **options)
-        is_stored = type(result) is Result and not result._sent  # noqa: SLF001 - our own class
-        if is_stored and resolved.policy.compares_calls and options["task_id"] is None:
-            warn_no_effect(f"{self.name}: unique_for and debounce have no effect, because send_task() stores the call")
-        return result
 
     @typed_as(aapply_async_signature)
     @logged_unless_awaited
@@ -329,22 +203,22 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         `transaction` may also be an `AsyncSession` or an `AsyncConnection` of SQLAlchemy.
         """
         if "transaction" in options and is_asynchronous(options["transaction"]):
-            async with self.app.batch(options.pop("transaction")):
+            async with self.app._celeriac.batch(options.pop("transaction")):
                 return await TaskBase.aapply_async(self, args, kwargs, *more, **options)
-        resolved = self.resolved()
+        resolved = self._celeriac.resolved()
         if resolved.always_eager:
             return await run_in_thread(lambda: self.apply_async(args, kwargs, *more, **options))
         if resolved.policy.sender_reads_state(has_id=bool(more) or "task_id" in options):
-            return await self.app.producer.run_sync(lambda: self.apply_async(args, kwargs, *more, **options))
-        return await self.app.producer.sending(
+            return await self.app._celeriac.producer.run_sync(lambda: self.apply_async(args, kwargs, *more, **options))
+        return await self.app._celeriac.producer.sending(
             lambda: self.apply_async(args, kwargs, *more, **options),
             is_overridden=resolved.own_apply_async or resolved.own_send_task,
         )
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> None:
         """Call `delay` when the current transaction commits. See `apply_async_on_commit`."""
-        self.check_call_arguments(args, kwargs)
-        self._on_commit(call_with_copies(self.delay, args, kwargs))
+        self._celeriac.check_call_arguments(args, kwargs)
+        self._celeriac.on_commit(call_with_copies(self.delay, args, kwargs))
 
     @typed_as(on_commit_signature)
     def apply_async_on_commit(self, *args: Any, **options: Any) -> None:
@@ -355,22 +229,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         the process dies between the commit and the send. The broker ``django://`` on the default database prevents that
         by writing the task at once, as part of the transaction.
         """
-        is_elsewhere = producer_for(self.app, options) is not self.app.producer
-        self._on_commit(call_with_copies(self.apply_async, args, options), is_elsewhere=is_elsewhere)
-
-    def _on_commit(self, send: Callable[[], object], *, is_elsewhere: bool = False) -> None:
-        if self.app.integration is None:
-            from celeriac.app.django_commit import send_on_commit  # imported lazily: it imports Django
-
-            transactions = None if is_elsewhere else self.app.producer.transactions()
-            if transactions is not None and transactions.is_default and can_roll_back(self, transactions):
-                send()
-            else:
-                send_on_commit(send)
-        elif self.resolved().always_eager:
-            send()  # the task runs in the caller's transaction, because none can begin while that one commits
-        else:
-            self.app.integration.on_commit(send)
+        is_elsewhere = producer_for(self.app, options) is not self.app._celeriac.producer
+        self._celeriac.on_commit(call_with_copies(self.apply_async, args, options), is_elsewhere=is_elsewhere)
 
     def apply(
         self,
@@ -405,11 +265,6 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         options.update(task_id=task_id, link=link, link_error=link_error)
         args = list(args) if isinstance(args, list) else tuple(args or ())
         return run_eagerly(self, args, dict(kwargs or {}), options, retries or 0, throw)
-
-    def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raise TypeError if `apply_async` would refuse these arguments. An override of it may add others."""
-        if self._checks_arguments and type(self).apply_async is TaskBase.apply_async:
-            self._check_arguments(args, kwargs)
 
     # Signatures
 
@@ -543,8 +398,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         request = self.request
         current = sys.exc_info()[1]
         if request.called_directly:
-            if self.batching is None:
-                self._end_direct_call(exc, current)
+            if self._celeriac.batching is None:
+                self._celeriac.end_direct_call(exc, current)
             if args is not None or kwargs is not None:
                 raise TypeError(f"{self.name}: retry() in a batch takes no args or kwargs; each call keeps its item")
             retry = partial(TaskBase.retry, self, eta=eta, countdown=countdown, max_retries=max_retries, **options)
@@ -560,7 +415,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             task_args=request.args,
             task_kwargs=request.kwargs,
             current=current,
-            reprs=shown_arguments(request, self.policy.hidden),
+            reprs=shown_arguments(request, self._celeriac.policy.hidden),
         )
         decision = decide_retry(attempt, exc, countdown_s=countdown, eta=eta, default_delay_s=self.default_retry_delay)
         if isinstance(decision, GiveUp):
@@ -571,10 +426,6 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if throw:
             raise again
         return again
-
-    def _end_direct_call(self, exc: BaseException | None, current: BaseException | None) -> NoReturn:
-        """Raise what `retry` raises in a plain call. The compatibility package replaces this."""
-        raise_original(exc, current)
 
     def update_state(
         self, task_id: str | None = None, state: str | None = None, meta: Any = None, **kwargs: Any
@@ -612,7 +463,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
                 self.app.backend.store_result(target, meta, state, traceback, own)
 
         try:
-            if refuses_queries() and self.app.result_consumer.user_backend() is not None:
+            if refuses_queries() and self.app._celeriac.result_consumer.user_backend() is not None:
                 call_with_queries(store)
             else:
                 store()
@@ -733,202 +584,6 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         token: Token[Run | None] = self.__dict__["_pushed"].pop()
         leave_run(token)
 
-    # Called by the worker: running the body
-
-    @property
-    def policy(self) -> TaskPolicy:
-        """The worker's policy for this task.
-
-        It does not resolve the sending options, so a child process that only runs tasks loads neither broker nor
-        backend.
-        """
-        version = self.app.conf.version
-        known = self._policy
-        if known is not None:
-            known_version, policy = known
-            if known_version == version:
-                return policy
-        self.annotate()
-        policy = make_task_policy(self, self.app)
-        object.__setattr__(self, "_policy", (version, policy))
-        return policy
-
-    @property
-    def runs_on_loop(self) -> bool:
-        """Whether the task is called on an event loop. A `__call__` of its class decides that, or else its body."""
-        call = type(self).__call__
-        return inspect.iscoroutinefunction(self.run if call is TaskBase.__call__ else call)
-
-    @property
-    def retried_errors(self) -> tuple[type[BaseException], ...]:
-        """The classes in `autoretry_for`, once they have been checked."""
-        return self._autoretry_for
-
-    def usual_queue(self) -> str | None:
-        """Return the queue of a call without arguments and options, or None if the routes cannot tell."""
-        return usual_queue(self)
-
-    def ensure_preloaded(self) -> None:
-        """Call the task's `preload` unless this process has done so, as every run does. Raises its exception."""
-        if self.preload_function is not None:
-            import celeriac.execution.preloads as loading  # lazily, as clients need none; this form is faster
-
-            loading.preloads.load(self.preload_function)
-
-    async def aensure_preloaded(self) -> None:
-        """Like `ensure_preloaded`, without blocking the event loop."""
-        if self.preload_function is not None:
-            import celeriac.execution.preloads as loading  # as above
-
-            await loading.preloads.aload(self.preload_function)
-
-    def write_record(self, record: Record) -> None:
-        """Write a record to the app's result backend."""
-        self.app.result_consumer.backend().write([record])
-
-    def open_state_store(self, needed_by: str) -> AtomicKvStore:
-        """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
-        return self.app.state_store.open(needed_by)
-
-    def is_superseded(self, fields: RequestFields) -> bool:
-        """Return whether a debounced call that has run before must give way to a later one. Asks the state store."""
-        return is_repeat_superseded(self, fields.id, fields.args, fields.kwargs)
-
-    def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
-        """Claim the journal of a durable task for the current run, or return how to settle its message instead."""
-        from celeriac.app.durable.admission import begin_run  # imported lazily: rarely needed
-
-        return begin_run(self, fields, job)
-
-    def open_eager_journal(self, run: Run, earlier: Run | None = None) -> DurableControl:
-        """Return the journal of an eager run or a plain call. Raises RuntimeError inside a task of a worker."""
-        from celeriac.app.durable.admission import begin_eager_run  # imported lazily: rarely needed
-
-        return begin_eager_run(self, run, earlier)
-
-    def revoke_journals(self, task_ids: Sequence[str], running: Mapping[str, str], *, terminate: bool) -> set[str]:
-        """See `Runnable.revoke_journals`."""
-        from celeriac.client.journals.store import (  # imported lazily: rarely needed
-            revoke_durable_tasks,
-            revoke_running,
-        )
-
-        for task_id, name in running.items():
-            revoke_running(self.app, name, task_id, terminate=terminate)
-        return revoke_durable_tasks(self.app, task_ids, terminate=terminate)
-
-    def find_completion(self, call: AtomicCall) -> Record | None:
-        """Return the record with which an atomic call has committed, or else keep its earlier runs from committing."""
-        from celeriac.app.atomic import find_completion  # imported lazily: rarely needed
-
-        return find_completion(self.app, call)
-
-    def large_bodies(self) -> BodyOffloader:
-        """Return the app's blob storage, with which the worker offloads and restores large bodies."""
-        return self.app.conf.derived(make_blobs)
-
-    def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Run the body with automatic retries applied. A coroutine function's coroutine is returned unawaited."""
-        integration = self.app.integration
-        if not self._autoretry_for and integration is None and not self.atomic:
-            return self._body(*args, **kwargs)
-        try:
-            # The integration encloses a batch, not each item.
-            if (integration is None and not self.atomic) or self.policy.batch is not None:
-                value = self._body(*args, **kwargs)
-            else:
-                value = self._enclosed(partial(self._body, *args, **kwargs))
-        except self._autoretry_for as exc:
-            run = get_current_run()
-            if run is not None and run.atomic is not None and run.atomic.release_after_s:
-                raise  # it may have committed, so it must not use up its retries and fail
-            again = self._retry_automatically(exc)
-            if again is exc:
-                raise
-            raise again from exc
-        return self._awaited(value) if type(value) is CoroutineType else value
-
-    def _enclosed(self, body: Callable[[], Any]) -> Any:
-        """Call `body` inside the app's integration, and that inside the transaction of an atomic task."""
-        if self.app.integration is not None:
-            body = partial(self.app.integration.perform, self, body)
-        if not self.atomic:
-            return body()
-        from celeriac.app.atomic import perform_atomic  # imported lazily: rarely needed
-
-        return perform_atomic(self, body)
-
-    async def _awaited(self, coroutine: CoroutineType[Any, Any, Any]) -> Any:
-        try:
-            return await coroutine
-        except self._autoretry_for as exc:
-            again = self._retry_automatically(exc)
-            if again is exc:
-                raise
-            raise again from exc
-
-    def _retry_automatically(self, error: BaseException) -> BaseException:
-        """Return the Retry to raise for `error`, or `error` itself. Raises like `retry` when no retries are left."""
-        if not retries_automatically(error, self._autoretry_for, self._dont_autoretry_for):
-            return error
-        run = get_current_run()
-        if run is not None and run.durable is not None and run.durable.has_raised(error):
-            return error
-        if run is not None and as_unfit(run, error) is not None:
-            return error
-        if self.batching is not None and self.request.called_directly:  # each item decides, by its own count
-            return error
-        import random  # imported lazily: rarely needed
-
-        options = dict(self.retry_kwargs or {})
-        request = self.request
-        if self.retry_backoff and "eta" not in options:
-            chance = random.random() if self.retry_jitter else None
-            options["countdown"] = backoff_s(float(self.retry_backoff), request.retries, self.retry_backoff_max, chance)
-        asked = request.get("_max_retries")
-        if asked is not None:
-            options["max_retries"] = asked
-        try:
-            return self.retry(exc=error, **options)  # an override or a mock expects only these arguments
-        except Retry as again:
-            return again.with_traceback(None)
-
-    # Called by the worker: workflows
-
-    def takes_errors(self, errback: Leaf) -> bool:
-        """Return True if this task, as an error callback, is called directly instead of being sent.
-
-        A direct call passes the request, the exception and the traceback before the stored arguments. A callback that
-        is sent as a task receives the id of the failed task instead.
-        """
-        return takes_errors(self.run, errback)
-
-    def has_chord_store(self) -> bool:
-        """Return True if the app's result backend supports chords."""
-        return self.app.result_consumer.has_chord_store()
-
-    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
-        """Record the header size of each chord, before its tasks are sent."""
-        self.app.result_consumer.chord_store().register_chords(headers)
-
-    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
-        """Record one finished header task. Return all header results if it completed the chord, else None."""
-        return self.app.result_consumer.chord_store().add_result(part)
-
-    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
-        """Record finished header tasks of one chord, without completing it."""
-        return self.app.result_consumer.chord_store().add_results(parts)
-
-    def id_secret(self, run: Run) -> str:
-        """Return the secret for the ids of the tasks that follow from a run. May raise BackendError."""
-        return read_id_secret(self.app, run)
-
-    def follow_ups(
-        self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
-    ) -> Sequence[Message]:
-        """Build the messages for a call that follows from the current task. Raises the same errors as sending it."""
-        return make_follow_ups(self.app, name, args, kwargs, options)
-
     # Binding to an app
 
     def bind(self, app: Celeriac) -> TaskBase[P, C, R]:
@@ -938,65 +593,12 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             TypeError: A task option has the wrong type.
             ValueError: A task option has an invalid value.
         """
-        self._bind(app, self.run, None if type(self).__call__ is TaskBase.__call__ else self.__call__)
+        self._celeriac.bind(app)
         return self
 
     @classmethod
     def on_bound(cls, app: Celeriac) -> None:
         """Called once when the task is bound to `app`. Does nothing unless overridden."""
-
-    def _bind(self, app: Celeriac, body: Callable[..., Any], call: Callable[..., Any] | None) -> None:
-        """Bind the task to `app`. `call` is the class's own `__call__`, if it overrides it.
-
-        Raises TypeError or ValueError for an invalid option.
-        """
-        self.app = app
-        self._calls_itself = call is not None
-        self._body = call or body
-        if call is not None and isinstance(self.batching, Batching):
-            if inspect.iscoroutinefunction(body) != self.runs_on_loop:
-                raise ValueError(
-                    f"task {self.name}: define its batch function and its __call__ both with or without async"
-                )
-            self._body = body  # `call` encloses the batch, not each item
-        elif call is not None and inspect.iscoroutinefunction(body) and not self.runs_on_loop:
-            self._body = self.custom_call = CustomCall(self)
-        elif call is not None and inspect.iscoroutinefunction(body):
-            warn_of_awaited_wrapper(self)
-        function = getattr(body, "__func__", body)
-        if call is None:  # which may inject the values
-            refuse_dependencies(self.name, inspect.unwrap(function) if getattr(self, "pydantic", False) else function)
-        # A method's first parameter is the task, not an argument of the call.
-        self._check_arguments = ArgumentCheck(function, self.name, skip_first=function is not body)
-        self._models = None
-        self._read_models = None
-        if not getattr(self, "pydantic", False) and may_name_models(function):
-            self._read_models = lambda: TaskModels(
-                function, self.name, function is not body, lambda: self.policy.hidden
-            )
-            self._body = self._first_body(self._body)
-        self._read_options()
-        self.on_bound(app)
-
-    def _read_options(self) -> None:
-        self._resolved = None
-        self._policy = None
-        check_task(self)
-        checks = self.app.strict_typing if self.typing is None else self.typing
-        self._checks_arguments = checks and not self._calls_itself
-        self._autoretry_for = error_classes(self, "autoretry_for")
-        self._dont_autoretry_for = error_classes(self, "dont_autoretry_for")
-        self.throws = error_classes(self, "throws")
-        self._find_hooks()
-        self._find_preload()
-
-    def _find_preload(self) -> None:
-        given = getattr(self, "preload", None) if self.has_preload_option else None
-        object.__setattr__(self, "preload_function", checked_preload(self.name, given))
-
-    def _find_hooks(self) -> None:
-        own = {name for name in HOOKS if getattr(getattr(self, name), "__func__", None) is not vars(TaskOptions)[name]}
-        object.__setattr__(self, "own_hooks", frozenset(own))
 
     def annotate(self) -> None:
         """Apply the setting `task_annotations` to this task, unless it is already applied.
@@ -1004,97 +606,22 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         Raises:
             ImproperlyConfigured: The setting is malformed. An invalid option raises as in `Celeriac.task`.
         """
-        given = self.app.conf["task_annotations"]
-        if given is self._annotations:
-            return
-        earlier = self._annotations
-        object.__setattr__(self, "_annotations", given)
-        if given or earlier:
-            from celeriac.app.annotations import annotate  # imported lazily: rarely needed
-
-            try:
-                annotate(self, given or ())
-                self._read_options()
-            except Exception:
-                object.__setattr__(self, "_annotations", object())  # so that the next use raises too, or undoes them
-                raise
-
-    @property
-    def may_change_arguments(self) -> bool:
-        """Whether a call that does not fit the function's signature may run nevertheless."""
-        is_enclosed = self._calls_itself or hasattr(self.run, "__wrapped__") or "before_start" in self.own_hooks
-        return is_enclosed and not self._checks_arguments
-
-    def models(self) -> TaskModels | None:
-        """Return the converters for the models in the task's annotations, or None if there are none."""
-        read = self._read_models
-        if read is not None:
-            found = read()
-            self._models = found if found.has_parameters or found.result is not None else None
-            self._read_models = None
-        return self._models
-
-    def _first_body(self, body: Callable[..., Any]) -> Callable[..., Any]:
-        """Return a wrapper for the first run, which checks for model annotations and then installs the final body."""
-
-        def run(*args: Any, **kwargs: Any) -> Any:
-            models = self.models()
-            self._body = body if models is None else models.wrap(body)
-            return self._body(*args, **kwargs)
-
-        return run
+        self._celeriac.annotate()
 
     # Options: defaults from the settings, and cache invalidation
-
-    def resolved(self) -> ResolvedOptions:
-        """Return the task's effective options. Raises TypeError or ValueError for an invalid option."""
-        resolved = self._resolved
-        app = self.app
-        if resolved is None or resolved.version != app.conf.version + app.producer.generation:
-            self.annotate()
-            resolved = resolve_options(self, app)
-            object.__setattr__(self, "_resolved", resolved)
-        return resolved
 
     if not TYPE_CHECKING:  # hidden so that type checkers still report unknown attributes
 
         def __getattr__(self, name: str) -> Any:
-            return type(self).__qualname__ if name == "__qualname__" else self._from_settings(name)
-
-    def _from_settings(self, name: str) -> Any:
-        if name == "connection" and self.atomic:
-            from celeriac.app.atomic import connection_of  # imported lazily: rarely needed
-
-            return connection_of(self)
-        if name not in FROM_SETTINGS:
-            if isinstance(getattr(type(self), name, None), property):
-                return object.__getattribute__(self, name)  # the property failed; raise its own error
-            raise AttributeError(missing_attribute_message(self, name))
-        resolved = self.resolved()
-        if name in self.__dict__:  # task_annotations has just set it on this task
-            return self.__dict__[name]
-        return resolved.from_settings[name]
+            return type(self).__qualname__ if name == "__qualname__" else self._celeriac.from_settings(name)
 
     def __setattr__(self, name: str, value: Any) -> None:
         object.__setattr__(self, name, value)
-        self._changed(name)
+        self._celeriac.changed(name)
 
     def __delattr__(self, name: str) -> None:
         object.__delattr__(self, name)  # this is how a mock undoes its patch
-        self._changed(name)
-
-    def _changed(self, name: str) -> None:
-        """Invalidate the cached values that depend on this attribute."""
-        if name == "run" and self.__dict__.get("_calls_itself") is False:
-            has_models = self._read_models is not None or self._models is not None
-            self._body = self._first_body(self.run) if has_models else self.run
-        elif name == "preload" and "app" in self.__dict__:
-            self._find_preload()
-        elif name in TASK_OPTIONS or name == "apply_async":
-            object.__setattr__(self, "_resolved", None)
-            object.__setattr__(self, "_policy", None)
-        elif name in HOOKS:
-            self._find_hooks()
+        self._celeriac.changed(name)
 
     # Pickling and display
 

@@ -47,7 +47,7 @@ class AppWorker(WorkController):
     Args:
         app: The app whose tasks it runs.
         include: Further task modules to import.
-        **options: The options of `Celeriac.worker_config`, such as `concurrency`, `pool`, `queues` and `loglevel`,
+        **options: The options of the ``worker`` command, such as `concurrency`, `pool`, `queues` and `loglevel`,
             and those of ``app.user_options``. `beat=True` also runs a scheduler, with the options `scheduler` and
             `schedule_filename`.
     """
@@ -70,7 +70,7 @@ class AppWorker(WorkController):
         self.on_before_init(**options)
         if include:
             self.setup_includes(include)
-        app.load_tasks()  # task modules connect receivers too
+        app._celeriac.load_tasks()  # task modules connect receivers too
         celeryd_init.send(self.hostname, instance=self, conf=app.conf, options=self.options)
         beat, filename, scheduler = (options.pop(name, None) for name in ("beat", "schedule_filename", "scheduler"))
         if beat:
@@ -80,13 +80,15 @@ class AppWorker(WorkController):
         elif filename or scheduler:
             warn_no_effect("--schedule and --scheduler have no effect without -B; add it to send periodic tasks")
         own = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
-        self.config = app.worker_config(**{name: value for name, value in options.items() if name not in own})
+        self.config = app._celeriac.worker_config(**{name: value for name, value in options.items() if name not in own})
         try:
             _ = app.timezone
         except ImproperlyConfigured as exc:
             refuse_or_warn(exc, "schedules and app.now() will fail")
         if self.config.policy.single_process:
-            check_single_process_tasks(app.router(), app.tasks.values(), app.queue_selection.apply(self.config.queues))
+            check_single_process_tasks(
+                app._celeriac.router(), app.tasks.values(), app._celeriac.queue_selection.apply(self.config.queues)
+            )
         worker_init.send(self)
         self.on_after_init(**options)
 
@@ -116,8 +118,8 @@ class AppWorker(WorkController):
 
     def setup_queues(self, include: Iterable[str] | str | None, exclude: Iterable[str] | str | None = None) -> None:
         """Consume only from the queues `include`, and not from `exclude`. Call this before `start`."""
-        self.app.queue_selection.select(include)
-        self.app.queue_selection.deselect(exclude)
+        self.app._celeriac.queue_selection.select(include)
+        self.app._celeriac.queue_selection.deselect(exclude)
 
     def start(self, banner: Callable[[WorkerConfig], str] | None = None) -> None:
         """Run tasks until stopped by a signal, `stop` or `terminate`.
@@ -162,7 +164,7 @@ class AppWorker(WorkController):
         for remark in review_app(self.app, self.app.tasks):
             log.warning("%s", remark.text, extra={"action": "likely_mistake"})
         copy_secret_to_new_keys(self.app)
-        queues = self.app.queue_selection.apply(self.config.queues)
+        queues = self.app._celeriac.queue_selection.apply(self.config.queues)
         if not queues:
             raise ImproperlyConfigured("app.queue_selection leaves the worker no queue to consume from")
         self.config = replace(self.config, queues=queues)

@@ -145,7 +145,7 @@ def _check_single_process(config: WorkerConfig, concurrency: int | str | None, a
 def check_single_process_tasks(router: Router, tasks: Iterable[Runnable], queues: Iterable[str]) -> None:
     """Raise ImproperlyConfigured if a task that is routed to one of `queues` asks for a process of another pool."""
     for task in tasks:
-        policy = task.policy
+        policy = task._celeriac.policy
         if policy.pool not in {None, "asyncio"} and set(queues_of(router, [task])).intersection(queues):
             option = "the batches" if policy.batch else f"pool={policy.pool!r}"
             fix = "route that task to a queue of another worker"
@@ -155,7 +155,9 @@ def check_single_process_tasks(router: Router, tasks: Iterable[Runnable], queues
 def queues_of(router: Router, tasks: Iterable[Runnable]) -> list[str]:
     """Return the queues that the tasks' options and the routing tables name. Router functions need a call to decide."""
     queues: set[str] = set()
-    for task in tasks:  # not from `Task.resolved`, which would load the result store's driver into the main process
+    for (
+        task
+    ) in tasks:  # not from its resolved options, which would load the result store's driver into the main process
         own = {key: value for key in ("queue", "exchange", "routing_key") if (value := getattr(task, key, None))}
         with suppress(CeleriacError, NotImplementedError, TypeError, ValueError):  # a call reports a wrong route
             if own or router.is_static:

@@ -15,7 +15,6 @@ from celeriac.beat.sharing import RunIndex
 from celeriac.beat.store import (
     LATE_S,
     PAUSED,
-    BeatApp,
     RunRecord,
     ScheduleStore,
     StoredEntry,
@@ -27,7 +26,7 @@ from celeriac.beat.store import (
     run_key,
 )
 from celeriac.beat.ticks import tick_options
-from celeriac.client.protocols import TaskLike
+from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.model.errors import CeleriacError, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import new_id
 from celeriac.result import AsyncResult
@@ -69,7 +68,7 @@ class Schedules:
     With message signing, changes are signed, and stored entries without a trusted signature are refused.
     """
 
-    def __init__(self, app: BeatApp) -> None:
+    def __init__(self, app: AppLike) -> None:
         self._app = app
         self._store = ScheduleStore(app)
 
@@ -264,7 +263,7 @@ class Schedules:
         self._store.close()
 
     def _declared(self) -> Mapping[str, Any]:
-        return {**default_entries(self._app), **self._app.load_schedule()}
+        return {**default_entries(self._app), **self._app._celeriac.load_schedule()}
 
     def _find(self, name: str) -> tuple[Any, StoredEntry | None]:
         """Return the entry in the code and the unverified one in the store."""
@@ -303,7 +302,7 @@ class Schedules:
         before = {} if old is None else decode_fields(old)
         after = decode_fields(row)
         if any(before.get(key) != after.get(key) for key in _TIMING_FIELDS):
-            return StoredEntry(fields, is_override, self._app.times.wall())
+            return StoredEntry(fields, is_override, self._app._celeriac.times.wall())
         return row
 
     def _change(self, name: str, change: Callable[[StoredEntry | None, str | None], StoredEntry]) -> EntryInfo:
@@ -315,7 +314,7 @@ class Schedules:
 
     def _skip_if_expired(self, entry: PeriodicEntry) -> None:
         """Record a single time as dealt with if it is so old that its entry may have run and expired."""
-        now = self._app.times.wall()
+        now = self._app._celeriac.times.wall()
         kept_from = self._store.kept_from(now)
         if entry.is_single and not coming_runs(entry, 0.0, kept_from, 1):
             finished = RunRecord(now, fingerprint_of(entry, None), declared_by=None, is_scoped=True)
@@ -324,7 +323,7 @@ class Schedules:
     def _coming(
         self, entry: PeriodicEntry, stored: StoredEntry | None, record: RunRecord | None, count: int
     ) -> Sequence[datetime]:
-        now = self._app.times.wall()
+        now = self._app._celeriac.times.wall()
         since = 0.0 if stored is None else stored.since
         fingerprint = fingerprint_of(entry, getattr(entry.schedule, "tz", None))
         return coming_runs(entry, cursor_of(entry, record, fingerprint, since, now), now, count)
@@ -332,7 +331,7 @@ class Schedules:
     def _overdue(self, entry: PeriodicEntry, stored: StoredEntry | None, record: RunRecord | None) -> datetime | None:
         if not (entry.enabled and entry.is_predictable) or self._app.conf["beat_scheduler"]:
             return None
-        now = self._app.times.wall()
+        now = self._app._celeriac.times.wall()
         since = 0.0 if stored is None else stored.since
         cursor = cursor_of(entry, record, fingerprint_of(entry, getattr(entry.schedule, "tz", None)), since, now)
         return next(

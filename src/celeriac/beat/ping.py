@@ -42,7 +42,7 @@ class PingResponder(threading.Thread):
         report = LogOnce(lambda action, text: logger.warning("%s", text, extra={"action": action}))
         while True:
             try:
-                with closing(self._service.app.make_broker()) as broker:
+                with closing(self._service.app._celeriac.make_broker()) as broker:
                     if broker.bus is None:
                         report("beat.no_control", "This broker has no remote control, so beat does not answer pings")
                         return

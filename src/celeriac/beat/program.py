@@ -76,7 +76,7 @@ class Beat:
         had_terminal = has_terminal()
         received = stop_on_signals(self.service, Signals.SIGTERM, Signals.SIGINT, Signals.SIGHUP)
         unblock(Signals.SIGHUP)  # a restart blocks it
-        self.app.load_schedule()  # first, because task modules connect to the logging signals
+        self.app._celeriac.load_schedule()  # first, because task modules connect to the logging signals
         logfile = file_pattern_in(self.app.conf.resolve_path(), get("logfile"))
         setup_logs(log_options(self.app.conf, level=get("loglevel"), file=logfile, hostname=node))
         name_process("celeriac-beat")
@@ -157,7 +157,7 @@ class EmbeddedBeat:
     @contextmanager
     def running(self, logs: LogOptions, *, on_thread: bool = False) -> Iterator[None]:
         """Run the scheduler during the block. Enter it in the worker's main process, before that has connections."""
-        if CAN_FORK and not on_thread and self.service.app.make_broker().facts.shared:
+        if CAN_FORK and not on_thread and self.service.app._celeriac.make_broker().facts.shared:
             worker_pid = os.getpid()
             pid = fork()
             if pid == 0:

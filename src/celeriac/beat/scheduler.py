@@ -157,7 +157,7 @@ class event_t(NamedTuple):  # noqa: N801 - Celery's name
 
 def default_entries(app: AppLike) -> dict[str, dict[str, Any]]:
     """Return the entry that removes expired results each night, if the result backend does not do that by itself."""
-    facts = app.result_consumer.facts()
+    facts = app._celeriac.result_consumer.facts()
     if facts is None or facts.expires or not app.conf["result_expires"]:
         return {}
     task = "celery.backend_cleanup"
@@ -412,7 +412,7 @@ class Scheduler:
     def producer(self) -> Any:
         """The app's producer. The first use waits until the broker can be reached."""
         self._ensure_connected().release()
-        return self.app.producer
+        return self.app._celeriac.producer
 
     def _ensure_connected(self) -> Any:
         def report(error: BaseException, delay_s: float) -> None:

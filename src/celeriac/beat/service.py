@@ -77,7 +77,7 @@ class Service:
 
     def get_scheduler(self, lazy: bool = False, extension_namespace: str = "celery.beat_schedulers") -> Any:
         """Import the app's tasks and return a new scheduler. With `lazy`, it does not load its entries."""
-        self.app.load_schedule()
+        self.app._celeriac.load_schedule()
         filename = self.app.conf.resolve_path(self.schedule_filename or "celerybeat-schedule")
         cls = scheduler_class(self.scheduler_cls, extension_namespace)
         return cls(app=self.app, schedule_filename=filename, max_interval=self.max_interval, lazy=lazy)
@@ -112,8 +112,8 @@ class Service:
     def _refuse_moved_stores(self) -> None:
         stores: list[Broker | Backend] = []
         with suppress(ImproperlyConfigured):  # the scheduler reports that if it needs the store
-            stores.append(self.app.make_broker())
-            stores.append(self.app.make_state_store("beat"))
+            stores.append(self.app._celeriac.make_broker())
+            stores.append(self.app._celeriac.make_state_store("beat"))
         for store in (each for each in stores if each.facts.is_movable):
             with closing(store):
                 refuse_marked(store)

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import Any, Generic, TypeVar, cast
 from zlib import crc32
 
 import msgspec
@@ -151,18 +151,6 @@ class BucketTable(Generic[_Row]):
         raise BackendUnavailable(f"other processes keep changing the key {self._prefix}{bucket}; try again")
 
 
-class BeatApp(AppLike, Protocol):
-    """The members of `celeriac.Celeriac` that the stored schedules use."""
-
-    def make_state_store(self, needed_by: str) -> StateBackend:
-        """Return a new, unopened state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
-        ...
-
-    def load_schedule(self) -> Mapping[str, Any]:
-        """Import the task modules and return the entries that the code declares."""
-        ...
-
-
 class ScheduleStore:
     """The keys of one app's schedules: in the state store or, if there is none, in a local SQLite file.
 
@@ -171,7 +159,7 @@ class ScheduleStore:
         filename: The name of that file, without its suffix. Defaults to `beat_schedule_filename`.
     """
 
-    def __init__(self, app: BeatApp, filename: str | None = None) -> None:
+    def __init__(self, app: AppLike, filename: str | None = None) -> None:
         self.namespace: str = app.conf["beat_namespace"] or app.conf["task_default_queue"]
         self._is_named = bool(app.conf["beat_namespace"])
         self.local_file: str | None = None
@@ -179,7 +167,7 @@ class ScheduleStore:
         self.app = app
         self._local: StateConnection | None = None
         try:
-            self.name: str = app.make_state_store("beat").facts.name
+            self.name: str = app._celeriac.make_state_store("beat").facts.name
         except ImproperlyConfigured as exc:
             if type(exc) is not ImproperlyConfigured:  # a store is named, but wrongly
                 raise
@@ -194,7 +182,7 @@ class ScheduleStore:
 
     def kv(self) -> AtomicKvStore:
         """Return the open store. Raises BackendUnavailable."""
-        return (self._local or self.app.state_store).open("beat")
+        return (self._local or self.app._celeriac.state_store).open("beat")
 
     def key(self, name: str) -> str:
         """Return the full key for a name."""

@@ -191,7 +191,7 @@ class StoreScheduler(Scheduler):
         Nothing is written to the store here, because a receiver of `beat_init` may be about to change the entries.
         """
         self._apply_edits()
-        now = self.app.times.wall()
+        now = self.app._celeriac.times.wall()
         runs = RunIndex({})
         with suppress(BackendError):
             self._read_entries(now)
@@ -391,7 +391,7 @@ class StoreScheduler(Scheduler):
     def tick(self, **kwargs: Any) -> float:
         """Send a batch of due entries, and return the seconds until the next tick. Outages are logged, not raised."""
         try:
-            now = self.app.times.wall()
+            now = self.app._celeriac.times.wall()
             if now < self._ticked_at - CLOCK_SKEW_MAX_S:  # the clock was set back, so the planned checks are too late
                 self._changed.update(self._active)
             self._ticked_at = now
@@ -410,7 +410,7 @@ class StoreScheduler(Scheduler):
         if self._is_failing:
             self._is_failing = False
             self._backoff.reset()
-        wait_s = self.next_check_at - self.app.times.wall()
+        wait_s = self.next_check_at - self.app._celeriac.times.wall()
         return max(min(wait_s, _POLL_S, self._lease_s / 3, self.max_interval), 0.0)
 
     @property
@@ -528,7 +528,7 @@ class StoreScheduler(Scheduler):
         if not is_due:
             return _Step(active, active.cursor, [], 0.0, check_at)
         # The schedule has read the clock after `now`, and must not find the same run due again.
-        ran_at = self.app.times.wall()
+        ran_at = self.app._celeriac.times.wall()
         return _Step(active, ran_at, [tick_id(seed, active.key, active.cursor)], _DAY_S, check_at)
 
     def _record(self, steps: Iterable[_Step], now: float) -> None:
@@ -552,13 +552,13 @@ class StoreScheduler(Scheduler):
     def _send(self, steps: Sequence[_Step]) -> None:
         """Publish the runs together. Raises if the broker is unavailable; a run that it rejects is logged."""
         try:
-            with self.app.batch():
+            with self.app._celeriac.batch():
                 for step in steps:
                     self._apply(step)
         except BrokerRejected:
             for step in steps:
                 try:
-                    with self.app.batch():
+                    with self.app._celeriac.batch():
                         self._apply(step)
                 except BrokerRejected as exc:
                     text = "Periodic task %r was rejected by the broker: %s"

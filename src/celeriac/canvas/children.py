@@ -44,7 +44,7 @@ class Children(Struct, frozen=True):
     def register_chords(self, app: AppLike) -> None:
         """Store the sizes of the chords. Idempotent."""
         if self.headers:
-            app.result_consumer.chord_store().register_chords(self.headers)
+            app._celeriac.result_consumer.chord_store().register_chords(self.headers)
 
 
 def members_of(node: Node) -> tuple[Node, ...]:
@@ -78,9 +78,11 @@ def add_member(
     frozen = freeze(node, ids, None, fields.reply_to)
     sends, headers = split_start_actions(app, starts(frozen))
     if headers:
-        app.result_consumer.require_chords()
+        app._celeriac.result_consumer.require_chords()
     for send in sends:
-        children.messages.extend(task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send)))
+        children.messages.extend(
+            task._celeriac.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
+        )
     children.headers.extend(headers)
     return tuple(_task_ids(frozen))
 
@@ -96,7 +98,7 @@ def with_durable_ids(app: AppLike, node: Node, caller: Caller) -> Node:
 
     def with_id(leaf: Leaf) -> Leaf:
         task = app.tasks.get(leaf.task)
-        if task is None or not task.policy.is_durable or leaf.options.get("task_id"):
+        if task is None or not task._celeriac.policy.is_durable or leaf.options.get("task_id"):
             return leaf
         return replace(leaf, options={**leaf.options, "task_id": new_id()})
 

@@ -65,7 +65,7 @@ def run_eagerly(
     step = _step_in_override.get()
     if step is not None and step.fields.id == options.get("task_id") and step.follow_ups is None:
         return step.session.run_overridden(task, step, args, kwargs, options.get("headers"))
-    call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options=options, task=task)
+    call = prepare_eager_call(task.app, task._celeriac.resolved(), args, kwargs, options=options, task=task)
     if retries:
         call = structs.replace(call, retries=retries)
     session = _EagerSession(task.app, throw)
@@ -80,7 +80,7 @@ def arguments_as_sent(
     """Return the arguments for an eager `apply_async`, which serializes them even if `run_eagerly` does not."""
     if task.app.conf["task_eager_serializes"]:
         return args, kwargs
-    call = prepare_eager_call(task.app, task.resolved(), args, kwargs, options=options, task=task)
+    call = prepare_eager_call(task.app, task._celeriac.resolved(), args, kwargs, options=options, task=task)
     conf = task.app.conf
     message = encode_call(call, app_serializer(conf, call.serializer))
     fields = decode_request(message, key_ring_names(conf) | {call.serializer})
@@ -170,7 +170,7 @@ class _EagerSession:
         self.tasks = app.tasks
         self.clock = _CLOCK
         self.counter = _counter.get() or _ChordCounter()
-        self.environment = RunEnvironment(hostname=app.producer.origin)
+        self.environment = RunEnvironment(hostname=app._celeriac.producer.origin)
         self.accept = accepted_content(conf)
         self.serializes = bool(conf["task_eager_serializes"])
         self.deferred = None
@@ -200,7 +200,9 @@ class _EagerSession:
                 given = waiting.popleft()
                 fields = self._read(given) if isinstance(given, Message) else given
                 task = self.app.tasks[fields.task]
-                if isinstance(given, Message) and task.resolved().own_apply:  # a first call has passed it already
+                if (
+                    isinstance(given, Message) and task._celeriac.resolved().own_apply
+                ):  # a first call has passed it already
                     waiting.extend(self._pass_to_override(task, fields))
                 else:
                     waiting.extend(self._run_task(task, fields))
@@ -240,13 +242,13 @@ class _EagerSession:
 
     def _run_task(self, task: TaskLike, fields: RequestFields) -> Sequence[Message]:
         """Run one task with its retries, and return the messages that follow it."""
-        resolved = task.resolved()
+        resolved = task._celeriac.resolved()
         run = None
         while True:
             run, outcome, workflow = self._run_once(task, resolved, fields, earlier=run)
             if not run.retry_calls:
                 break
-            if self._propagates and self.app.is_eager_like_celery and isinstance(outcome.raised, Retry):
+            if self._propagates and self.app._celeriac.is_eager_like_celery and isinstance(outcome.raised, Retry):
                 raise outcome.raised
             fields = self.fields_of(run.retry_calls[-1])
         if isinstance(outcome.raised, Replaced):
@@ -256,7 +258,7 @@ class _EagerSession:
         self.metas[fields.id] = _meta(task, fields, run, outcome)
         if outcome.state == states.FAILURE and self.error is None:
             self.error = outcome.error
-            if self.app.is_eager_like_celery and (fields.chain or fields.chord):
+            if self.app._celeriac.is_eager_like_celery and (fields.chain or fields.chord):
                 self._propagates = True
         if workflow is None:
             return ()
@@ -272,8 +274,8 @@ class _EagerSession:
         context = context_of(fields, resolved.policy, self.environment)
         context.update(is_eager=True, delivery_info={**(context.delivery_info or {}), "is_eager": True})
         run = Run(task, context, collects=True, propagates=_ENDS_CALLER)
-        if task.durable:
-            run.durable = task.open_eager_journal(run, earlier)
+        if task._celeriac.is_durable:
+            run.durable = task._celeriac.open_eager_journal(run, earlier)
         workflow = read_workflow(self, self.tasks, run, fields) if fields.is_linked else None
 
         def finalize(outcome: Outcome) -> Outcome:
@@ -299,7 +301,7 @@ class _EagerSession:
                 workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
             if workflow is not None and not isinstance(outcome.raised, Replaced):
                 workflow.count_in_chord(outcome)
-            if self.app.is_eager_like_celery and not (self._propagates and outcome.state == states.FAILURE):
+            if self.app._celeriac.is_eager_like_celery and not (self._propagates and outcome.state == states.FAILURE):
                 log_outcome(task, fields, outcome, has_follow_ups=bool(run.retry_calls))
         except BaseException:
             signals.postrun(None)
@@ -327,7 +329,7 @@ class _EagerSession:
 def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, outcome: Outcome) -> None:
     """Write the result to the backend if the task has `store_eager_result` set."""
     ignored = resolved.policy.ignore_result if fields.ignore_result is None else fields.ignore_result
-    if not task.store_eager_result or ignored or not task.app.result_consumer.keeps_results():
+    if not task.store_eager_result or ignored or not task.app._celeriac.result_consumer.keeps_results():
         return
     conf = task.app.conf
     head = RecordHead(
@@ -338,9 +340,11 @@ def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, out
         compression=conf["result_compression"],
     )
     if outcome.state == states.SUCCESS:
-        task.app.result_consumer.backend().write([encode_success(head, outcome.value, time.time())])
+        task.app._celeriac.result_consumer.backend().write([encode_success(head, outcome.value, time.time())])
     elif outcome.state == states.FAILURE and outcome.error is not None:
-        task.app.result_consumer.backend().write([encode_failure(head, outcome.error, outcome.traceback, time.time())])
+        task.app._celeriac.result_consumer.backend().write(
+            [encode_failure(head, outcome.error, outcome.traceback, time.time())]
+        )
 
 
 def _meta(task: TaskLike, fields: RequestFields, run: Run, outcome: Outcome) -> ResultMeta:

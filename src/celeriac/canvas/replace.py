@@ -46,11 +46,11 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
         task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids)
     )
     if headers and not request.is_eager:
-        task.app.result_consumer.require_chords()
+        task.app._celeriac.result_consumer.require_chords()
     messages = [
         message
         for send in sends
-        for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
+        for message in task._celeriac.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
     ]
     run = get_current_run()
     if run is not None and run.durable is not None and run.durable.is_in_body:
@@ -64,7 +64,7 @@ def _derived_ids(task: TaskLike, task_id: str, purpose: str) -> DerivedIds:
 
 
 def _refuse_if_atomic(task: TaskLike, method: str) -> None:
-    if task.atomic:
+    if task._celeriac.is_atomic:
         raise ImproperlyConfigured(
             f"{task.name}: {method}() cannot be committed with the transaction of an atomic task; call it in another task"
         )
@@ -105,7 +105,7 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
             add_to_eager_chord(fields.group)
         return made if lazy else made.apply(throw=False)
     for task_id in part_ids(node):
-        task.app.result_consumer.chord_store().add_header_task(
+        task.app._celeriac.result_consumer.chord_store().add_header_task(
             fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires"))
         )
     return made if lazy else made.delay()

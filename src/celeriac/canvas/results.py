@@ -23,7 +23,7 @@ def build_result(
         task_id = node.options["task_id"]
         if known is None:
             task = app.tasks.get(node.task)
-            ignored = task is not None and task.policy.ignore_result
+            ignored = task is not None and task._celeriac.policy.ignore_result
             return AsyncResult(task_id, task_name=node.task, app=app, parent=parent, ignored=ignored)
         meta = known.get(task_id) or ResultMeta(task_id=task_id, status=states.PENDING)
         eager: EagerResult[Any] = EagerResult.of(meta, node.task, app, known)

@@ -80,7 +80,7 @@ def send_node(
     Raises the same errors as `Task.apply_async`, in which case nothing was sent.
     """
     if "transaction" in options:
-        with BatchBlock(app.producer, options["transaction"]):
+        with BatchBlock(app._celeriac.producer, options["transaction"]):
             return send_node(node, app, args, kwargs, without(options, "transaction"))
     if isinstance(node, Leaf):
         leaf = with_links(node, options)
@@ -112,21 +112,25 @@ def _send_flat_chain(
     """
     tasks = app.tasks
     next_id = DerivedIds.random()
-    reply_to = app.result_consumer.address()
+    reply_to = app._celeriac.result_consumer.address()
     frozen: list[Node] = []
     result: AsyncResult[Any] | None = None
     for step in steps:
         if not isinstance(step, Leaf) or step.links or step.errlinks:
             return None
         task = tasks.get(step.task)
-        if task is None or task.models() is not None:
+        if task is None or task._celeriac.models() is not None:
             return None
         if step.options:
             check_node_options(step, app)
         leaf = freeze(step, next_id, None, reply_to)
         frozen.append(leaf)
         result = AsyncResult(
-            leaf.options["task_id"], task_name=step.task, app=app, parent=result, ignored=task.policy.ignore_result
+            leaf.options["task_id"],
+            task_name=step.task,
+            app=app,
+            parent=result,
+            ignored=task._celeriac.policy.ignore_result,
         )
     if frozen:
         first = apply_partial(frozen[0], tuple(args), kwargs) if args or kwargs else frozen[0]
@@ -146,7 +150,7 @@ class _PreparedWorkflow(Struct, frozen=True):
     def register_chords(self, app: AppLike) -> None:
         """Store the sizes of the chords. Call it before `send`: a worker needs them to count a finished task."""
         if not is_in_dry_run():
-            app.result_consumer.chord_store().register_chords(self.headers)
+            app._celeriac.result_consumer.chord_store().register_chords(self.headers)
 
     def send(self, app: AppLike, options: Mapping[str, Any]) -> ResultBase:
         """Send the first calls in one batch and return the workflow's result."""
@@ -156,7 +160,7 @@ class _PreparedWorkflow(Struct, frozen=True):
             # The rest of a chain is reachable through the children of its first task.
             child = send_call(app, self.sends[0], choice)
         else:
-            with app.batch():
+            with app._celeriac.batch():
                 for send in self.sends:
                     send_call(app, send, choice)
         add_to_parent_task(child, options)
@@ -184,7 +188,7 @@ def _prepare_workflow(
     if result is None:
         return None
     if has_chords:
-        app.result_consumer.require_chords()
+        app._celeriac.result_consumer.require_chords()
     if "serializer" in options and has_encrypted_task(app, (frozen,)):
         options = without(options, "serializer")
     actions = starts(frozen, tuple(args), kwargs, options=options and without(options, *WORKFLOW_OPTIONS))
@@ -217,21 +221,21 @@ async def aapply_node(
     if app.conf["task_always_eager"]:
         return await run_in_thread(lambda: send_node(node, app, args, kwargs, options))
     if "transaction" in options:
-        async with BatchBlock(app.producer, options["transaction"]):
+        async with BatchBlock(app._celeriac.producer, options["transaction"]):
             return await aapply_node(node, app, args, kwargs, without(options, "transaction"))
     if isinstance(node, Leaf):
         if resolve_options_by_name(app, node.task).policy.sender_reads_state(has_id=True):
-            return await app.producer.run_sync(lambda: send_node(node, app, args, kwargs, options))
-        return await app.producer.sending(
+            return await app._celeriac.producer.run_sync(lambda: send_node(node, app, args, kwargs, options))
+        return await app._celeriac.producer.sending(
             lambda: send_node(node, app, args, kwargs, options), is_overridden=_is_overridden(app, node.task)
         )
     ready = _prepare_workflow(node, app, args, kwargs, options)
     if ready is None:
         return None
     if ready.headers:
-        await app.producer.run_sync(lambda: ready.register_chords(app))
+        await app._celeriac.producer.run_sync(lambda: ready.register_chords(app))
     is_overridden = any(_is_overridden(app, name) for name in {send.leaf.task for send in ready.sends})
-    return await app.producer.sending(lambda: ready.send(app, options), is_overridden=is_overridden)
+    return await app._celeriac.producer.sending(lambda: ready.send(app, options), is_overridden=is_overridden)
 
 
 def _is_overridden(app: AppLike, name: str) -> bool:
@@ -290,7 +294,7 @@ def validate_and_freeze(node: Node, app: AppLike, options: Mapping[str, Any], id
         check_workflow(app, linked)
         if has_encrypted_task(app, (linked,)):
             linked = as_encrypted(linked)
-        return freeze(linked, ids, options.get("task_id"), app.result_consumer.address()), has_chords
+        return freeze(linked, ids, options.get("task_id"), app._celeriac.result_consumer.address()), has_chords
     except RecursionError:
         raise EncodeError(E_NESTED) from None
 
@@ -330,7 +334,7 @@ def check_node_options(node: Node, app: AppLike) -> bool:
     """
     options = node.options
     if options:
-        check_deferred_options(options, time.time(), app.router().priority_max)
+        check_deferred_options(options, time.time(), app._celeriac.router().priority_max)
         if isinstance(node, Leaf):
             check_lane_options(resolve_options_by_name(app, node.task).policy, options)
         serializer = options.get("serializer")
@@ -367,7 +371,7 @@ def _send(app: AppLike, leaf: Leaf, options: Mapping[str, Any]) -> AsyncResult[A
     """Send the call with exactly these options, without merging those of the leaf."""
     task = app.tasks.get(leaf.task)
     if not LINK_OPTIONS.isdisjoint(options):
-        resolved = resolve_options_by_name(app, leaf.task) if task is None else task.resolved()
+        resolved = resolve_options_by_name(app, leaf.task) if task is None else task._celeriac.resolved()
         if resolved.own_apply_async or resolved.own_send_task or resolved.names_shadow or resolved.always_eager:
             options = with_signatures(app, options)  # otherwise no hook sees them, and nodes are encoded faster
     if task is None:

@@ -76,7 +76,7 @@ class _Outbox:
 
     def __init__(self, app: AppLike) -> None:
         self._app = app
-        self._batch = Batch(app.producer, current_batch())
+        self._batch = Batch(app._celeriac.producer, current_batch())
         self._lock = threading.Lock()
         """Guards the headers, and keeps flushes in order."""
         self._headers: dict[str, ChordHeader] = {}
@@ -85,8 +85,10 @@ class _Outbox:
 
     def send(self, batches: Iterable[Sequence[StartAction]]) -> None:
         """Send everything. If this raises, what was not yet published is dropped."""
-        is_shared = self._app.producer.broker().facts.shared
-        has_flusher = is_shared and not self._app.producer.open_transaction()  # another thread is not part of it
+        is_shared = self._app._celeriac.producer.broker().facts.shared
+        has_flusher = (
+            is_shared and not self._app._celeriac.producer.open_transaction()
+        )  # another thread is not part of it
         flusher = threading.Thread(target=self._keep_flushing, name="celeriac-chord-header", daemon=True)
         if has_flusher:
             flusher.start()
@@ -129,8 +131,8 @@ class _Outbox:
             self._headers = {}
             try:
                 if headers:
-                    self._app.result_consumer.chord_store().register_chords(list(headers.values()))
-                self._app.producer.send_many(messages, self._batch.retries, on_published)
+                    self._app._celeriac.result_consumer.chord_store().register_chords(list(headers.values()))
+                self._app._celeriac.producer.send_many(messages, self._batch.retries, on_published)
                 self._batch.send_elsewhere()
             except Exception as error:
                 self._error = error
@@ -153,7 +155,7 @@ def stream_chord(
         warn_if_send_blocks()
     ids = DerivedIds.random()
     frozen, _ = validate_and_freeze(chord, app, options, ids)
-    app.result_consumer.require_chords()
+    app._celeriac.result_consumer.require_chords()
     header, _ = split_chord(chord)
     members: list[Node] = []
     is_encrypted = options.get("serializer") == "encrypted" or has_encrypted_task(app, (chord,))
@@ -171,7 +173,7 @@ def stream_chord(
 
     def ready() -> Iterator[Node]:
         flat = flatten(checked(), header.options)
-        for member in freeze_members(flat, DerivedIds.random(), app.result_consumer.address()):
+        for member in freeze_members(flat, DerivedIds.random(), app._celeriac.result_consumer.address()):
             members.append(member)
             yield apply_partial(member, args, kwargs) if args or kwargs else member
 

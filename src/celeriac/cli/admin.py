@@ -28,7 +28,7 @@ def open_operations(app: Celeriac) -> Operations:
         CommandError: The broker is in-process only or has no admin interface.
     """
     check_shared(app)
-    operations = app.operations
+    operations = app._celeriac.operations
     if not operations.servers.can_administer():
         raise CommandError(
             f"The broker {operations.servers.broker_facts().name} does not support queue administration.",
@@ -52,7 +52,7 @@ def print_history_hint() -> None:
 
 def check_shared(app: Celeriac) -> None:
     """Raise `CommandError` if the broker works only inside one process."""
-    facts = app.operations.servers.broker_facts()
+    facts = app._celeriac.operations.servers.broker_facts()
     if not facts.shared:
         raise CommandError(
             f"The broker {facts.name} works only inside one process, so this command cannot reach it.",

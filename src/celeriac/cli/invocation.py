@@ -104,14 +104,14 @@ def _default_app(invocation: Invocation) -> Celeriac:
     from celeriac._state import get_current_app
 
     app: Celeriac = get_current_app()
-    app.is_fallback = False  # the notice below replaces the warning of a sender
+    app._celeriac.is_fallback = False  # the notice below replaces the warning of a sender
     app.conf.pin_directory()
     _read_settings(app)
     # A program may have made its own app current before it runs the command line.
     if app.main != "default" or app.conf["broker_url"] != app.conf.defaults["broker_url"]:
         return app
     where = Path.cwd()
-    if _needs_store() and not app.conf["result_backend"] and app.operations.servers.missing_database():
+    if _needs_store() and not app.conf["result_backend"] and app._celeriac.operations.servers.missing_database():
         raise CommandError(
             f"No app was named, and {where} has no database celeriac.db.",
             "Name your app before the command, as in `celeriac -A proj COMMAND`, or set CELERY_APP.",
@@ -135,7 +135,7 @@ def load_tasks(app: Celeriac) -> list[str]:
     from celeriac.cli.find_app import user_traceback
 
     try:
-        registry = app.load_tasks()
+        registry = app._celeriac.load_tasks()
     except CeleriacError:
         raise
     except Exception as exc:

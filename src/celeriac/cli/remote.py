@@ -105,7 +105,7 @@ def merge_remote_options(*params: Mapping[str, Any]) -> RemoteOptions:
 def check_reachable(app: Celeriac, remote: RemoteOptions) -> None:
     """Raise `CommandError` if the broker is in-process only or its database does not exist."""
     check_shared(app)
-    file = app.operations.servers.missing_database()
+    file = app._celeriac.operations.servers.missing_database()
     if file is not None:  # opening the broker would create an empty database
         raise no_replies_error(remote, f"there is no database {file} yet")
 
@@ -276,7 +276,7 @@ def _custom_commands(ctx: click.Context, must_import: bool = False) -> Mapping[s
     if isinstance(invocation, Invocation) and (invocation.app_path or invocation.app is not None):
         try:
             with cwd_in_path():
-                import_app(invocation).load_tasks()
+                import_app(invocation)._celeriac.load_tasks()
         except CommandError:
             if must_import:
                 raise

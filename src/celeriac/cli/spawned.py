@@ -83,7 +83,7 @@ def _run() -> int:
             worker = _make_worker(app, launch, *descriptors)
             # For good: a thread that ended under the patch would have another identifier than it began with.
             suspend_patch(launch.config.green_pool)
-            return node_main(worker, app.load_tasks(), channel.detach(), launch.parent_pid)
+            return node_main(worker, app._celeriac.load_tasks(), channel.detach(), launch.parent_pid)
     except (CommandError, CeleriacError) as exc:
         (exc if isinstance(exc, CommandError) else to_command_error(exc)).show()
         return EXIT_FATAL
@@ -104,7 +104,7 @@ def _run_child(app: Celeriac, launch: Launch, files: _ChildFiles) -> None:
         parent_pid=launch.parent_pid,
         sockets=Sockets(open_socket(files.data), open_socket(files.control)),
         slot_table=slot_table,
-        tasks=app.load_tasks(),
+        tasks=app._celeriac.load_tasks(),
         config=replace(launch.config, results=results),
     )
 
@@ -179,5 +179,5 @@ def _make_worker(app: Celeriac, launch: Launch, modules_fd: int = -1) -> AppWork
     worker.main_pid = launch.parent_pid
     worker.reloader = Reloader(config.workdir, config.loaded_at, modules_fd)
     worker.reloader.main_pid = launch.parent_pid
-    worker.create_steps(config, app.load_tasks())
+    worker.create_steps(config, app._celeriac.load_tasks())
     return worker

@@ -84,8 +84,8 @@ def make_call(
         elif options and options.get("route_name"):
             options = routed_as(app, options["route_name"], args, kwargs, override_route(defaults.own, options))
         chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
-        now = app.times.wall() if chosen or defaults.is_timed else 0.0
-        placed = app.times.placed(chosen) if chosen else chosen
+        now = app._celeriac.times.wall() if chosen or defaults.is_timed else 0.0
+        placed = app._celeriac.times.placed(chosen) if chosen else chosen
         call = prepare(defaults, args, kwargs, placed, parent, now, new_id)
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
@@ -179,14 +179,14 @@ def send_unique(
     message = encoded.message
     retries = encoded.retries
     on_published = encoded.on_published
-    uniqueness = task.policy.unique
+    uniqueness = task._celeriac.policy.unique
     key = None
     if uniqueness is not None and not any(options.get(name) for name in OWN_IDENTITY):
         key = call_key("unique_for", uniqueness.by, task, args, kwargs)
     if uniqueness is None or key is None:
-        app.producer.send(message, retries, on_published)
+        app._celeriac.producer.send(message, retries, on_published)
         return message.id
-    transactions = app.producer.open_transaction()
+    transactions = app._celeriac.producer.open_transaction()
     if transactions is not None and not can_roll_back(task, transactions):
         raise BrokerRejected(
             f"{message.task} has unique_for, which a rollback cannot undo because the state store is not in the broker's "
@@ -194,7 +194,9 @@ def send_unique(
         )
     with nullcontext() if transactions is None else transactions.joined():
         # Not in the caller's batch, because equal calls of other senders wait until this one is published.
-        task_id = send_once(app, key, uniqueness.for_s, message, partial(app.producer.send_now, message, retries))
+        task_id = send_once(
+            app, key, uniqueness.for_s, message, partial(app._celeriac.producer.send_now, message, retries)
+        )
     if on_published is not None and task_id == message.id:
         on_published()
     return task_id
@@ -216,7 +218,7 @@ def send_debounced(
     def publish(delay_s: float) -> str:
         delayed = {**options, "countdown": delay_s + (options.get("countdown") or 0)}
         encoded = make_call(app, resolved, args, kwargs, delayed, task)
-        app.producer.send_now(encoded.message, encoded.retries)
+        app._celeriac.producer.send_now(encoded.message, encoded.retries)
         sent.append(encoded)
         return encoded.message.id
 
@@ -232,10 +234,12 @@ def send_debounced(
 
 def can_roll_back(task: TaskLike, transactions: ImplicitTransactions) -> bool:
     """Return whether a rollback undoes everything that sending `task` does."""
-    if task.resolved().always_eager or task.policy.debounce is not None:
+    if task._celeriac.resolved().always_eager or task._celeriac.policy.debounce is not None:
         return False
     needed_by = f"option unique_for of task {task.name}"
-    return task.policy.unique is None or transactions.includes(task.app.state_store.open(needed_by).unscoped())
+    return task._celeriac.policy.unique is None or transactions.includes(
+        task.app._celeriac.state_store.open(needed_by).unscoped()
+    )
 
 
 def record_child(result: object, resolved: ResolvedOptions, options: Mapping[str, Any]) -> None:
@@ -255,7 +259,7 @@ def make_follow_ups(
     """
     task = app.tasks.get(name)
     run = get_current_run()
-    resolved = resolve_options_by_name(app, name) if task is None else task.resolved()
+    resolved = resolve_options_by_name(app, name) if task is None else task._celeriac.resolved()
     if run is not None and is_encrypted_run(run):
         options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
     is_own = resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
@@ -269,7 +273,7 @@ def make_follow_ups(
     if (parent := _calling_request()) is not None:
         options = with_lineage(options, parent)
     options["add_to_parent"] = False
-    collect = partial(app.producer.collect_messages, lambda: send(args, dict(kwargs), **options))
+    collect = partial(app._celeriac.producer.collect_messages, lambda: send(args, dict(kwargs), **options))
     return call_with_queries(collect)
 
 
@@ -309,7 +313,7 @@ def prepare_eager_call(
     """Check and complete a call that runs in this process. Raises the errors of `Task.apply_async`."""
     send = resolved.send
     routed = send.routed(args, kwargs, options, task)
-    call = prepare(send, args, kwargs, routed, parent=_calling_request(), now=app.times.wall(), new_id=new_id)
+    call = prepare(send, args, kwargs, routed, parent=_calling_request(), now=app._celeriac.times.wall(), new_id=new_id)
     call = with_models(app, resolved, call)
     call = with_lane(app, resolved.policy, call, options, is_sent=False)
     return call if resolved.policy.hidden is None else with_hidden(resolved.policy.hidden, call)

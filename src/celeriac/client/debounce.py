@@ -92,7 +92,7 @@ def is_debounced(task: TaskLike, debounce: Debounce, options: Mapping[str, Any])
     expires_s = expires.total_seconds() if isinstance(expires, timedelta) else expires
     if isinstance(expires_s, (int, float)) and expires_s <= debounce.wait_s:
         raise ValueError(f"expires: the call would expire within the debounce of {task.name} ({debounce.wait_s:g} s)")
-    if task.app.producer.is_in_transaction():
+    if task.app._celeriac.producer.is_in_transaction():
         raise ValueError(
             f"transaction: {task.name} has debounce, and a rollback would lose the call that this one supersedes; send "
             "it after the commit, as delay_on_commit does"
@@ -130,11 +130,11 @@ def send_last(
     shield.mine.enter()  # a time limit must not interrupt the store's connection
     try:
         try:
-            store = app.state_store.open(f"option debounce of task {task.name}")
-            broker = require_cancellations(app.producer.broker(), task.name)
+            store = app._celeriac.state_store.open(f"option debounce of task {task.name}")
+            broker = require_cancellations(app._celeriac.producer.broker(), task.name)
             # An id that was sent before may be cancelled, and must then supersede nothing.
             is_new = not own_id or store.add_if_absent(_CALL_KEY + own_id, b"", debounce.max_s + _KEEP_S)
-            if is_new and (ticket := _take_ticket(store, key, debounce, app.times.wall())):
+            if is_new and (ticket := _take_ticket(store, key, debounce, app._celeriac.times.wall())):
                 place = store, broker, ticket
         except (OperationalError, BackendError) as exc:
             _warn(task, exc)
@@ -143,8 +143,8 @@ def send_last(
             return
         store, broker, ticket = place
         ends_at = ticket.burst.ends_at
-        task_id = publish(max(0.0, min(debounce.wait_s, ends_at - app.times.wall())))
-        ttl_s = min(debounce.wait_s, ends_at - app.times.wall())
+        task_id = publish(max(0.0, min(debounce.wait_s, ends_at - app._celeriac.times.wall())))
+        ttl_s = min(debounce.wait_s, ends_at - app._celeriac.times.wall())
         keep_s = debounce.wait_s + _KEEP_S
         try:
             if pair := _enter(store, key, ticket, task_id, ttl_s, keep_s):
@@ -221,11 +221,11 @@ def _warn(task: TaskLike, error: Exception) -> None:
 
 def is_repeat_superseded(task: TaskLike, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
     """Return whether a call that has run before must not run again, because an equal call was sent since."""
-    debounce = task.policy.debounce
+    debounce = task._celeriac.policy.debounce
     if debounce is None:
         return False
     try:
-        later = _later_call(task.app.state_store.open(f"option debounce of task {task.name}"), task_id)
+        later = _later_call(task.app._celeriac.state_store.open(f"option debounce of task {task.name}"), task_id)
     except (ImproperlyConfigured, OperationalError, BackendError) as exc:
         _warn(task, exc)
         return False
@@ -236,7 +236,7 @@ def is_repeat_superseded(task: TaskLike, task_id: str, args: Sequence[Any], kwar
 def superseded_among(app: AppLike, task_ids: Sequence[str]) -> list[str]:
     """Return those calls that have run, and were followed by an equal call. Raises BackendUnavailable."""
     try:
-        store = app.state_store.open("debounced tasks")
+        store = app._celeriac.state_store.open("debounced tasks")
     except BackendUnavailable:
         raise
     except ImproperlyConfigured:  # no task is debounced
@@ -258,7 +258,7 @@ def successor_of(app: AppLike, task_id: str, *, has_run: bool = False) -> str:
     With `has_run`, that includes a call that supersedes only its retries.
     """
     with suppress(ImproperlyConfigured, OperationalError, BackendError):  # the caller only explains
-        store = app.state_store.open("debounced tasks")
+        store = app._celeriac.state_store.open("debounced tasks")
         (value,) = store.get_many([_CALL_KEY + task_id])
         if value:
             return value.decode()

@@ -69,7 +69,7 @@ def _steps_with_models(app: AppLike, nodes: Sequence[Node], follows: bool) -> li
                 pending.append((parts_of(node), follows, not isinstance(node, Group)))
             else:
                 task = tasks.get(node.task) if follows else None
-                models = None if task is None else task.models()
+                models = None if task is None else task._celeriac.models()
                 if models is not None and holds_model((node.args, dict(node.kwargs))):
                     found.append((node, models))
                 if node.links:

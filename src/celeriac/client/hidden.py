@@ -28,8 +28,8 @@ def hidden_of(app: AppLike, name: str) -> HiddenArguments | None:
     """Return what to hide of a task, or None. If the app `hides_any`, this imports the task modules."""
     if not hides_any(app):
         return None
-    task = app.load_tasks().get(name)
-    return hidden_by_settings(app.conf) if task is None else task.policy.hidden
+    task = app._celeriac.load_tasks().get(name)
+    return hidden_by_settings(app.conf) if task is None else task._celeriac.policy.hidden
 
 
 def shown_reprs(hidden: HiddenArguments, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[str, str]:

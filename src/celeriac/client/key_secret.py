@@ -48,7 +48,7 @@ def copy_secret_to_new_keys(app: AppLike) -> None:
     if len(app.conf["encryption_keys"] or ()) > 1:
         with suppress(BrokerUnavailable):  # the next use or start does it
             key_secret(app.conf)
-        app.state_store.close()  # the process is about to fork
+        app._celeriac.state_store.close()  # the process is about to fork
 
 
 def _make_reader(conf: Settings) -> Callable[[], bytes]:
@@ -70,7 +70,7 @@ def _read_secret(conf: Settings) -> bytes:
     keys = conf["encryption_keys"]
     shield.mine.enter()  # a time limit must not interrupt the store's connection
     try:
-        return _shared_secret(cast("AppLike", conf.owner).state_store.open("the digests of keys"), keys)
+        return _shared_secret(cast("AppLike", conf.owner)._celeriac.state_store.open("the digests of keys"), keys)
     except BackendUnavailable as exc:
         raise BrokerUnavailable(f"cannot read the secret for the digests of keys: {exc}") from exc
     except ImproperlyConfigured as exc:

@@ -307,8 +307,8 @@ def check_task(task: TaskLike) -> None:
     """Validate the call options set as attributes of a task. Raises TypeError or ValueError naming the task."""
     try:
         checked_options({name: explicit_option(task, name) for name in _TASK_CALL_OPTIONS})
-        if task.pool is not None:
-            check_task_pool(task.pool)
+        if (pool := explicit_option(task, "pool")) is not None:
+            check_task_pool(pool)
         _check_limits(task)
         make_uniqueness(partial(explicit_option, task), task.run)
         make_lane_rule(partial(explicit_option, task), task.run)
@@ -349,21 +349,23 @@ def check_shared_limits(task: TaskLike, registered: Iterable[TaskLike]) -> None:
 
 
 def _check_durable(task: TaskLike) -> None:
-    if not isinstance(task.durable, bool):
-        raise TypeError(f"durable={task.durable!r} is neither True nor False")
-    if task.durable and explicit_option(task, "acks_late") is False:
+    durable = explicit_option(task, "durable")
+    if durable is not None and not isinstance(durable, bool):
+        raise TypeError(f"durable={durable!r} is neither True nor False")
+    if durable and explicit_option(task, "acks_late") is False:
         raise ValueError("durable=True cannot go with acks_late=False, which would lose a task that is interrupted")
     for name, why in _NOT_DURABLE.items():
-        if task.durable and explicit_option(task, name):
+        if durable and explicit_option(task, name):
             raise ValueError(f"durable=True cannot go with {name}: {why}")
 
 
 def _check_atomic(task: TaskLike) -> None:
-    if not isinstance(task.atomic, bool):
-        raise TypeError(f"atomic={task.atomic!r} is neither True nor False")
-    if task.atomic and explicit_option(task, "acks_late") is False:
+    atomic = explicit_option(task, "atomic")
+    if atomic is not None and not isinstance(atomic, bool):
+        raise TypeError(f"atomic={atomic!r} is neither True nor False")
+    if atomic and explicit_option(task, "acks_late") is False:
         raise ValueError("atomic=True cannot go with acks_late=False, which would lose a task that is interrupted")
-    if task.atomic and (inspect.iscoroutinefunction(task.run) or task.runs_on_loop):
+    if atomic and (inspect.iscoroutinefunction(task.run) or task._celeriac.runs_on_loop):
         raise ValueError("atomic=True cannot go with async def, because a transaction belongs to one thread; use def")
 
 
@@ -402,10 +404,10 @@ def resolve_options_by_name(app: AppLike, name: str) -> ResolvedOptions:
     """Resolve the options for sending a task by name, using the task's own options if it is registered."""
     task = app.tasks.get(name)
     if task is not None:
-        return structs.replace(task.resolved(), always_eager=False, by_name=True)
-    known = app.options_by_name
+        return structs.replace(task._celeriac.resolved(), always_eager=False, by_name=True)
+    known = app._celeriac.options_by_name
     resolved = known.get(name)
-    if resolved is None or resolved.version != app.version():
+    if resolved is None or resolved.version != app._celeriac.version():
         resolved = _resolve_options(app, name, None)
         if len(known) >= _NAMES_MAX:
             known.clear()
@@ -416,12 +418,12 @@ def resolve_options_by_name(app: AppLike, name: str) -> ResolvedOptions:
 def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> ResolvedOptions:
     send = _resolve_send_defaults(app, name, task)
     protocol = int(app.conf["task_protocol"])
-    models = None if task is None else task.models()
+    models = None if task is None else task._celeriac.models()
     if models is not None and not models.has_parameters:
         models = None
-    policy = TaskPolicy(name, hidden=hidden_by_settings(app.conf)) if task is None else task.policy
+    policy = TaskPolicy(name, hidden=hidden_by_settings(app.conf)) if task is None else task._celeriac.policy
     return ResolvedOptions(
-        version=app.version(),
+        version=app._celeriac.version(),
         send=send,
         policy=policy,
         retries=_resolve_publish_retries(app),
@@ -440,8 +442,8 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
 
 def _default_pool(task: TaskLike) -> str | None:
     """Return the pool of a task that requests none, or None for the worker's first."""
-    if task.custom_call is None:
-        return "asyncio" if task.runs_on_loop else None
+    if task._celeriac.custom_call is None:
+        return "asyncio" if task._celeriac.runs_on_loop else None
     # It runs an event loop on its thread, which greenlets cannot do side by side.
     return "asyncio" if any(map(is_patched, GREEN_POOLS)) else None
 
@@ -460,7 +462,7 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
     for key, setting in (("compression", "task_compression"), ("priority", "task_default_priority")):
         if conf[setting] is not None:
             options[key] = conf[setting]
-    router = app.router()
+    router = app._celeriac.router()
     if router.is_static:
         options.update(checked_options(router.route(name)))
     drop_conflicting(options, own)
@@ -477,15 +479,15 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
         is_transient=address.is_transient,
         own=own,
         inherit_priority=bool(conf["task_inherit_parent_priority"]),
-        origin=app.producer.origin,
-        reply_to=app.result_consumer.address(),
+        origin=app._celeriac.producer.origin,
+        reply_to=app._celeriac.result_consumer.address(),
         body_bytes_max=conf["task_body_bytes_max"],
     )
 
 
 def usual_queue(task: TaskLike) -> str | None:
     """Return the queue of a call without arguments and options, or None if the routes cannot tell. Opens no store."""
-    router = task.app.router()
+    router = task.app._celeriac.router()
     own = {name: value for name in ADDRESS if (value := explicit_option(task, name)) is not None}
     try:
         routed = {} if "queue" in own else router.route(task.name, task=task)
@@ -515,9 +517,9 @@ def _policy_option(task: TaskLike, app: AppLike, name: str, setting: str) -> Any
     value = explicit_option(task, name)
     if value is not None:
         return value
-    if task.durable and name in _DURABLE_DEFAULTS:
+    if task._celeriac.is_durable and name in _DURABLE_DEFAULTS:
         return _DURABLE_DEFAULTS[name]
-    if task.atomic and name == "acks_late":
+    if task._celeriac.is_atomic and name == "acks_late":
         return None  # the setting could lose the task
     return app.conf[setting]
 
@@ -536,8 +538,7 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     acks_late = choose("acks_late", "task_acks_late")
     if lane is not None and lane.is_ordered and not acks_late:
         acks_late = None  # the setting would let the next call start during the run
-    batch = explicit_option(task, "batching")
-    batch = batch if isinstance(batch, Batching) else None  # a task may have an attribute of its own with this name
+    batch = task._celeriac.batching
     return TaskPolicy(
         name=task.name,
         lane=lane,
@@ -552,14 +553,14 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         track_started=choose("track_started", "task_track_started"),
         store_errors_even_if_ignored=bool(choose("store_errors_even_if_ignored", "task_store_errors_even_if_ignored")),
         expires_s=float(expires) if isinstance(expires, (int, float)) else None,
-        pool=task.pool or _default_pool(task) if batch is None else BATCH_POOL + task.name,
+        pool=explicit_option(task, "pool") or _default_pool(task) if batch is None else BATCH_POOL + task.name,
         batch=batch,
         send_events=bool(task.send_events),
         limits=make_limits(task.name, partial(explicit_option, task), task.run, conf),
         unique=make_uniqueness(partial(explicit_option, task), task.run),
         debounce=make_debounce(partial(explicit_option, task), task.run),
         hidden=hidden_by_settings(conf, task.run, explicit_option(task, "serializer")),
-        is_durable=task.durable,
-        is_atomic=task.atomic,
+        is_durable=task._celeriac.is_durable,
+        is_atomic=task._celeriac.is_atomic,
         stats_by=make_stats_split(task.name, partial(explicit_option, task), task.run, conf),
     )

@@ -24,7 +24,7 @@ _NO_CHOICE = (None, False, "")
 
 
 def producer_for(app: AppLike, options: Mapping[str, Any]) -> MessageProducer:
-    """Return the producer for the broker that `options` choose. That is `app.producer` for the app's own broker.
+    """Return the producer for the broker that `options` choose. For the app's own broker, that is the app's.
 
     Raises:
         TypeError: An option has a value that cannot be used.
@@ -33,8 +33,8 @@ def producer_for(app: AppLike, options: Mapping[str, Any]) -> MessageProducer:
     for name in BROKER_CHOICES:
         given = options.get(name)
         if given not in _NO_CHOICE:
-            return given if isinstance(given, MessageProducer) else app.producer.at(address_of(name, given))
-    return app.producer
+            return given if isinstance(given, MessageProducer) else app._celeriac.producer.at(address_of(name, given))
+    return app._celeriac.producer
 
 
 def broker_choice(options: Mapping[str, Any]) -> dict[str, Any]:
@@ -109,7 +109,7 @@ def check_task(resolved: ResolvedOptions) -> None:
 
 def check_chord(app: AppLike, options: Mapping[str, Any]) -> None:
     """Raise BrokerRejected if the workers of the chosen broker would not find a chord in their result store."""
-    is_elsewhere = producer_for(app, options) is not app.producer
+    is_elsewhere = producer_for(app, options) is not app._celeriac.producer
     if is_elsewhere and app.conf["result_backend"] in (None, "rpc", "rpc://"):
         raise BrokerRejected(
             "connection: a chord is counted in the result store, which is the app's own broker; set result_backend to "

@@ -18,9 +18,10 @@ from celeriac.model.context import Context, Run
 from celeriac.model.durable import DurableControl
 from celeriac.model.logical_clock import LogicalClock
 from celeriac.model.message import Record
+from celeriac.model.policy import Batching
 from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.result_handle import ResultHandle
-from celeriac.model.run import Runnable
+from celeriac.model.run import Runnable, RunnableInternals
 from celeriac.settings import Settings
 from celeriac.wire.arguments import TaskModels
 from celeriac.wire.records import ResultMeta
@@ -29,22 +30,51 @@ if TYPE_CHECKING:
     from typing_extensions import Unpack
 
 
+class TaskInternalsLike(RunnableInternals, Protocol):
+    """The members of `task._celeriac` that clients, results and workflows use."""
+
+    batching: Batching | None
+
+    @property
+    def custom_call(self) -> Callable[..., Any] | None:
+        """What runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
+        ...
+
+    def open_eager_journal(self, run: Run, earlier: Run | None = None) -> DurableControl:
+        """Return the journal of a durable task's eager run. `earlier` is the run that it retries."""
+        ...
+
+    @property
+    def may_change_arguments(self) -> bool:
+        """Whether a call that does not fit the function's signature may run nevertheless."""
+        ...
+
+    def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if `apply_async` would refuse these arguments."""
+        ...
+
+    def models(self) -> TaskModels | None:
+        """Return the converters for the models in the task's annotations, or None if there are none."""
+        ...
+
+    def resolved(self) -> ResolvedOptions:
+        """Return the task's effective options."""
+        ...
+
+
 class TaskLike(Runnable, Protocol):
     """The members of `celeriac.Task` that clients, results and workflows use."""
 
-    pool: str | None
     trail: bool
     send_events: bool
     store_eager_result: bool
 
     @property
-    def app(self) -> AppLike:
-        """The app that the task is bound to."""
-        ...
+    def _celeriac(self) -> TaskInternalsLike: ...
 
     @property
-    def custom_call(self) -> Callable[..., Any] | None:
-        """What runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
+    def app(self) -> AppLike:
+        """The app that the task is bound to."""
         ...
 
     @property
@@ -67,48 +97,19 @@ class TaskLike(Runnable, Protocol):
         """The method that runs the task in this process."""
         ...
 
-    def open_eager_journal(self, run: Run, earlier: Run | None = None) -> DurableControl:
-        """Return the journal of a durable task's eager run. `earlier` is the run that it retries."""
-        ...
-
     def shadow_name(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> str | None:
         """Return the name to show for a call, or None to use the task's name."""
         ...
 
-    @property
-    def may_change_arguments(self) -> bool:
-        """Whether a call that does not fit the function's signature may run nevertheless."""
-        ...
 
-    def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raise TypeError if `apply_async` would refuse these arguments."""
-        ...
+class AppInternalsLike(Protocol):
+    """The members of `app._celeriac` that clients, results and workflows use."""
 
-    def models(self) -> TaskModels | None:
-        """Return the converters for the models in the task's annotations, or None if there are none."""
-        ...
-
-    def resolved(self) -> ResolvedOptions:
-        """Return the task's effective options."""
-        ...
-
-
-class AppLike(Protocol):
-    """The members of `celeriac.Celeriac` that clients, results and workflows use."""
-
-    main: str | None
-    conf: Settings
-    clock: LogicalClock
     times: AppClock
     producer: MessageProducer
     result_consumer: ResultConsumer
     state_store: StateConnection
     options_by_name: dict[str, ResolvedOptions]
-
-    @property
-    def tasks(self) -> Mapping[str, TaskLike]:
-        """The registered tasks by name."""
-        ...
 
     def load_tasks(self) -> Mapping[str, TaskLike]:
         """Import the app's task modules, and return `tasks`."""
@@ -122,15 +123,9 @@ class AppLike(Protocol):
         """Return the router for the current settings."""
         ...
 
-    def send_task(
-        self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Unpack[CallOptions]
-    ) -> ResultHandle:
-        """Send a task by name and return its `AsyncResult`."""
-        ...
-
     @property
     def is_eager_like_celery(self) -> bool:
-        """See `Celeriac`."""
+        """See `AppInternals`."""
         ...
 
     def signature_of_node(self, node: Node) -> Mapping[str, Any]:
@@ -155,4 +150,30 @@ class AppLike(Protocol):
 
     def make_state_store(self, needed_by: str) -> StateBackend:
         """Return a new, unopened state store. `needed_by` names the feature in an error."""
+        ...
+
+    def load_schedule(self) -> Mapping[str, Any]:
+        """Import the task modules and return the entries that the code declares."""
+        ...
+
+
+class AppLike(Protocol):
+    """The members of `celeriac.Celeriac` that clients, results and workflows use."""
+
+    main: str | None
+    conf: Settings
+    clock: LogicalClock
+
+    @property
+    def _celeriac(self) -> AppInternalsLike: ...
+
+    @property
+    def tasks(self) -> Mapping[str, TaskLike]:
+        """The registered tasks by name."""
+        ...
+
+    def send_task(
+        self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Unpack[CallOptions]
+    ) -> ResultHandle:
+        """Send a task by name and return its `AsyncResult`."""
         ...

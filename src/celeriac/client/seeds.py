@@ -15,7 +15,7 @@ def read_id_secret(app: AppLike, run: Run | None) -> str:
         return new_seed()
     shield.mine.enter()  # a time limit must not interrupt the store's connection
     try:
-        return app.state_store.id_seed()
+        return app._celeriac.state_store.id_seed()
     except ImproperlyConfigured as exc:
         if type(exc) is not ImproperlyConfigured:  # a store is named, but cannot be used
             raise

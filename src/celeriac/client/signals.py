@@ -81,7 +81,7 @@ def before_publish(
         )
         _send_in(context, before, before_task_publish)
         try:
-            call = _with_properties(call, properties, app.router().priority_max)
+            call = _with_properties(call, properties, app._celeriac.router().priority_max)
             if protocol == 1:
                 call = replace(call, args=body["args"], kwargs=body["kwargs"], headers=headers)
             else:
@@ -105,7 +105,7 @@ def before_publish(
 def _send_in(context: Context, send: Callable[[], object], *signals: Signal) -> None:
     """Call `send`, which sends `signals`. In a coroutine task, do that where the user's receivers can make queries."""
     run = peek_run()
-    is_on_loop = run is not None and refuses_queries() and (run.is_on_loop or run.task.runs_on_loop)
+    is_on_loop = run is not None and refuses_queries() and (run.is_on_loop or run.task._celeriac.runs_on_loop)
     if is_on_loop and not all(each.is_internal for signal in signals for each in signal.receivers):
         call_with_queries(send, context)
     else:

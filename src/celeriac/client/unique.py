@@ -97,7 +97,9 @@ def send_once(app: AppLike, key: str, for_s: float, message: Message, publish: C
         # A time limit must not interrupt the store's connection, or leave the claim behind.
         shield.mine.enter()
         try:
-            store = app.state_store.open(f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}")
+            store = app._celeriac.state_store.open(
+                f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}"
+            )
             if store.add_if_absent(key, claim, _CLAIM_S):
                 _publish_claimed(store, key, for_s, message, publish)
                 return message.id
@@ -145,9 +147,9 @@ def _still_counts(app: AppLike, store: AtomicKvStore, task_id: str) -> bool:
     purge, *survivors = _last_purge(store, queue)
     if purge in {"", purge_before} or task_id in survivors:
         return True
-    if app.result_consumer.facts() is None:
+    if app._celeriac.result_consumer.facts() is None:
         return False
-    (record,) = app.result_consumer.backend().read([task_id])
+    (record,) = app._celeriac.result_consumer.backend().read([task_id])
     return record is not None and record.state not in {PENDING, RETRY}
 
 
@@ -183,7 +185,7 @@ def _update(app: AppLike, change: Callable[[AtomicKvStore], object]) -> None:
     """Change the state store, if there is one. A failure is only logged, because the app may have no unique task."""
     shield.mine.enter()
     try:
-        change(app.state_store.open("unique tasks"))
+        change(app._celeriac.state_store.open("unique tasks"))
     except (OperationalError, BackendError) as exc:
         text = "The state store was not updated, so unique_for may still refer to the deleted tasks: %s"
         log.warning(text, exc, extra={"action": "unique_not_freed"})

@@ -76,7 +76,7 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
     # Programs change these types in the registry of Windows, and a browser refuses a module that is plain text.
     mimetypes.add_type("text/javascript", ".js")
     mimetypes.add_type("text/css", ".css")
-    app.load_tasks()
+    app._celeriac.load_tasks()
     cluster = Cluster(app)
     warning_channels(app.conf)  # raises for an invalid destination, before the server starts
     announcing = _Announcing(app)
@@ -158,7 +158,7 @@ class _Announcing:
         """Begin, unless that has been done. Raises as `Celeriac.monitor_warnings` does."""
         with self._lock:
             if not self._is_started:
-                self._running.enter_context(self._app.monitor_warnings())
+                self._running.enter_context(self._app._celeriac.monitor_warnings())
                 self._is_started = True
 
     def stop(self) -> None:

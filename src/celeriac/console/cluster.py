@@ -81,7 +81,7 @@ class Cluster:
     @property
     def operations(self) -> Operations:
         """The app's operations. They unpickle nothing."""
-        return self.app.operations.without_pickle
+        return self.app._celeriac.operations.without_pickle
 
     def _list_stats(self, period: Period, sort: SortOrder) -> Sequence[RunStats]:
         return self.operations.stats.list(period, sort=sort)

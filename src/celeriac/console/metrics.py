@@ -107,7 +107,7 @@ class ClusterMetrics:
         yield gauge("celeriac_worker_slots_busy", "Slots of a worker's pool that have a task.", labels, busy)
 
     def _of_schedules(self) -> Iterator[Metric]:
-        schedules = self._cluster.app.schedules
+        schedules = self._cluster.app._celeriac.schedules
         try:
             has_scheduler = schedules.has_scheduler()
             entries = schedules.list()

@@ -93,9 +93,9 @@ class AbortableTask(Task[P, R], Generic[P, R]):
     ) -> None:
         """Delete the request to stop, so that a later call with this id runs. An override should call this method."""
         super().after_return(status, retval, task_id, args, kwargs, einfo)
-        facts = self.app.result_consumer.facts()
+        facts = self.app._celeriac.result_consumer.facts()
         if facts is not None and not facts.addressed and not self.request.is_eager:
-            self.app.result_consumer.backend().forget([_request_for(self.app, task_id).id])
+            self.app._celeriac.result_consumer.backend().forget([_request_for(self.app, task_id).id])
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> AbortableAsyncResult[R]:  # noqa: N802 - Celery's public name
         """Return the `AbortableAsyncResult` for `task_id`."""
@@ -126,7 +126,7 @@ def _request_for(app: Celeriac, task_id: str) -> AsyncResult[None]:
 
 def require_stored_results(app: Celeriac) -> None:
     """Raise NotImplementedError if the app's workers cannot read results from its backend."""
-    if app.result_consumer.backend().facts.addressed:
+    if app._celeriac.result_consumer.backend().facts.addressed:
         raise NotImplementedError(
             "abortable tasks need a result backend that stores results: with rpc:// a worker cannot read them; set "
             "result_backend, for instance to redis://"

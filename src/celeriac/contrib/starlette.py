@@ -40,7 +40,7 @@ def lifespan(app: Celeriac, inner: Lifespan | None = None) -> Lifespan:
     async def run(web_app: Starlette) -> AsyncIterator[Any]:
         with use_as_current(app):
             try:
-                await asyncio.to_thread(app.producer.broker)
+                await asyncio.to_thread(app._celeriac.producer.broker)
             except errors.BrokerUnavailable as error:
                 log.warning("Starting without a connection to the broker: %s", error)
             try:

@@ -62,7 +62,7 @@ def execute(
     `release` when it is done with it, so that no frame of the body outlives the run.
     """
     task = run.task
-    hooks = task.own_hooks
+    hooks = task._celeriac.own_hooks
     run.parent = peek_run()
     run.run_coroutine = run_coroutine
     token = set_current_run(run)
@@ -74,11 +74,13 @@ def execute(
                 run.in_body = True
                 if run.broken_by is not None:
                     raise run.broken_by
-                if task.preload_function is not None:
-                    task.ensure_preloaded()
+                if task._celeriac.preload_function is not None:
+                    task._celeriac.ensure_preloaded()
                 if "before_start" in hooks:
                     _call_to_end(run, partial(task.before_start, run.context.id or "", args, kwargs))
-                value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
+                value = (
+                    task._celeriac.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
+                )
                 if type(value) is CoroutineType and run_coroutine is not None:
                     value = run_body(run, value)
             finally:
@@ -121,7 +123,7 @@ async def execute_async(
     """
     task = run.task
     task_id = run.context.id or ""
-    hooks = task.own_hooks
+    hooks = task._celeriac.own_hooks
     set_current_run(run)
     started = clock.monotonic()
     try:
@@ -129,11 +131,11 @@ async def execute_async(
             run.in_body = True
             if run.broken_by is not None:
                 raise run.broken_by
-            if task.preload_function is not None:
-                await task.aensure_preloaded()
+            if task._celeriac.preload_function is not None:
+                await task._celeriac.aensure_preloaded()
             if "before_start" in hooks and run.hooks is not None:
                 await run.hooks.acall(run, partial(task.before_start, task_id, args, kwargs))
-            value = task.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
+            value = task._celeriac.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
             if type(value) is CoroutineType:
                 value = await await_body(run, value)
         finally:
@@ -214,7 +216,7 @@ def call_hooks(
         _report_outcome(run, outcome, args, kwargs, hook_failed)
     else:
         call_while_handling(outcome.raised, partial(_report_outcome, run, outcome, args, kwargs, hook_failed))
-    if "after_return" in task.own_hooks and state in (states.SUCCESS, states.FAILURE):
+    if "after_return" in task._celeriac.own_hooks and state in (states.SUCCESS, states.FAILURE):
         value = outcome.value if state == states.SUCCESS else outcome.error
         # As in Celery, no einfo is passed here and no exception is being handled, even for failures.
         _call(
@@ -230,7 +232,7 @@ def _report_outcome(
     state = outcome.state
     error = outcome.error
     task_id = run.context.id or ""
-    own = task.own_hooks
+    own = task._celeriac.own_hooks
     if state == states.SUCCESS and "on_success" in own:
         _call(run, "on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
     elif state == states.FAILURE and "on_failure" in own:

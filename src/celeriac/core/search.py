@@ -22,7 +22,7 @@ _STRING = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
 _WRAPPED = re.compile(r"(?:UUID|Decimal)\('([^']*)'\)")
 
 LoadTasks = Callable[[], Mapping[str, Any]]
-"""Returns the app's tasks by name, such as `Celeriac.load_tasks`."""
+"""Returns the app's tasks by name, such as `AppInternals.load_tasks`."""
 Knows = Callable[[str, str], "bool | None"]
 """Returns whether the argument with a name has a value, or None if it does not know."""
 

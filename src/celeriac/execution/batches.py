@@ -183,7 +183,7 @@ class BatchBuffer:
         loop = asyncio.get_running_loop()
         items = BatchItems(member.item for member in members)
         call: asyncio.Future[Any]
-        if self._task.runs_on_loop:
+        if self._task._celeriac.runs_on_loop:
             coroutine: Any = InterruptibleCoroutine(self._await_body(items))
             call = asyncio.Task(coroutine, loop=loop)
             coroutine.task = call

@@ -28,7 +28,7 @@ from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.errors import BackendError, BackendUnavailable, ChordError, EncodeError, SchemaTooNew
 from celeriac.model.message import Message, Record
 from celeriac.model.ports import Clock, Serializer
-from celeriac.model.run import ChordCounter, ResultPolicy, WorkflowTask
+from celeriac.model.run import ChordCounter, ResultPolicy, Runnable
 from celeriac.wire.chords import (
     OFFLOADED,
     decode_part,
@@ -89,11 +89,11 @@ class DeferredParts:
         self._size_bytes = size_bytes
         return True
 
-    def record(self, task: WorkflowTask, group_id: str) -> None:
+    def record(self, task: Runnable, group_id: str) -> None:
         """Record the deferred results of this chord. Call it before counting another of its results."""
         if self._parts and self._parts[0].group_id == group_id:
             try:
-                task.add_results(self._parts)
+                task._celeriac.add_results(self._parts)
             except BackendUnavailable:
                 raise
             except BackendError:

@@ -105,13 +105,13 @@ class RunHooks:
 def _has_coroutine_hooks(run: Run) -> bool:
     task = run.task
     return any(map(_had_coroutines, RUN_SIGNALS)) or any(
-        iscoroutinefunction(getattr(task, name)) for name in task.own_hooks
+        iscoroutinefunction(getattr(task, name)) for name in task._celeriac.own_hooks
     )
 
 
 def _blocks_a_loop(run: Run) -> bool:
     """Return whether async code has called a coroutine task eagerly, so that its hooks could not query on this thread."""
-    return run.context.is_eager and refuses_queries() and run.task.runs_on_loop
+    return run.context.is_eager and refuses_queries() and run.task._celeriac.runs_on_loop
 
 
 class _HookContext:

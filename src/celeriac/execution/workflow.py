@@ -106,7 +106,7 @@ class Workflow(Struct, eq=False):
         """
         if self.links.callbacks:
             with suppress(ImproperlyConfigured):  # it fails the task if the callbacks are sent
-                self.run.task.id_secret(self.run)
+                self.run.task._celeriac.id_secret(self.run)
 
     def succeed(self, value: Any) -> None:
         """Encode the successors of a successful run. Any error fails the task, so no step is silently skipped.
@@ -211,7 +211,7 @@ class Workflow(Struct, eq=False):
             # If the node cannot count a result, it runs the task again.
             if (
                 env.deferred is not None
-                and self.run.task.policy.acks_late is not False
+                and self.run.task._celeriac.policy.acks_late is not False
                 and env.deferred.defer(end.part)
             ):
                 return ()
@@ -231,7 +231,7 @@ class Workflow(Struct, eq=False):
     def _offload_entry(self, entry: bytes) -> bytes | None:
         """Move a large header result to the blob store. If that fails, keep it inline so that the task is not run again."""
         try:
-            return self.run.task.large_bodies().offload_bytes(entry)
+            return self.run.task._celeriac.large_bodies().offload_bytes(entry)
         except (BackendError, ImproperlyConfigured) as error:
             log_tasks.blob_offload_failed(self.fields, error)
             return None
@@ -240,7 +240,7 @@ class Workflow(Struct, eq=False):
         """Return for how long the message of this run may be kept for a retry. The node decides whether it is."""
         task = self.run.task
         results = self.env.results
-        policy = task.policy
+        policy = task._celeriac.policy
         if state == states.REVOKED:
             return 0.0
         # Most of our own errors, such as a lost process, may make a dead letter whatever the policy says.
@@ -260,7 +260,7 @@ class Workflow(Struct, eq=False):
     # The `ChordWorkflow` protocol.
 
     def _counter(self) -> ChordCounter:
-        return self.run.task if self.env.counter is None else self.env.counter
+        return self.run.task._celeriac if self.env.counter is None else self.env.counter
 
     def count(self, part: HeaderResult) -> CompletedHeader | None:
         """Record a finished header task. Return all header results if it completed the chord."""
@@ -270,14 +270,14 @@ class Workflow(Struct, eq=False):
 
     def restore_entry(self, reference: bytes) -> bytes:
         """Return a header result from the blob store."""
-        return self.run.task.large_bodies().restore_bytes(reference)
+        return self.run.task._celeriac.large_bodies().restore_bytes(reference)
 
     def derived_ids(self, origin_id: str, purpose: str) -> DerivedIds:
         """Return ids for steps that have none."""
         return DerivedIds(origin_id, purpose, self._id_secret)
 
     def _id_secret(self) -> str:
-        return self.own_id_secret or retry_backend_call(partial(self.run.task.id_secret, self.run))
+        return self.own_id_secret or retry_backend_call(partial(self.run.task._celeriac.id_secret, self.run))
 
     def body_failed(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
         """Yield the failure records and error callback messages of a chord body that will not run."""
@@ -317,7 +317,7 @@ class Workflow(Struct, eq=False):
     def _encoded(self, send: SendCall, args: Sequence[Any]) -> Sequence[Message]:
         leaf = send.leaf
         try:
-            return self.run.task.follow_ups(leaf.task, args, leaf.kwargs, options_of(send))
+            return self.run.task._celeriac.follow_ups(leaf.task, args, leaf.kwargs, options_of(send))
         except Exception as exc:
             cls = EncodeError if isinstance(exc, EncodeError) else CeleriacError
             raise cls(f"the next task {leaf.task} cannot be sent: {format_exception(exc)}") from exc
@@ -353,7 +353,7 @@ class Workflow(Struct, eq=False):
                 }
                 try:
                     args = (caught_error_record(error, JSON.dumps), True)
-                    yield from self.run.task.follow_ups(NOTIFY_TASK, args, {}, kept)
+                    yield from self.run.task._celeriac.follow_ups(NOTIFY_TASK, args, {}, kept)
                 except Exception as exc:  # noqa: BLE001 - logged; the task has already failed
                     log_tasks.errback_failed(self.fields, NOTIFY_TASK, exc)
 
@@ -401,7 +401,7 @@ class Workflow(Struct, eq=False):
         if not isinstance(errback, Leaf):
             return None
         task = self.tasks.get(errback.task)
-        return task if task is not None and task.takes_errors(errback) else None
+        return task if task is not None and task._celeriac.takes_errors(errback) else None
 
     def _call(
         self, task: Runnable, errback: Leaf, context: Context, error: BaseException, traceback: str | None
@@ -442,7 +442,7 @@ def read_workflow(env: WorkflowEnv, tasks: Mapping[str, Runnable], run: Run, fie
         links = Links(callbacks, errbacks, reply_to=fields.reply_to)
     position = None
     if fields.chord:
-        if not (run.task if env.counter is None else env.counter).has_chord_store():
+        if not (run.task._celeriac if env.counter is None else env.counter).has_chord_store():
             raise NotImplementedError(
                 "the message belongs to a chord, but this result store does not support chords; "
                 "revive it on a worker whose result store does"

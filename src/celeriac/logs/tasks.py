@@ -179,7 +179,7 @@ def _failed(fields: RequestFields, outcome: Outcome, expected: bool) -> None:
 
 
 def _explain_missed_retry(task: Runnable, fields: RequestFields, error: BaseException) -> None:
-    if listed := missed_by_name(error, task.retried_errors):
+    if listed := missed_by_name(error, task._celeriac.retried_errors):
         raised = f"{type(error).__module__}.{type(error).__qualname__}"
         _write(logging.WARNING, "task.not_retried", LOG_NOT_RETRIED, _data(fields, exc=raised, listed=listed.__name__))
 

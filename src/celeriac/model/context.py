@@ -577,7 +577,7 @@ def is_in_dry_run() -> bool:
 
 def is_batch_item(run: Run) -> bool:
     """Return whether a run only waits, on an event loop, for a batch that processes its message."""
-    return run.is_on_loop and run.task.policy.batch is not None
+    return run.is_on_loop and run.task._celeriac.policy.batch is not None
 
 
 def uncommitted_record(task_id: str) -> Record | None:

@@ -181,11 +181,16 @@ class ChordCounter(Protocol):
         ...
 
 
-class WorkflowTask(ChordCounter, Protocol):
-    """The interface of a registered task that workflows use.
+class RunnableInternals(ChordCounter, Protocol):
+    """The engine's side of a registered task, as workers and workflows use it.
 
     Header results are counted by the result backend of the task's app, which is opened on demand.
     """
+
+    is_durable: bool
+    is_atomic: bool
+    batch_buffer: Any
+    preload_function: Callable[[], object] | None
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record finished header tasks of one chord. See `celeriac.model.ports.ChordStore`."""
@@ -193,10 +198,6 @@ class WorkflowTask(ChordCounter, Protocol):
 
     def takes_errors(self, errback: Leaf) -> bool:
         """Return True if this error callback is called in place, with request, exception and traceback."""
-        ...
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the body as a plain function."""
         ...
 
     def follow_ups(
@@ -218,32 +219,6 @@ class WorkflowTask(ChordCounter, Protocol):
         Raises:
             ImproperlyConfigured: No blob store is configured.
         """
-        ...
-
-    def add_trail(self, result: _Result) -> _Result:
-        """Record a result, or its `as_tuple` form, as a child of the current run."""
-        ...
-
-
-class Runnable(WorkflowTask, Protocol):
-    """A registered task, as `celeriac.core.execute` runs it.
-
-    The hooks are user code. An exception in `before_start` fails the task. Exceptions in the other hooks do not change
-    its outcome.
-    """
-
-    name: str
-    throws: tuple[type[BaseException], ...]
-    resultrepr_maxsize: int
-    durable: bool
-    atomic: bool
-    rate_limit: str | float | None
-    debounce: Any
-    preload_function: Callable[[], object] | None
-
-    @property
-    def run(self) -> Callable[..., Any]:
-        """The task's function, with its decorators."""
         ...
 
     @property
@@ -316,6 +291,35 @@ class Runnable(WorkflowTask, Protocol):
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body with automatic retries applied. A coroutine is returned without being awaited."""
+        ...
+
+
+class Runnable(Protocol):
+    """A registered task, as `celeriac.core.execute` runs it.
+
+    The hooks are user code. An exception in `before_start` fails the task. Exceptions in the other hooks do not change
+    its outcome.
+    """
+
+    name: str
+    throws: tuple[type[BaseException], ...]
+    resultrepr_maxsize: int
+    rate_limit: str | float | None
+
+    @property
+    def _celeriac(self) -> RunnableInternals: ...
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the body as a plain function."""
+        ...
+
+    def add_trail(self, result: _Result) -> _Result:
+        """Record a result, or its `as_tuple` form, as a child of the current run."""
+        ...
+
+    @property
+    def run(self) -> Callable[..., Any]:
+        """The task's function, with its decorators."""
         ...
 
     def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 class MissingAttributeHints:
     """A mixin that names the alternative in the `AttributeError` for a missing attribute."""
 
-    instead: ClassVar[Mapping[str, str]] = {}
+    _alternatives: ClassVar[Mapping[str, str]] = {}
     """The hint for each missing attribute name."""
 
     if not TYPE_CHECKING:  # type checkers should still report missing attributes
@@ -18,6 +18,6 @@ class MissingAttributeHints:
             if hasattr(type(self), name):  # the attribute exists and raised AttributeError itself: raise that error
                 return object.__getattribute__(self, name)
             message = f"{type(self).__name__!r} object has no attribute {name!r}"
-            if name in self.instead:
-                message += f": {self.instead[name]}"
+            if name in self._alternatives:
+                message += f": {self._alternatives[name]}"
             raise AttributeError(message, name=name, obj=self)

@@ -109,7 +109,9 @@ class ActivityOperations:
         """
         waiting = {depth.queue: depth.ready + depth.blocked for depth in depths}
         with self._lock:
-            writer = self._writer or HistoryWriter(self._connections.app.state_store.backend("the task history"))
+            writer = self._writer or HistoryWriter(
+                self._connections.app._celeriac.state_store.backend("the task history")
+            )
             self._writer = writer
             writer.add_activity(time.time(), Activity(waiting=waiting))
             self._has_unwritten = not any(waiting.values()) and time.monotonic() < self._flush_at

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack, closing
 
-from celeriac.beat.store import BeatApp
+from celeriac.client.protocols import AppLike
 from celeriac.control.worker_registry import RENEW_S, WorkerRegistry
 from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.ports.transfer import Inventory, Role
@@ -18,7 +18,7 @@ _LATE_S = 2.0
 class StoreClearing:
     """The stores of an app that can be emptied. They are open until `stack` is closed."""
 
-    def __init__(self, app: BeatApp, stack: ExitStack) -> None:
+    def __init__(self, app: AppLike, stack: ExitStack) -> None:
         self._app = app
         stores = app_stores(app)
         self._stores: dict[Role, Broker | Backend] = {

@@ -74,22 +74,26 @@ class Connections:
     def _expected_queues(self) -> set[str]:
         """Return the queues of the app, and those that its workers consume or have consumed."""
         with suppress(Exception):  # queues can be listed although a task module cannot be imported
-            self.app.load_tasks()
+            self.app._celeriac.load_tasks()
         names = self.configured_queues()
         with suppress(ImproperlyConfigured, BackendError):  # or although there is no list of workers
-            records = WorkerRegistry(self.app.state_store.open("the list of workers")).read()
+            records = WorkerRegistry(self.app._celeriac.state_store.open("the list of workers")).read()
             names.update(queue for each in records for queue in each.queues)
         return names
 
     def queue_name(self, queue: str) -> str:
         """Return the name of a queue that is given by name or alias."""
-        return self.app.router().name_of(queue)
+        return self.app._celeriac.router().name_of(queue)
 
     def configured_queues(self) -> set[str]:
         """Return the queues in the settings, and those to which the app's tasks are routed."""
-        router = self.app.router()
+        router = self.app._celeriac.router()
         tasks = [task for name, task in list(self.app.tasks.items()) if not name.startswith(_BUILT_IN)]
-        return {*router.queues, *router.routed_queues(), *filter(None, (task.usual_queue() for task in tasks))}
+        return {
+            *router.queues,
+            *router.routed_queues(),
+            *filter(None, (task._celeriac.usual_queue() for task in tasks)),
+        }
 
     def counts(self, depths: Sequence[Depth]) -> Sequence[QueueCounts]:
         """Return the counts of queues, given those of the broker."""
@@ -99,7 +103,7 @@ class Connections:
     def _has_state_store(self) -> bool:
         try:
             with suppress(BackendError):  # it exists, and the counter does without it
-                self.app.state_store.open("the counts of queues")
+                self.app._celeriac.state_store.open("the counts of queues")
         except ImproperlyConfigured:
             return False
         return True
@@ -125,8 +129,10 @@ class Connections:
                 found.setdefault(
                     facts.store_id, NamedStore("result store", lambda: self.results().backend(), is_needed=False)
                 )
-            store_id = self.app.make_state_store("warnings").facts.store_id
-            state = NamedStore("state store", lambda: self.app.state_store.backend("warnings"), is_needed=True)
+            store_id = self.app._celeriac.make_state_store("warnings").facts.store_id
+            state = NamedStore(
+                "state store", lambda: self.app._celeriac.state_store.backend("warnings"), is_needed=True
+            )
             found[store_id] = found.get(store_id, state)._replace(is_needed=True)
         return list(found.values())
 
@@ -172,7 +178,7 @@ class Connections:
 
     def results(self) -> ResultConsumer:
         """Return the consumer of results. Some stores unpickle while they read, so it may not be the app's own."""
-        own = self.app.result_consumer
+        own = self.app._celeriac.result_consumer
         if self._allow_pickle:
             return own
         facts = own.facts()
@@ -194,7 +200,7 @@ class Connections:
     def decode(self, record: Record) -> ResultMeta:
         """Decode a result record. Raises DecodeError or SecurityError."""
         if self._allow_pickle:
-            return self.app.decode_result(record)
+            return self.app._celeriac.decode_result(record)
         if record.content_type == BLOB:
             record = self.app.conf.derived(make_blobs).restore_record(record)
         return decode_record(record, result_formats(self.app.conf).accepted - RUNS_CODE)
@@ -222,12 +228,12 @@ class Connections:
 
     def history(self) -> TaskHistory:
         """Return the task history."""
-        return TaskHistory(self.app.state_store.backend, self.app.load_tasks)
+        return TaskHistory(self.app._celeriac.state_store.backend, self.app._celeriac.load_tasks)
 
     def search(self, text: str | None) -> Search:
         """Return search words that know the parameters of the app's tasks. Raises InvalidArgument."""
         hides = partial(hidden_of, self.app) if hides_any(self.app) else None
-        return Search(text, self.app.load_tasks, hidden_of=hides)
+        return Search(text, self.app._celeriac.load_tasks, hidden_of=hides)
 
     def has_history(self) -> bool:
         """Return whether the task history has any run."""

@@ -100,7 +100,7 @@ class DurableOperations:
                 raise InvalidArgument(field, "it is empty; leave it out to list all tasks")
         wanted = listing_limit(limit)
         after = _key_in(cursor)
-        now = self._connections.app.times.wall()
+        now = self._connections.app._celeriac.times.wall()
         tasks = list[DurableTask]()
         journals = self._journals(after, task, with_running=awaits is None)
         for examined, (key, stored) in enumerate(journals):

@@ -45,7 +45,7 @@ class DurableMessages:
     """Some messages, and the journals of the durable tasks among them. Raises BackendUnavailable."""
 
     def __init__(self, app: AppLike, messages: Sequence[Message]) -> None:
-        self._now = app.times.wall()
+        self._now = app._celeriac.times.wall()
         self._messages = [message for message in messages if is_durable(message)]
         self._journals: dict[str, list[StoredJournal]] = {}
         ids = [*{message.id for message in self._messages}]
@@ -112,7 +112,7 @@ def may_have_waiting_tasks(app: AppLike) -> bool:
     try:
         return bool(scan_index(app, limit=1))
     except (CeleriacError, NotImplementedError):  # there is no index to ask
-        return any(task.policy.is_durable for task in app.load_tasks().values())
+        return any(task._celeriac.policy.is_durable for task in app._celeriac.load_tasks().values())
 
 
 def stop_task(stored: StoredJournal) -> None:

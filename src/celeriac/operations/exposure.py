@@ -69,11 +69,11 @@ class Exposure:
         """Keep the name of a call whose id has no checksum, for about as long as its result."""
         keep_s = (self._app.conf.seconds("result_expires") or _RESULTS_KEPT_S) + _MARGIN_S
         with suppress(BackendError, ImproperlyConfigured):  # the task was sent, and `name_of` may still find it
-            self._app.state_store.open("the gateway").set(_KEY + task_id, task.encode(), keep_s)
+            self._app._celeriac.state_store.open("the gateway").set(_KEY + task_id, task.encode(), keep_s)
 
     def _recall(self, task_id: str) -> str | None:
         try:
-            (task,) = self._app.state_store.open("the gateway").get_many([_KEY + task_id])
+            (task,) = self._app._celeriac.state_store.open("the gateway").get_many([_KEY + task_id])
         except ImproperlyConfigured:  # the state store is optional
             return None
         return None if task is None else task.decode(errors="replace")

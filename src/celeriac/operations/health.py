@@ -10,12 +10,11 @@ from datetime import datetime, timezone
 from functools import cache
 from heapq import nlargest
 from statistics import median
-from typing import Literal, NamedTuple, cast
+from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
 from celeriac.beat import EntryInfo, Schedules
-from celeriac.beat.store import BeatApp
 from celeriac.control.counts import QueueCounts
 from celeriac.control.worker_registry import LOST_S, WorkerRecord, mixed_queues
 from celeriac.core.recent_runs import RECENT_S, RunCounts, runs_since
@@ -141,7 +140,7 @@ class HealthOperations:
 
     def of_schedules(self, entries: Sequence[EntryInfo] | None = None) -> Sequence[HealthWarning]:
         """Return the warnings about schedules. `entries` is the result of `app.schedules.list`, if it is at hand."""
-        schedules = Schedules(cast("BeatApp", self._connections.app))
+        schedules = Schedules(self._connections.app)
         has_scheduler = schedules.has_scheduler()
         if has_scheduler is None:
             return []

@@ -84,10 +84,10 @@ class KeyedCall:
 
     def options(self) -> dict[str, Any]:
         """Return the further options of `apply_async`."""
-        if self._task.policy.unique is not None:  # a given id would turn `unique_for` off
+        if self._task._celeriac.policy.unique is not None:  # a given id would turn `unique_for` off
             return {}
         mark = msgspec.structs.asdict(TickMark(self.task_id, new_id(), int(self._ttl_s) + 1))
-        own = self._task.resolved().send.options.get("headers") or {}
+        own = self._task._celeriac.resolved().send.options.get("headers") or {}
         return {"task_id": self.task_id, "headers": {**own, TICK_HEADER: mark}}
 
     def end(self, sent_id: str | None, *, is_refused: bool) -> None:
@@ -111,7 +111,7 @@ class KeyedCall:
             self._store().compare_and_set(*self._lock, None, None)
 
     def _store(self) -> AtomicKvStore:
-        return self._task.app.state_store.open("an idempotency key")
+        return self._task.app._celeriac.state_store.open("an idempotency key")
 
     def _read(self, store: AtomicKvStore) -> Literal["sent", "other_call"] | None:
         (value,) = store.get_many([self._name])

@@ -43,8 +43,8 @@ class LaneSelection:
         self.uncovered: list[str] = []
         """The tasks that have limits by the key, but whose calls wait in lanes by other parameters."""
         fair_lanes = [name for name in self._names if name.startswith(FAIR)]
-        for task in connections.app.load_tasks().values():
-            self._add_lanes_of_limits(task.policy, key, fair_lanes)
+        for task in connections.app._celeriac.load_tasks().values():
+            self._add_lanes_of_limits(task._celeriac.policy, key, fair_lanes)
         self._kinds = {_kind_of(name) for name in self._names}
         self._endings = tuple(lane_within("", name) for name in fair_lanes)
 

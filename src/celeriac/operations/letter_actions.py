@@ -205,10 +205,10 @@ class RetryLetters(LetterAction):
 
     def _may_be_superseded(self, letter: DeadLetter) -> bool:
         app = self._connections.app
-        if app.times.wall() - letter.buried_at < REPEAT_KEEP_S:
+        if app._celeriac.times.wall() - letter.buried_at < REPEAT_KEEP_S:
             return False
-        task = app.load_tasks().get(letter.message.task)
-        return task is not None and task.policy.debounce is not None
+        task = app._celeriac.load_tasks().get(letter.message.task)
+        return task is not None and task._celeriac.policy.debounce is not None
 
     def _called_by(self, letters: Sequence[DeadLetter]) -> list[DeadLetter]:
         """Return the letters that have failed the calls of these durable tasks, the innermost first."""
@@ -270,7 +270,7 @@ class RetryLetters(LetterAction):
             mark = read_tick_headers(letter.message.headers).mark
             if mark is not None and mark.overlap_key:
                 with suppress(ImproperlyConfigured):  # without a state store no run is skipped
-                    store = self._connections.app.state_store.open("periodic tasks")
+                    store = self._connections.app._celeriac.state_store.open("periodic tasks")
                     store.set(mark.started_key, mark.copy.encode(), mark.keep_s)
 
 
@@ -310,7 +310,7 @@ def _ids_of(letters: Sequence[DeadLetter]) -> list[str]:
 
 def _state_store(connections: Connections) -> AtomicKvStore | None:
     try:
-        return connections.app.state_store.open("retries")
+        return connections.app._celeriac.state_store.open("retries")
     except BackendUnavailable:
         raise
     except ImproperlyConfigured:

@@ -136,13 +136,13 @@ class LimitOperations:
         return self._table().change_override(name, found.digest, lambda _known: None)
 
     def _table(self) -> LimitTable:
-        return LimitTable(self._app.state_store.open("a cluster-wide limit"))
+        return LimitTable(self._app._celeriac.state_store.open("a cluster-wide limit"))
 
     def _all_declared(self) -> dict[str, _Declared]:
         limits: dict[str, SharedLimit] = {}
         tasks: defaultdict[str, list[str]] = defaultdict(list)
-        for name, task in sorted(self._app.load_tasks().items()):
-            for limit in () if task.policy.limits is None else task.policy.limits.shared:
+        for name, task in sorted(self._app._celeriac.load_tasks().items()):
+            for limit in () if task._celeriac.policy.limits is None else task._celeriac.policy.limits.shared:
                 if limit.hides_key or limit.name not in limits:
                     limits[limit.name] = limit
                 tasks[limit.name].append(name)
@@ -210,7 +210,7 @@ class LimitOperations:
         return sorted(shown, key=lambda use: (-(use.running or 0), -use.starts_last_minute, use.key or ""))
 
     def _use(self, bucket: StoredBucket, text: str) -> LimitUse:
-        now = self._app.times.wall()
+        now = self._app._celeriac.times.wall()
         limit = bucket.limit
         return LimitUse(
             key=text or None,

@@ -90,12 +90,12 @@ def _is_expired(connections: Connections, failed_at: float | None) -> bool:
 
 def _why_left_out(connections: Connections, name: str | None, error: object) -> str:
     """Explain a recent failure that is not kept. Without the name of its task, all tasks are considered."""
-    tasks = connections.app.load_tasks()
+    tasks = connections.app._celeriac.load_tasks()
     known = tasks.get(name or "")
     for each in tasks.values() if known is None else [known]:
         if isinstance(error, each.throws):
             return f"it raised {type(error).__name__}, which is not kept because it is in `throws` of {each.name}"
-    if not (connections.app.conf["task_keep_failures"] if known is None else known.policy.keep_failures):
+    if not (connections.app.conf["task_keep_failures"] if known is None else known._celeriac.policy.keep_failures):
         return "it has failed, but its failures are not kept (task_keep_failures, keep_failures)"
     return (
         "it has failed but is not kept: the failure was deleted, dropped for lack of room or not kept by its worker, "

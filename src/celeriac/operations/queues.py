@@ -489,7 +489,7 @@ class QueueOperations:
         if not to.strip() or to == queue:
             raise InvalidArgument("to", f"expected the name of a queue other than {queue!r}")
         try:
-            is_used = self._connections.backlog().fronts(to) or to in self._connections.app.router().queues
+            is_used = self._connections.backlog().fronts(to) or to in self._connections.app._celeriac.router().queues
         except BrokerRejected as exc:
             raise InvalidArgument("to", str(exc)) from exc
         warning = "" if is_used else f"queue {to!r} is not in the settings. Make sure that a worker consumes it."
@@ -585,7 +585,7 @@ class QueueOperations:
 
     def paused_tasks(self) -> Sequence[str]:
         """List the names of the paused tasks. The list is empty while no state store answers."""
-        return sorted(known_pauses(self._connections.app.state_store.open))
+        return sorted(known_pauses(self._connections.app._celeriac.state_store.open))
 
     def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
         """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
@@ -597,8 +597,8 @@ class QueueOperations:
     def _set_task_paused(self, task: str, *, is_paused: bool) -> None:
         app = self._connections.app
         broker = self._connections.broker()
-        table = LimitTable(app.state_store.open("pausing a task"))
-        known = {*app.load_tasks(), *table.paused_tasks()}
+        table = LimitTable(app._celeriac.state_store.open("pausing a task"))
+        known = {*app._celeriac.load_tasks(), *table.paused_tasks()}
         if task not in known:
             answers, _ = ask_workers(app, broker, "registered", {}, REPLY_TIMEOUT_S)
             known.update(str(entry).partition(" [")[0] for answer in answers.values() for entry in answer)
@@ -659,7 +659,7 @@ class QueueOperations:
         entities = make_entities(app.conf)
         return [
             QueueBinding(name, exchange.name, key)
-            for name in sorted({*entities.names(), *app.router().queues})
+            for name in sorted({*entities.names(), *app._celeriac.router().queues})
             for exchange, key, _ in entities.queue(name).all_bindings
         ]
 

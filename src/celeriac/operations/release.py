@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Literal, NamedTuple, cast
+from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
 from celeriac.beat import Schedules
-from celeriac.beat.store import BeatApp
 from celeriac.client.blobs import make_blobs
 from celeriac.client.journals.index import scan_index, unfinished_journals
 from celeriac.client.journals.store import StoredJournal
@@ -138,9 +137,9 @@ class _Check:
     def __init__(self, connections: Connections) -> None:
         self._app = connections.app
         self._accept = connections.message_formats()
-        self._tasks = self._app.load_tasks()
+        self._tasks = self._app._celeriac.load_tasks()
         own = [task for name, task in self._tasks.items() if not name.startswith(_BUILT_IN)]
-        self._queues = {task.usual_queue() for task in own}
+        self._queues = {task._celeriac.usual_queue() for task in own}
         self._packages = {task.name.partition(".")[0] for task in own}
         self._steps: set[object] = set()
         """The ids of later steps that were counted. Every member of a chord carries its body."""
@@ -157,7 +156,7 @@ class _Check:
                 self._add(message.task, problem, state, message.id)
 
     def add_schedules(self) -> None:
-        for info in Schedules(cast("BeatApp", self._app)).list():
+        for info in Schedules(self._app).list():
             entry = info.entry
             if entry is None:
                 self._add(str(info.name), _Problem(str(info.error)), "scheduled", str(info.name))
@@ -196,7 +195,7 @@ class _Check:
         return problem
 
     def _queue_of(self, call: Leaf) -> str | None:
-        router = self._app.router()
+        router = self._app._celeriac.router()
         with suppress(CeleriacError, TypeError, ValueError):  # `doctor` reports invalid routes separately
             if call.options.get("queue") or router.is_static:
                 return str(call.options.get("queue") or router.queue_of(router.route(call.task)))
@@ -213,9 +212,11 @@ def _problem_of_arguments(task: TaskLike, call: Leaf, *, builds_models: bool) ->
     try:
         ArgumentCheck(function, task.name, skip_first=hasattr(task.run, "__func__"))(call.args, call.kwargs)
     except TypeError as error:
-        doubt = "a decorator, a hook or __call__ may change the arguments" if task.may_change_arguments else ""
+        doubt = (
+            "a decorator, a hook or __call__ may change the arguments" if task._celeriac.may_change_arguments else ""
+        )
         return _Problem(str(error), doubt)
-    models = task.models()
+    models = task._celeriac.models()
     if models is not None and builds_models and all(argument is not _RESULT for argument in call.args):
         try:
             models.load_arguments(call.args, call.kwargs)
@@ -252,5 +253,7 @@ def _after_result(node: Node) -> Node:
 
 def _after_failure(errback: Node, tasks: Mapping[str, TaskLike]) -> Node:
     """An error callback gets the request, the error and the traceback, or else the failed task's id."""
-    takes_errors = isinstance(errback, Leaf) and errback.task in tasks and tasks[errback.task].takes_errors(errback)
+    takes_errors = (
+        isinstance(errback, Leaf) and errback.task in tasks and tasks[errback.task]._celeriac.takes_errors(errback)
+    )
     return apply_partial(errback, (_RESULT, _RESULT, _RESULT) if takes_errors else (_RESULT,))

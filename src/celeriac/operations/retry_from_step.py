@@ -93,8 +93,8 @@ class RetryFromStep(RetryLetters):
         found = self._tasks.describe(self._task_id)
         if found.why.kind == "not_found":
             return NotFound("task_id", f"task {self._task_id} is not known: {found.why.text}")
-        task = self._connections.app.load_tasks().get(found.name or "")
-        if task is not None and not task.policy.is_durable:
+        task = self._connections.app._celeriac.load_tasks().get(found.name or "")
+        if task is not None and not task._celeriac.policy.is_durable:
             text = f"{found.name} is not a durable task, so it has no steps; retry it without naming one"
         else:
             text = f"task {self._task_id} has no steps: it is not durable, has not begun, or its journal has expired"

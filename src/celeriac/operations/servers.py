@@ -6,11 +6,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import cast
 
 from msgspec import Struct
 
-from celeriac.beat.store import BeatApp
 from celeriac.control.messages import CONTROL_NAME, control_topic
 from celeriac.control.move_marks import refuse_marked
 from celeriac.core.options import ADDRESS
@@ -45,7 +43,7 @@ class ServerOperations:
 
     def backend_facts(self) -> BackendFacts | None:
         """Return what the result store can do, or None if results are disabled. Does not connect."""
-        return self._connections.app.result_consumer.facts()
+        return self._connections.app._celeriac.result_consumer.facts()
 
     def keeps_failures(self) -> bool:
         """Return whether the broker can keep failed tasks for a retry. Does not connect."""
@@ -84,7 +82,7 @@ class ServerOperations:
 
     def check_backend(self) -> Sequence[str]:
         """Like `check_broker`, for the result store."""
-        backend = self._connections.app.make_backend()
+        backend = self._connections.app._celeriac.make_backend()
         if backend is None:
             return ()
         with closing(backend):
@@ -103,7 +101,7 @@ class ServerOperations:
             None unless the broker is RabbitMQ, Kafka or SQS.
         """
         app = self._connections.app
-        app.load_tasks()
+        app._celeriac.load_tasks()
         addresses = list(self._addresses())
         routed = {address.queue for address in addresses if not address.exchange}
         topic = control_topic(app.conf["control_exchange"] or CONTROL_NAME)
@@ -122,10 +120,10 @@ class ServerOperations:
     def _addresses(self) -> Iterator[Destination]:
         """Yield the default destination, and those in routes, tasks and periodic tasks."""
         app = self._connections.app
-        router = app.router()
+        router = app._celeriac.router()
         yield from router.routed_addresses()
         of_tasks = [{key: getattr(task, key, None) for key in ADDRESS} for task in app.tasks.values()]
-        entries = cast("BeatApp", app).load_schedule().values()
+        entries = app._celeriac.load_schedule().values()
         of_entries = [entry.get("options") or {} for entry in entries if isinstance(entry, Mapping)]
         for options in ({}, *of_tasks, *of_entries):
             with suppress(QueueNotFound, NotImplementedError):  # a call reports it
@@ -152,10 +150,10 @@ class ServerOperations:
         app = self._connections.app
         broker = self._connections.make_broker()
         yield broker
-        if (backend := app.make_backend()) is not None:
+        if (backend := app._celeriac.make_backend()) is not None:
             yield backend
         with suppress(ImproperlyConfigured):  # an app need not have one
-            state = app.make_state_store("schema")
+            state = app._celeriac.make_state_store("schema")
             yield state
             if broker.needs_state and state.make_broker is not None:
                 yield state.make_broker()  # it keeps the failures

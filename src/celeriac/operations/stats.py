@@ -162,7 +162,7 @@ class StatsOperations:
         return [each for each in found if each is not None]
 
     def _read(self, period: Period, starts: Sequence[int], task: str | None = None) -> Iterable[SummaryTable]:
-        store = self._connections.app.state_store.open("reading task statistics")
+        store = self._connections.app._celeriac.state_store.open("reading task statistics")
         return read_tables(store, _PERIODS[period][0], starts, task)
 
     def _sum(self, period: Period, task: str | None = None) -> SummaryTable:

@@ -319,7 +319,7 @@ class TaskOperations:
                 return False
             if found.why.kind == "not_found" and self._connections.broker().facts.admin_sees_all:
                 raise NotFound("task_id", f"task {task_id} is not known: {found.why.text}")
-            if (task := app.tasks.get(found.name or "")) is not None and not task.policy.is_durable:
+            if (task := app.tasks.get(found.name or "")) is not None and not task._celeriac.policy.is_durable:
                 raise InvalidArgument("task_id", f"{found.name} is not a durable task, so it cannot receive events")
         try:
             return notify(app, Recipient(task_id), name, value, key=key)
@@ -381,7 +381,7 @@ class TaskOperations:
         answers = list[object]()
 
         def send(request: Request) -> None:
-            bus = app.producer.broker().bus
+            bus = app._celeriac.producer.broker().bus
             assert bus is not None
             channel = make_control_channel(app, bus)
             if accept := frozenset(channel.accept) - RUNS_CODE:  # pickled answers are not read
@@ -427,7 +427,9 @@ class TaskOperations:
         if cut_off := next(filter(is_cut_off, ids), None):
             text = "The id %s looks cut off: a task id usually has 36 characters. Only this exact id is revoked."
             log.warning(text, cut_off, extra={"action": "revoked_id_truncated"})
-        broker = (producer or app.producer).broker()  # senders revoke too, and need no second connection for it
+        broker = (
+            producer or app._celeriac.producer
+        ).broker()  # senders revoke too, and need no second connection for it
         if broker.admin is None:
             raise NotImplementedError(f"the {broker.facts.name} broker cannot store cancellations")
         if not broker.facts.cancels and broker.bus is None:

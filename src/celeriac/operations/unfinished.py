@@ -95,7 +95,7 @@ def _update(app: AppLike, change: Callable[[_Actions], object]) -> None:
 
 def _store(app: AppLike) -> AtomicKvStore | None:
     try:
-        return app.state_store.open("unfinished actions")
+        return app._celeriac.state_store.open("unfinished actions")
     except ImproperlyConfigured:  # there is no state store
         return None
 

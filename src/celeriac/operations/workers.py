@@ -212,7 +212,7 @@ class WorkerOperations:
             raise InvalidArgument(command, str(answer["error"]))
 
     def _registry(self) -> WorkerRegistry:
-        return WorkerRegistry(self._connections.app.state_store.open("the list of workers"))
+        return WorkerRegistry(self._connections.app._celeriac.state_store.open("the list of workers"))
 
     def _ask(self, command: str, arguments: dict[str, Any], timeout_s: float | None) -> dict[str, Any]:
         timeout_s = REPLY_TIMEOUT_S if timeout_s is None else timeout_s

@@ -315,17 +315,17 @@ class AsyncResult(ResultBase, Generic[R_co]):
             if self._final is not None:
                 return self._final
         if is_plain_wait and self._sent:  # its result is unlikely to exist yet, so a first read would be wasted
-            record = app.result_consumer.wait(self.id, timeout_s, None, on_interval, interval_s)
+            record = app._celeriac.result_consumer.wait(self.id, timeout_s, None, on_interval, interval_s)
         else:
-            record = None if followed else app.result_consumer.read(self.id, timeout_s)
+            record = None if followed else app._celeriac.result_consumer.read(self.id, timeout_s)
             if record is None or record.state not in states.READY_STATES:
                 record = wait_for_end(app, self.id, followed, timeout_s, on_message, on_interval, interval_s)
             elif on_message is not None:
-                on_message(as_dict(app.decode_result(record)))
+                on_message(as_dict(app._celeriac.decode_result(record)))
         if record is None:
-            last = app.result_consumer.read(self.id, 0)
+            last = app._celeriac.result_consumer.read(self.id, 0)
             raise self._timeout_error(timeout_s, states.PENDING if last is None else last.state)
-        return app.decode_result(record)
+        return app._celeriac.decode_result(record)
 
     def _followed(self, follows: bool) -> list[str]:
         """Return the ids of the earlier workflow steps whose failure also ends a wait."""
@@ -348,7 +348,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
         record, seen = await await_end(app, self.id, followed, timeout_s, on_message)
         if record is None:
             raise self._timeout_error(timeout_s, seen)
-        return app.decode_result(record)
+        return app._celeriac.decode_result(record)
 
     def _timeout_error(self, timeout_s: float | None, state: str) -> TimeoutError:
         shown = f"{self._name}[{self.id}]" if self._name else self.id
@@ -391,7 +391,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     def exists(self) -> bool:
         """Return True if the result backend has a record for this id."""
-        return self.app.result_consumer.read(self.id) is not None
+        return self.app._celeriac.result_consumer.read(self.id) is not None
 
     @property
     def date_done(self) -> datetime | None:
@@ -481,14 +481,14 @@ class AsyncResult(ResultBase, Generic[R_co]):
         target = self._durable_target()
         queue, _ = target.destination
         recipient = Recipient(target.id, target._name, queue)  # noqa: SLF001 - same class
-        with nullcontext() if transaction is None else self.app.batch(transaction):
+        with nullcontext() if transaction is None else self.app._celeriac.batch(transaction):
             return notify(self.app, recipient, name, value, key=key)
 
     @logged_unless_awaited
     async def anotify(self, name: str, value: Any = None, *, key: str | None = None, transaction: Any = None) -> bool:
         """Send an event like `notify`, without blocking the event loop."""
-        async with nullcontext() if transaction is None else self.app.batch(transaction):
-            return await self.app.producer.run_sync(lambda: self.notify(name, value, key=key))
+        async with nullcontext() if transaction is None else self.app._celeriac.batch(transaction):
+            return await self.app._celeriac.producer.run_sync(lambda: self.notify(name, value, key=key))
 
     def _durable_target(self) -> AsyncResult[Any]:
         """Return this result, or that of the only task before it in its workflow that may be durable."""
@@ -510,7 +510,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
     def _is_durable(self) -> bool | None:
         """Return whether the task is durable, or None if this process does not know it."""
         task = self.app.tasks.get(self._name or "")
-        return None if task is None else task.policy.is_durable
+        return None if task is None else task._celeriac.policy.is_durable
 
     # Forgetting and revoking
 
@@ -525,7 +525,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
         for result in lineage:
             result._final = None  # noqa: SLF001 - same class
         ids = [result.id for result in lineage]
-        self.app.result_consumer.backend().forget(ids)
+        self.app._celeriac.result_consumer.backend().forget(ids)
         forget_calls(self.app, ids)
 
     def revoke(
@@ -547,7 +547,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             wait: Ignored; accepted for compatibility with Celery.
             timeout: Ignored; accepted for compatibility with Celery.
         """
-        self.app.revoke(self.id, terminate=terminate, signal=signal, connection=connection)
+        self.app._celeriac.revoke(self.id, terminate=terminate, signal=signal, connection=connection)
 
     def revoke_by_stamped_headers(
         self,
@@ -708,8 +708,12 @@ class AsyncResult(ResultBase, Generic[R_co]):
     def _meta(self) -> ResultMeta:
         if self._final is not None:
             return self._final
-        record = self.app.result_consumer.read(self.id)
-        meta = ResultMeta(task_id=self.id, status=states.PENDING) if record is None else self.app.decode_result(record)
+        record = self.app._celeriac.result_consumer.read(self.id)
+        meta = (
+            ResultMeta(task_id=self.id, status=states.PENDING)
+            if record is None
+            else self.app._celeriac.decode_result(record)
+        )
         self.cache_if_successful(meta)
         return meta
 

@@ -44,9 +44,9 @@ async def await_end(
 
     If a task in `followed` fails first, its exception is raised.
     """
-    listener = app.result_consumer.listener
+    listener = app._celeriac.result_consumer.listener
     if timeout_s is not None and timeout_s <= 0:
-        record = await asyncio.to_thread(app.result_consumer.read, task_id)
+        record = await asyncio.to_thread(app._celeriac.result_consumer.read, task_id)
         state = states.PENDING if record is None else record.state
         return (record if state in states.READY_STATES else None), state
     if followed or on_message is not None:
@@ -90,7 +90,7 @@ async def _stream_records(
     loop = asyncio.get_running_loop()
     deadline = None if timeout_s is None else loop.time() + timeout_s
     left = set(ids)
-    arrivals = RecordStream(app.result_consumer.listener, left, follows)
+    arrivals = RecordStream(app._celeriac.result_consumer.listener, left, follows)
     try:
         if get_worker_run() is not None:
             records = await arrivals.next(_QUICK_WAIT_S)
@@ -147,7 +147,7 @@ async def await_states(
     async with aclosing(_stream_records(app, (task_id,), timeout_s, follows=True)) as arriving:
         async for records in arriving:
             for record in records:
-                meta = app.decode_result(record)
+                meta = app._celeriac.decode_result(record)
                 seen = meta.status
                 yield StateChange(seen, meta.result)
     if seen not in states.READY_STATES:

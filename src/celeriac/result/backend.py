@@ -45,7 +45,7 @@ def write_state(
     An exception in `meta` is stored in Celery's format. In an exception state, other data is wrapped in an Exception,
     because readers cannot decode anything else there.
     """
-    if not app.result_consumer.keeps_results():
+    if not app._celeriac.result_consumer.keeps_results():
         return
     run = get_current_run()
     if run is not None and run.context.id != task_id:
@@ -57,7 +57,7 @@ def write_state(
         record = encode_failure(head, meta, traceback, time.time(), state)
     else:
         record = encode_state(head, state, meta, time.time(), traceback)
-    backend = app.result_consumer.backend()
+    backend = app._celeriac.result_consumer.backend()
     if run is not None and run.started is not None:
         if run.started.is_followed or not _is_written(app, backend, run.started.record):
             # Use the same channel as STARTED, which preserves the order. A time limit must not interrupt the write.
@@ -88,7 +88,9 @@ def _is_written(app: AppLike, backend: Backend, started: Record) -> bool:
 
 def _same_result(app: AppLike, one: Record, other: Record) -> bool:
     try:
-        return one.state == other.state and bool(app.decode_result(one).result == app.decode_result(other).result)
+        return one.state == other.state and bool(
+            app._celeriac.decode_result(one).result == app._celeriac.decode_result(other).result
+        )
     except DecodeError:
         return False
 
@@ -135,7 +137,7 @@ class ResultStore(MissingAttributeHints):
     is unreachable. If results are disabled, writing does nothing and reading raises NotImplementedError.
     """
 
-    instead: ClassVar[Mapping[str, str]] = {
+    _alternatives: ClassVar[Mapping[str, str]] = {
         **dict.fromkeys(
             ("apply_chord", "on_chord_part_return", "set_chord_size", "add_to_chord", "on_task_call"),
             "workers count chord header tasks as they finish; send a chord(), and add tasks to it with task.add_to_chord()",
@@ -148,12 +150,14 @@ class ResultStore(MissingAttributeHints):
 
     def as_uri(self, include_password: bool = False) -> str:
         """Return the URL of the backend, with the password masked unless `include_password` is true."""
-        address = str(backend_url(self.app.conf)) if self.app.result_consumer.keeps_results() else "disabled://"
+        address = (
+            str(backend_url(self.app.conf)) if self.app._celeriac.result_consumer.keeps_results() else "disabled://"
+        )
         return address if include_password else mask_url(address)
 
     def ensure_chords_allowed(self) -> None:
         """Raise NotImplementedError, naming the setting to change, if the backend does not support chords."""
-        self.app.result_consumer.chord_store()
+        self.app._celeriac.result_consumer.chord_store()
 
     # reading
 
@@ -341,7 +345,7 @@ class ResultStore(MissingAttributeHints):
 
     def cleanup(self) -> None:
         """Delete expired results, if the store does not do so itself. Raises BackendUnavailable."""
-        results = self.app.result_consumer
+        results = self.app._celeriac.result_consumer
         if results.keeps_results():
             results.backend().cleanup()
 
@@ -367,7 +371,7 @@ STORE_CLASSES: dict[str, type[ResultStore]] = {}
 
 def store_class(app: AppLike) -> type[ResultStore]:
     """Return the class of an app's `backend`."""
-    if not app.result_consumer.keeps_results():
+    if not app._celeriac.result_consumer.keeps_results():
         return DisabledBackend
     return STORE_CLASSES.get(backend_row(backend_url(app.conf)).name, ResultStore) if STORE_CLASSES else ResultStore
 

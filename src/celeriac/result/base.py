@@ -143,7 +143,7 @@ class ResultBase(ResultHandle):
         leaves: list[Any] = [*self.leaves()]
         before = {one.id for leaf in leaves for one in leaf.leaves_before()}
         before.update(leaf.id for leaf in self.leaves_before())
-        if self.app.producer.is_unsent(before.union(leaf.id for leaf in leaves)):
+        if self.app._celeriac.producer.is_unsent(before.union(leaf.id for leaf in leaves)):
             raise RuntimeError(
                 f"{self} has not been sent: its batch is sent when the `with` block ends; call get() after the block"
             )

@@ -87,7 +87,7 @@ def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: Res
             return
         if record is not None:
             try:
-                metas[record.id] = app.decode_result(record)
+                metas[record.id] = app._celeriac.decode_result(record)
             except CeleriacError as exc:  # the record cannot be decoded, for example because of `result_accept_content`
                 error = exc
         if record is None or error is not None:
@@ -105,6 +105,6 @@ def call_when_ended(app: AppLike, leaves: Sequence[SingleResult], callbacks: Res
         callbacks.ended([metas[leaf.id] for leaf in leaves])
 
     if missing:
-        app.result_consumer.listener.add([ResultSubscription(task_id, loop, arrived) for task_id in missing])
+        app._celeriac.result_consumer.listener.add([ResultSubscription(task_id, loop, arrived) for task_id in missing])
     else:
         dispatch_calls([(loop, (end, ()))])

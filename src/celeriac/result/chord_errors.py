@@ -74,9 +74,13 @@ class HeaderWatch:
         _raise_own(failures)
         if missing:
             wait_s = _COMMIT_WAIT_S if timeout_s is None else min(timeout_s, _COMMIT_WAIT_S)
-            with closing(self._app.result_consumer.wait_many(missing, wait_s)) as arriving:
+            with closing(self._app._celeriac.result_consumer.wait_many(missing, wait_s)) as arriving:
                 for records in arriving:
-                    _raise_own(self._app.decode_result(one) for one in records if one.state in states.PROPAGATE_STATES)
+                    _raise_own(
+                        self._app._celeriac.decode_result(one)
+                        for one in records
+                        if one.state in states.PROPAGATE_STATES
+                    )
 
     async def aexplain(self, error: Exception, timeout_s: float | None) -> None:
         """Run `explain` without blocking the event loop."""
@@ -101,7 +105,7 @@ class HeaderWatch:
         unknown = [task_id for task_id, meta in known.items() if meta is None]
         records: dict[str, Record | None] = {}
         if unknown:
-            records.update(zip(unknown, self._app.result_consumer.read_many(unknown, timeout_s), strict=True))
+            records.update(zip(unknown, self._app._celeriac.result_consumer.read_many(unknown, timeout_s), strict=True))
         failures: list[ResultMeta] = []
         missing: list[str] = []
         for task_id, meta in known.items():
@@ -114,7 +118,7 @@ class HeaderWatch:
             elif record.state == states.SUCCESS:
                 self._succeeded.add(task_id)
             else:
-                failures.append(self._app.decode_result(record))
+                failures.append(self._app._celeriac.decode_result(record))
         return failures, missing
 
 

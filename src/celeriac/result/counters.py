@@ -26,13 +26,13 @@ def make_counter(
     def policies() -> Mapping[str, TaskPolicy]:
         with suppress(Exception):  # queues can be counted although a task module cannot be imported
             if imports_tasks:
-                app.load_tasks()
-        return {name: task.policy for name, task in list(app.tasks.items())}
+                app._celeriac.load_tasks()
+        return {name: task._celeriac.policy for name, task in list(app.tasks.items())}
 
     return QueueCounter(
         broker,
-        store=lambda: app.state_store.open("the counts of queues"),
+        store=lambda: app._celeriac.state_store.open("the counts of queues"),
         policies=policies,
         formats=lambda: formats(app),
-        clock=lambda: app.times.wall(),  # noqa: PLW0108 - a sandbox replaces the times
+        clock=lambda: app._celeriac.times.wall(),  # noqa: PLW0108 - a sandbox replaces the times
     )

@@ -244,7 +244,7 @@ class Diagnosis:
 def _is_in_transaction(app: AppLike) -> bool:
     """Return whether the broker has joined a transaction of the calling thread. A lookup's thread cannot tell."""
     try:
-        return app.producer.is_in_transaction()
+        return app._celeriac.producer.is_in_transaction()
     except CeleriacError:  # the lookup reports a misconfigured broker
         return False
 
@@ -257,7 +257,7 @@ def _is_unseen(reason: Reason) -> bool:
 def _explain(
     app: AppLike, ids: Collection[str], before: Collection[str], destination: tuple[str | None, float | None]
 ) -> Reason:
-    with closing(app.make_broker()) as broker:
+    with closing(app._celeriac.make_broker()) as broker:
         if broker.admin is None:
             return Reason("not_found", "")
         broker.open()
@@ -331,7 +331,7 @@ class Explainer:
     def _paused_tasks(self) -> frozenset[str]:
         from celeriac.control.limit_table import known_pauses  # few programs need it
 
-        return known_pauses(self._app.state_store.open)
+        return known_pauses(self._app._celeriac.state_store.open)
 
     def _explain_by_queues(self, queue: str | None) -> Reason:
         """Return what the queues that could not be searched suggest about a task whose message was not found."""
@@ -467,7 +467,7 @@ class Explainer:
     def _superseded_by(self, message: Message) -> str | None:
         """Return the id of the call that has replaced a debounced one. A task that is not imported may be debounced."""
         task = self._app.tasks.get(message.task)
-        if task is not None and task.policy.debounce is None:
+        if task is not None and task._celeriac.policy.debounce is None:
             return None
         return successor_of(self._app, message.id, has_run=bool(_retry_note(message)))
 
@@ -491,9 +491,9 @@ class Explainer:
 
     def _debounce_note(self, message: Message) -> str:
         task = self._app.tasks.get(message.task)
-        if task is None or task.policy.debounce is None:
+        if task is None or task._celeriac.policy.debounce is None:
             return ""
-        return f": it waits for its debounce time ({task.policy.debounce.wait_s:g} s), and a later call supersedes it"
+        return f": it waits for its debounce time ({task._celeriac.policy.debounce.wait_s:g} s), and a later call supersedes it"
 
     def _describe_ready(self, depth: Depth, message: Message, lane: Lane | None) -> Reason:
         if self._broker.backlog is not None:  # `_seek` has counted nothing
@@ -548,7 +548,7 @@ class Explainer:
     def _limit_of(self, message: Message) -> str:
         """Name the limits that hold up a message, of those that this app declares for its task, or return ""."""
         task = self._app.tasks.get(message.task)
-        limits = None if task is None else task.policy.limits
+        limits = None if task is None else task._celeriac.policy.limits
         if limits is None:
             return ""
         from celeriac.result.limit_reasons import describe_holding_limits  # few programs need it

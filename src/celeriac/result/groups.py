@@ -96,7 +96,7 @@ class GroupResult(ResultSet[R_co]):
         (record,) = _get_storing_backend(app, backend).read([f"{SAVED_GROUP}{id}"])
         if record is None:
             return None
-        return cast("GroupResult[Any]", rebuild_result(app.decode_result(record).result, app))
+        return cast("GroupResult[Any]", rebuild_result(app._celeriac.decode_result(record).result, app))
 
     def tuple_with_parent(self, before: tuple[Any, Any] | None) -> tuple[Any, Any]:
         """Return ``((id, parent), members)``."""
@@ -128,7 +128,7 @@ class GroupResult(ResultSet[R_co]):
 
 def _get_storing_backend(app: AppLike, backend: ResultStore | None) -> Backend:
     """Return the backend adapter. Raises NotImplementedError if it only delivers results and does not store them."""
-    adapter = (app if backend is None else backend.app).result_consumer.backend()
+    adapter = (app if backend is None else backend.app)._celeriac.result_consumer.backend()
     if adapter.facts.addressed:
         raise NotImplementedError(
             f"groups cannot be saved with result_backend={adapter.facts.name}://: it sends results to the process that sent "

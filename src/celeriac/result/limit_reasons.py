@@ -28,13 +28,13 @@ def describe_holding_limits(app: AppLike, message: Message, limits: TaskLimits, 
     shared = [(limit, keys.get(key_label(limit.by), NO_KEY)) for limit in limits.shared]
     with suppress(CeleriacError):  # the definitions are still worth naming
         if shared:
-            table = LimitTable(app.state_store.open("a cluster-wide limit"))
+            table = LimitTable(app._celeriac.state_store.open("a cluster-wide limit"))
             buckets = table.observe_buckets([(limit, key.digest) for limit, key in shared])
             shared = [(bucket.limit, key) for bucket, (_, key) in zip(buckets, shared, strict=True)]
             used_up = [
                 _describe(message.task, bucket.limit, key)
                 for bucket, (_, key) in zip(buckets, shared, strict=True)
-                if is_used_up(bucket.limit, bucket.record, app.times.wall())
+                if is_used_up(bucket.limit, bucket.record, app._celeriac.times.wall())
             ]
             if used_up:
                 return " and ".join(used_up)

@@ -60,7 +60,7 @@ def as_annotated(app: AppLike, name: str, value: Any) -> Any:
     The value is returned unchanged if the task is not registered in this process or the value does not fit.
     """
     task = app.tasks.get(name)
-    models = None if task is None else task.models()
+    models = None if task is None else task._celeriac.models()
     if models is None or models.result is None or is_pickle(serializer_named(app.conf["result_serializer"])):
         return value
     try:

@@ -141,7 +141,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         found: list[ResultMeta | Record | None] = [leaf.known() for leaf in leaves]
         missing = [index for index, meta in enumerate(found) if meta is None]
         if missing:
-            records = self.app.result_consumer.read_many([leaves[index].id for index in missing])
+            records = self.app._celeriac.result_consumer.read_many([leaves[index].id for index in missing])
             for index, record in zip(missing, records, strict=True):
                 found[index] = record
         return leaves, found
@@ -161,10 +161,12 @@ class ResultSet(ResultBase, Generic[R_co]):
             return
         app = members[0].app
         unread = [each for each in members if isinstance(each, AsyncResult) and each.app is app and not each.known()]
-        for member, record in zip(unread, app.result_consumer.read_many([each.id for each in unread]), strict=True):
+        for member, record in zip(
+            unread, app._celeriac.result_consumer.read_many([each.id for each in unread]), strict=True
+        ):
             if record is not None and record.state == states.SUCCESS:
                 with suppress(Exception):  # the member's own `get` raises this error
-                    member.cache_if_successful(app.decode_result(record))
+                    member.cache_if_successful(app._celeriac.decode_result(record))
 
     def _states(self) -> list[str]:
         """Return the current state of every task."""
@@ -203,7 +205,7 @@ class ResultSet(ResultBase, Generic[R_co]):
             if known is None:
                 meta = ResultMeta(task_id=leaf.id, status=states.PENDING)
             else:
-                meta = known if isinstance(known, ResultMeta) else app.decode_result(known)
+                meta = known if isinstance(known, ResultMeta) else app._celeriac.decode_result(known)
             leaf.deliver(meta, propagate, callback)
 
     maybe_reraise = maybe_throw
@@ -456,7 +458,9 @@ class ResultSet(ResultBase, Generic[R_co]):
         timeout: float | None = None,
     ) -> None:
         """Revoke all tasks in the set with a single request. The arguments are as for `AsyncResult.revoke`."""
-        self.app.revoke([leaf.id for leaf in self.leaves()], terminate=terminate, signal=signal, connection=connection)
+        self.app._celeriac.revoke(
+            [leaf.id for leaf in self.leaves()], terminate=terminate, signal=signal, connection=connection
+        )
 
     def as_list(self) -> list[str]:
         """Return the ids of all members and their parents."""

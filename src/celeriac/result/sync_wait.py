@@ -30,7 +30,7 @@ def make_record_callback(
         return None
     notify = on_message
     own = frozenset(ids)
-    return lambda record: notify(as_dict(app.decode_result(record))) if record.id in own else None
+    return lambda record: notify(as_dict(app._celeriac.decode_result(record))) if record.id in own else None
 
 
 def wait_for_end(
@@ -48,13 +48,15 @@ def wait_for_end(
     """
     notify = make_record_callback(app, on_message, (task_id,))
     if get_current_run() is not None:
-        record = app.result_consumer.read(task_id)
+        record = app._celeriac.result_consumer.read(task_id)
         if record is not None and record.state in states.READY_STATES:
             return record
     with waiting():
         if not followed:
-            return app.result_consumer.wait(task_id, timeout_s, notify, on_interval, interval_s)
-        for records in app.result_consumer.wait_many((task_id, *followed), timeout_s, notify, on_interval, interval_s):
+            return app._celeriac.result_consumer.wait(task_id, timeout_s, notify, on_interval, interval_s)
+        for records in app._celeriac.result_consumer.wait_many(
+            (task_id, *followed), timeout_s, notify, on_interval, interval_s
+        ):
             record = pick_record(app, task_id, records)
             if record is not None:
                 return record
@@ -68,7 +70,7 @@ def pick_record(app: AppLike, task_id: str, records: Sequence[Record]) -> Record
             return record
     for record in records:
         if record.state in states.PROPAGATE_STATES:
-            throw(app.decode_result(record))
+            throw(app._celeriac.decode_result(record))
     return None
 
 
@@ -97,14 +99,14 @@ def wait_for_ends(
     if in_task:
         ended = [
             one
-            for one in app.result_consumer.read_many(waited.ids)
+            for one in app._celeriac.result_consumer.read_many(waited.ids)
             if one is not None and one.state in states.READY_STATES
         ]
         yield from pick_results(app, missing, ended)
     if not missing:
         return
     wanted = (*missing, *waited.followed)
-    arriving = app.result_consumer.wait_many(
+    arriving = app._celeriac.result_consumer.wait_many(
         wanted, timeout_s, make_record_callback(app, on_message, waited.ids), on_interval, interval_s
     )
     with closing(arriving), waiting() if single_wait else nullcontext():
@@ -125,12 +127,12 @@ def pick_results(app: AppLike, missing: set[str], records: Sequence[Record]) -> 
     for record in records:
         if record.id in missing:
             missing.discard(record.id)
-            yield record.id, app.decode_result(record)
+            yield record.id, app._celeriac.decode_result(record)
         elif record.state in states.PROPAGATE_STATES:
             others.append(record)
     if missing:
         for record in others:
-            throw(app.decode_result(record))
+            throw(app._celeriac.decode_result(record))
 
 
 def make_timeout_error(

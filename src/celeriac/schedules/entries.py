@@ -87,7 +87,7 @@ def make_entry(name: str, fields: Mapping[str, Any], tasks: Mapping[str, TaskLik
         entry = _convert(name, fields, app)
         task = tasks.get(entry.task)
         if task is not None:
-            _prefixed("args and kwargs", task.check_call_arguments, entry.args, entry.kwargs)
+            _prefixed("args and kwargs", task._celeriac.check_call_arguments, entry.args, entry.kwargs)
     except (TypeError, ValueError, OverflowError) as exc:
         raise InvalidEntry(f"periodic task {name!r}: {exc}") from exc
     return entry

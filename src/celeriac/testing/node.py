@@ -293,7 +293,11 @@ class SandboxNode:
             now = self._clock.monotonic()
             child.limits = [_TimeLimit(now + limit_s, error) for limit_s, error in limits_of_batch(runs)]
             try:
-                return child.slot.run_coroutine(await_batch(task, task(items))) if task.runs_on_loop else task(items)
+                return (
+                    child.slot.run_coroutine(await_batch(task, task(items)))
+                    if task._celeriac.runs_on_loop
+                    else task(items)
+                )
             finally:
                 child.limits = []
 
@@ -427,7 +431,9 @@ class SandboxNode:
         child.slot.run_coroutine = self._resources.runner_class()
         self._children[number] = child
         if pool.startswith(BATCH_POOL):
-            child.batch = Batching(1, 0.0) if is_alone else self._tasks[pool.removeprefix(BATCH_POOL)].policy.batch
+            child.batch = (
+                Batching(1, 0.0) if is_alone else self._tasks[pool.removeprefix(BATCH_POOL)]._celeriac.policy.batch
+            )
         self._events.append(ev.ChildReady(number, self._state.pools[pool].policy.slots if child.batch else 1))
 
     def _recall(self, effect: fx.RecallJobs) -> None:

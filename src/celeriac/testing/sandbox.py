@@ -106,7 +106,7 @@ class Sandbox:
         propagate: Raise the exception of a task that has finally failed: from `drain` or `advance`, or else at the end
             of the block. Exceptions in the task's `throws`, and those of a result that was waited for, are left out.
         schedules: Whether `advance` sends the app's periodic tasks.
-        **worker: Worker options, as for `app.worker_config`.
+        **worker: Worker options, as for `app.Worker`.
     """
 
     def __init__(self, app: Celeriac, *, propagate: bool = False, schedules: bool = True, **worker: Any) -> None:
@@ -175,11 +175,11 @@ class Sandbox:
             # Changing a setting also clears the resolved options that were cached for the previous producer.
             undo.callback(self._restore_eager, app.conf.changes.get("task_always_eager"))
             for name, value in {**connections, **others}.items():
-                if name in vars(app):
-                    undo.callback(setattr, app, name, vars(app)[name])
+                if name in vars(app._celeriac):
+                    undo.callback(setattr, app._celeriac, name, vars(app._celeriac)[name])
                 else:
-                    undo.callback(delattr, app, name)
-                setattr(app, name, value)
+                    undo.callback(delattr, app._celeriac, name)
+                setattr(app._celeriac, name, value)
             for connection in connections.values():
                 undo.callback(connection.close)
             app.conf["task_always_eager"] = False
@@ -214,7 +214,7 @@ class Sandbox:
 
         return SandboxTransactions(
             url,
-            on_commit=lambda messages: app.producer.broker().publish(messages),
+            on_commit=lambda messages: app._celeriac.producer.broker().publish(messages),
             on_rollback=lambda messages: forget_calls(app, [message.id for message in messages]),
         )
 
@@ -232,7 +232,9 @@ class Sandbox:
                 from celeriac.testing.alchemy import UncommittedSends  # imported lazily: an optional dependency
 
                 assert self._undo is not None
-                self._uncommitted = UncommittedSends(lambda committed: app.producer.broker().publish(committed))
+                self._uncommitted = UncommittedSends(
+                    lambda committed: app._celeriac.producer.broker().publish(committed)
+                )
                 self._undo.enter_context(self._uncommitted.watching())
         self._uncommitted.add(transaction, messages)
 
@@ -530,7 +532,7 @@ class Sandbox:
         if self._scheduler is None:
             self._worker_node()  # raises if the sandbox is closed
             self._scheduler = StoreScheduler(self.app, lease_s=LEASE_S)
-        declared = self.app.load_schedule()
+        declared = self.app._celeriac.load_schedule()
         if declared != self._declared:
             self._declared = dict(declared)
             self._scheduler.merge_inplace(declared)
@@ -628,16 +630,16 @@ class Sandbox:
             raise RuntimeError("this sandbox is not open: use it as `with Sandbox(app) as sandbox:`")
         if self._node is None:
             app = self.app
-            tasks = app.load_tasks()
+            tasks = app._celeriac.load_tasks()
             options = {"hostname": "celery@sandbox", "pool": "prefork", "concurrency": 1, "prefetch_multiplier": 1}
-            config = app.worker_config(**{**options, **self._worker})
+            config = app._celeriac.worker_config(**{**options, **self._worker})
             config = replace(config, results=replace(config.results, is_disabled=False))  # the store is the sandbox's
             config = replace(config, policy=replace(config.policy, unfit_wait_s=0.0))  # there is no other worker
-            config = with_pools_of(config, (task.policy for task in tasks.values()))
+            config = with_pools_of(config, (task._celeriac.policy for task in tasks.values()))
             queues = config.queues if "queues" in self._worker else None
             broker = self._worker_broker()
             revive_known(broker, tasks)
-            backend = app.result_consumer.backend()
+            backend = app._celeriac.result_consumer.backend()
             assert isinstance(backend, SandboxBackend)
             resources = SandboxResources(
                 broker=broker,

@@ -51,11 +51,11 @@ def start_worker(
         concurrency: The number of tasks that run at once.
         pool: Tasks always run on threads, so any other than ``solo`` and ``threads`` causes a warning.
         loglevel: The level of the ``celeriac`` logger, unless the app has logging disabled.
-        logfile: Passed to `app.worker_config`.
+        logfile: Passed to `app.Worker`.
         perform_ping_check: Wait until the worker has run the ``celery.ping`` task.
         ping_task_timeout: Seconds to wait for the ping.
         shutdown_timeout: Seconds to wait for the worker to stop.
-        **worker: Further options, as for `app.worker_config`. `WorkController` is a subclass of ``app.Worker``, which
+        **worker: Further options, as for `app.Worker`. `WorkController` is a subclass of ``app.Worker``, which
             is created with these options. Its hooks for creation and readiness are called; its `start` is not.
 
     Raises:
@@ -69,14 +69,14 @@ def start_worker(
         worker.pop(name, None)
     worker.setdefault("grace_s", shutdown_timeout * _GRACE_PART)
     worker.setdefault("without_heartbeat", True)
-    worker.setdefault("hostname", app.producer.origin)
+    worker.setdefault("hostname", app._celeriac.producer.origin)
     with use_as_current(app), _logging(app, loglevel):
         test_worker_starting.send(app)
-        app.load_tasks()
+        app._celeriac.load_tasks()
         worker.update(pool="solo", logfile=logfile, startup_outage_max_s=0.0)
         own_class = worker.pop("WorkController", None)
         own = own_class and own_class(app=app, **worker)  # it sends the signals itself
-        config = own.config if own else app.worker_config(**worker)
+        config = own.config if own else app._celeriac.worker_config(**worker)
         embedded = EmbeddedWorker(own or WorkController(app, config.hostname), config, concurrency)
         if not own:
             worker_init.send(embedded)

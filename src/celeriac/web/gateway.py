@@ -84,7 +84,7 @@ def gateway_app(
 
 def exposed_tasks(app: Celeriac, expose: Iterable[str]) -> dict[str, Task[Any, Any]]:
     """Return the tasks that the names and patterns select, sorted by name. Raises ImproperlyConfigured."""
-    known = app.load_tasks()
+    known = app._celeriac.load_tasks()
     own = [name for name in known if not name.startswith(_BUILT_IN)]
     names: set[str] = set()
     for pattern in [expose] if isinstance(expose, str) else expose:
@@ -157,7 +157,7 @@ class _Gateway:
             with server_errors("encryption_digest_key"):
                 keyed = KeyedCall(task, body, self._caller(request), key, self._key_ttl_s)
             result = await send_once(task, keyed, send)
-        elif task.policy.compares_calls:  # a given id would turn `unique_for` and `debounce` off
+        elif task._celeriac.policy.compares_calls:  # a given id would turn `unique_for` and `debounce` off
             result = await send()
         else:
             result = await send(task_id=new_marked_id(name))
@@ -190,7 +190,7 @@ class _Gateway:
         body = await read_body(request, RevokeBody, self._body_bytes_max)
         await self._require_exposed(task_id)
         with server_errors("broker_url"):
-            tasks = self._app.operations.without_pickle.tasks
+            tasks = self._app._celeriac.operations.without_pickle.tasks
             await run_in_threadpool(tasks.revoke, task_id, terminate=body.terminate)
         return json_response({"id": task_id}, 202)
 
@@ -205,11 +205,11 @@ class _Gateway:
             )
 
     def _name_of(self, task_id: str) -> str | None:
-        return self._app.operations.without_pickle.tasks.name_of(task_id)
+        return self._app._celeriac.operations.without_pickle.tasks.name_of(task_id)
 
     async def _wait(self, task_id: str, wait_s: float) -> dict[str, Any]:
         with server_errors("result_backend"):
-            status = await self._app.operations.without_pickle.results.wait(task_id, wait_s)
+            status = await self._app._celeriac.operations.without_pickle.results.wait(task_id, wait_s)
         return await run_in_threadpool(status_to_dict, status, tracebacks=self._tracebacks)
 
 

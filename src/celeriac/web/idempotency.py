@@ -73,7 +73,7 @@ async def send_once(
     if state == "in_progress":
         raise RequestError(KEY_HEADER, "a request with this key is in progress; repeat this one in a moment", 409)
     if state == "sent":
-        return task.app.AsyncResult(call.task_id, ignored=task.policy.ignore_result)
+        return task.app.AsyncResult(call.task_id, ignored=task._celeriac.policy.ignore_result)
     try:
         result = await send(**call.options())
     except RequestError as error:

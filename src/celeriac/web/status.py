@@ -46,7 +46,7 @@ def read_status(app: Celeriac, task_id: str, *, tracebacks: bool = False) -> dic
     """
     check_id(task_id)
     with server_errors("result_backend"):
-        status = app.operations.without_pickle.results.status(task_id)
+        status = app._celeriac.operations.without_pickle.results.status(task_id)
     return status_to_dict(status, tracebacks=tracebacks)
 
 

@@ -207,30 +207,11 @@ class SettingsTable(Protocol):
         ...
 
 
-class WorkerApp(Protocol):
-    """The interface that a worker needs from the app."""
-
-    @property
-    def conf(self) -> SettingsTable:
-        """The app's settings."""
-        ...
-
-    @property
-    def clock(self) -> LogicalClock:
-        """The logical clock of this process."""
-        ...
-
-    @property
-    def steps(self) -> Mapping[str, Iterable[Any]]:
-        """The bootsteps of the ``worker`` and of its ``consumer``."""
-        ...
+class WorkerAppInternals(Protocol):
+    """The members of `app._celeriac` that a worker uses."""
 
     def router(self) -> Router:
         """Return the router, which knows the aliases of queues."""
-        ...
-
-    def bugreport(self) -> str:
-        """Return versions and settings as text, for the remote ``report`` command."""
         ...
 
     def load_tasks(self) -> Mapping[str, Runnable]:
@@ -261,6 +242,32 @@ class WorkerApp(Protocol):
         ...
 
 
+class WorkerApp(Protocol):
+    """The interface that a worker needs from the app."""
+
+    @property
+    def _celeriac(self) -> WorkerAppInternals: ...
+
+    @property
+    def conf(self) -> SettingsTable:
+        """The app's settings."""
+        ...
+
+    @property
+    def clock(self) -> LogicalClock:
+        """The logical clock of this process."""
+        ...
+
+    @property
+    def steps(self) -> Mapping[str, Iterable[Any]]:
+        """The bootsteps of the ``worker`` and of its ``consumer``."""
+        ...
+
+    def bugreport(self) -> str:
+        """Return versions and settings as text, for the remote ``report`` command."""
+        ...
+
+
 def hidden_in_worker(config: WorkerConfig, tasks: Mapping[str, Runnable], name: str) -> HiddenArguments | None:
     """Return what to hide of a task, also of one that the worker does not know."""
-    return tasks[name].policy.hidden if name in tasks else config.hidden
+    return tasks[name]._celeriac.policy.hidden if name in tasks else config.hidden

@@ -59,7 +59,7 @@ class LivePolicies(Mapping[str, TaskPolicy]):
     def __getitem__(self, name: str) -> TaskPolicy:
         if name not in self._tasks:
             raise KeyError(name)
-        return self._tasks[name].policy
+        return self._tasks[name]._celeriac.policy
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._tasks)
@@ -204,10 +204,10 @@ class EmbeddedWorker:
         self.app: WorkerApp = worker.app
         self.hostname = config.hostname
         pool = PoolPolicy("solo", children=concurrency, kills=False)
-        tasks = self.app.load_tasks()
+        tasks = self.app._celeriac.load_tasks()
         config = with_preloads(replace(config, policy=replace(config.policy, pools=(pool,))), tasks)
         self.config = config
-        warn_of_single_items(task.policy for task in tasks.values())
+        warn_of_single_items(task._celeriac.policy for task in tasks.values())
         worker.create_steps(config, tasks)
         records = records_needed([pool])
         slot_table = SlotTable(mmap.mmap(-1, records * RECORD_BYTES), records)
@@ -237,7 +237,7 @@ class EmbeddedWorker:
         """Call the preloads of the worker's tasks. If one fails, close the worker and raise CeleriacError."""
         with ExitStack() as on_error:
             on_error.enter_context(self._resources)
-            load_preloads(self.config, self.app.load_tasks(), "solo")
+            load_preloads(self.config, self.app._celeriac.load_tasks(), "solo")
             on_error.pop_all()
 
     def start(self) -> None:

@@ -21,8 +21,8 @@ def with_preloads(config: WorkerConfig, tasks: Mapping[str, Runnable]) -> Worker
     names = [pool.name for pool in config.policy.pools]
     chosen: dict[str, list[str]] = {}
     for name, task in tasks.items():
-        requested = task.policy.pool  # first, because it applies `task_annotations`
-        if task.preload_function is not None and task.usual_queue() in config.queues:
+        requested = task._celeriac.policy.pool  # first, because it applies `task_annotations`
+        if task._celeriac.preload_function is not None and task._celeriac.usual_queue() in config.queues:
             pool_name = requested if requested is not None and requested in names else names[0]
             chosen.setdefault(pool_name, []).append(name)
     pools = tuple(replace(pool, on_demand=False) if pool.name in chosen else pool for pool in config.policy.pools)
@@ -37,7 +37,7 @@ def preload_of(config: WorkerConfig, tasks: Mapping[str, Runnable], pool: str) -
 def load_preloads(config: WorkerConfig, tasks: Mapping[str, Runnable], pool: str) -> None:
     """Call the preloads of a pool. Raises CeleriacError, naming the task, if one fails."""
     for name in config.preloads.get(pool, ()):
-        function = tasks[name].preload_function
+        function = tasks[name]._celeriac.preload_function
         if function is None:  # a new interpreter has imported other code
             continue
         try:

@@ -100,7 +100,7 @@ class Request:
         if self._fields is None:
             return Context(self.request_dict, called_directly=False)
         is_repeat = history_of(self._delivery) > 0
-        return context_of(self._fields, self.task.policy, RunEnvironment(self.hostname), is_repeat)
+        return context_of(self._fields, self.task._celeriac.policy, RunEnvironment(self.hostname), is_repeat)
 
     def info(self, safe: bool = False) -> dict[str, Any]:
         """Return the request as ``inspect active`` shows it. With `safe`, the arguments are given as text."""

@@ -87,7 +87,7 @@ class SingleProcessWorker(ThreadSpawner):
         reset_signals_in_forks()
         host = NodeHost(
             make_pool=partial(make_pool, self._config, self, self._selector),
-            policies={name: task.policy for name, task in self._tasks.items()},
+            policies={name: task._celeriac.policy for name, task in self._tasks.items()},
             end_worker=self._request_stop,
             give_up=partial(exit_now, EXIT_GIVEN_UP),
             on_pools_ready=partial(announce_ready, self._config),

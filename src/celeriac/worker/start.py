@@ -68,8 +68,8 @@ def run_worker(
     worker.reloader = reloader = Reloader(config.workdir, config.loaded_at or time.time())
     if config.pool_restarts:
         reloader.allow_requests()
-    tasks = worker.app.load_tasks()
-    policies = [task.policy for task in tasks.values()]
+    tasks = worker.app._celeriac.load_tasks()
+    policies = [task._celeriac.policy for task in tasks.values()]
     config = with_preloads(with_pools_of(config, policies), tasks)
     log_pool_warnings(config, policies)
     known_servers_fd = create_known_servers()
@@ -153,8 +153,8 @@ def _has_store_in_memory(worker: WorkController, config: WorkerConfig) -> bool:
     """Return whether the tasks and the node must share this process, because a store exists only in its memory."""
     if not config.can_embed:
         return False
-    backend = worker.app.make_backend() if config.is_solo else None
-    return not (worker.app.make_broker().facts.shared and (backend is None or backend.facts.shared))
+    backend = worker.app._celeriac.make_backend() if config.is_solo else None
+    return not (worker.app._celeriac.make_broker().facts.shared and (backend is None or backend.facts.shared))
 
 
 def _run_embedded(worker: WorkController, config: WorkerConfig, signals: MainSignals) -> int:

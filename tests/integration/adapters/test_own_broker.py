@@ -58,14 +58,14 @@ def test_a_simple_broker_runs_tasks_and_has_remote_control_through_the_state_sto
 )
 def test_the_class_receives_a_plain_url_and_its_attributes_apply(url, received):
     app = Celeriac(broker=url, set_as_current=False)
-    assert app.make_broker().facts.store_id == received
-    assert app.worker_config().lease_s == 45
+    assert app._celeriac.make_broker().facts.store_id == received
+    assert app._celeriac.worker_config().lease_s == 45
 
 
 def test_a_subclass_of_a_built_in_broker_keeps_its_results():
     with Celeriac(broker="shop_broker.ShopMemory+memory://own", set_as_current=False) as app:
         assert app.send_task("t").state == "PENDING"
-        assert type(app.producer.broker()).__name__ == "ShopMemory"
+        assert type(app._celeriac.producer.broker()).__name__ == "ShopMemory"
 
 
 @pytest.mark.parametrize(

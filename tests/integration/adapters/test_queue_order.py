@@ -54,7 +54,7 @@ def test_on_redis_a_priority_counts_before_the_queue(redis_url):
     with app_with(redis_url, "priority") as app:
         app.send_task("t", queue="first", priority="low")
         app.send_task("t", queue="second", priority="high")
-        (delivery,) = app.producer.broker().take(["first", "second"], 1, 0)
+        (delivery,) = app._celeriac.producer.broker().take(["first", "second"], 1, 0)
         assert delivery.message.queue == "second"
 
 
@@ -67,4 +67,4 @@ def test_other_brokers_report_the_option(url):
 
 def test_an_unknown_strategy_is_refused():
     with pytest.raises(BrokerMisconfigured, match="use one of round_robin, priority, sorted"):
-        app_with("memory://", "priorty").make_broker()
+        app_with("memory://", "priorty")._celeriac.make_broker()

@@ -77,7 +77,7 @@ class Bank(Site):
             result = conn.exec_driver_sql(statement)
             return [tuple(row) for row in result] if result.returns_rows else []
 
-        return self.app.producer.broker().database.execute(run, timeout=BULK)
+        return self.app._celeriac.producer.broker().database.execute(run, timeout=BULK)
 
     def wait_until_idle(self, within_s=WAIT_S):
         """Wait until only dead letters and kept failures are left."""

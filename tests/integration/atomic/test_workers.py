@@ -80,7 +80,7 @@ def test_a_run_that_fails_leaves_nothing_and_commits_once_when_it_is_retried(ban
         error = result.get(WAIT_S, propagate=False)
         assert errors[during] in repr(error), during  # a client does not rebuild SQLAlchemy's errors
         assert (bank.take_effects(), bank.runs(result)) == (0, 1), during
-    assert bank.app.producer.broker().admin.revive([result.id]) == 1
+    assert bank.app._celeriac.producer.broker().admin.revive([result.id]) == 1
     assert (bank.take_effects(), bank.app.AsyncResult(result.id).get(WAIT_S)) == (1, 5)
     ignored = bank.transfer(during="ignore").delay()
     assert (bank.take_effects(), bank.runs(ignored), ignored.state) == (0, 1, "PENDING")
@@ -151,7 +151,7 @@ def test_messages_with_one_id_commit_once_while_its_record_is_kept(bank):
     (bank.folder / "payment-1.go").touch()
     assert (result.get(WAIT_S), bank.take_effects()) == (5, 1)
     sql(bank.url, "UPDATE celeriac_completion SET expires_at = 0")
-    broker = bank.app.producer.broker()
+    broker = bank.app._celeriac.producer.broker()
     broker.admin.pause("celery", True)
     send()
     broker.database.write(atomic.delete_expired)
@@ -204,7 +204,7 @@ def test_a_run_whose_message_was_taken_away_does_not_commit(bank):
 def test_a_delivery_ends_the_session_of_an_earlier_one(bank):
     result = bank.transfer(during="pause").delay()
     eventually(lambda: bank.runs(result), WAIT_S)
-    broker = bank.app.producer.broker()
+    broker = bank.app._celeriac.producer.broker()
     ((key, attempt),) = sql(bank.url, "SELECT id, attempt FROM celeriac_message WHERE task_id = :id", id=result.id)
     stale, current = broker.transactions.task_transaction(), broker.transactions.task_transaction()
     with pytest.raises(BrokerUnavailable, match="no longer claimed"):
@@ -219,14 +219,14 @@ def test_a_delivery_ends_the_session_of_an_earlier_one(bank):
 def claimed_call(bank):
     """Return the call of a message that the test has claimed, in a queue without a worker."""
     result = bank.transfer().apply_async(queue="unserved")
-    (delivery,) = bank.app.producer.broker().take(["unserved"], 1, WAIT_S)
+    (delivery,) = bank.app._celeriac.producer.broker().take(["unserved"], 1, WAIT_S)
     return AtomicCall("transfer", result.id, delivery.receipt)
 
 
 @pytest.mark.parametrize("kind", variants("mariadb", "mysql", "pgbouncer"))
 def test_a_session_that_has_gone_on_to_other_work_is_not_ended(make_bank, kind):
     bank = make_bank(kind)
-    broker, first, second = bank.app.producer.broker(), claimed_call(bank), claimed_call(bank)
+    broker, first, second = bank.app._celeriac.producer.broker(), claimed_call(bank), claimed_call(bank)
     db, transaction = broker.database, broker.transactions.task_transaction()
     transaction.begin(first)
     outdated = db.read(atomic.sessions_running, db, [first.receipt.key])
@@ -248,7 +248,7 @@ def test_an_ordinary_user_ends_its_session_also_after_it_has_assumed_a_role(make
     sql(bank.url, f"CREATE ROLE login_{owner} LOGIN IN ROLE {owner}")
     url = f"{bank.url.replace('//test@', f'//login_{owner}@')}?options=-crole%3D{owner}"
     with closing(Celeriac(broker=url, set_as_current=False)) as app:
-        earlier, later = (app.producer.broker().transactions.task_transaction() for _ in range(2))
+        earlier, later = (app._celeriac.producer.broker().transactions.task_transaction() for _ in range(2))
         earlier.begin(call)
         assert later.begin(call) is None
         later.rollback()
@@ -258,7 +258,7 @@ def test_an_ordinary_user_ends_its_session_also_after_it_has_assumed_a_role(make
 def test_a_run_on_postgresql_needs_no_second_connection_and_locks_no_table_of_the_broker(make_bank):
     bank = make_bank("postgres")
     bank.open_send.rollback()  # it has a lock on the table of messages
-    broker, call, others = bank.app.producer.broker(), claimed_call(bank), []
+    broker, call, others = bank.app._celeriac.producer.broker(), claimed_call(bank), []
     transaction = broker.transactions.task_transaction()
     transaction.begin(call)
     transaction.rollback()
@@ -379,4 +379,4 @@ async def coroutine():
 def test_options_that_cannot_hold_are_refused(options, function, text):
     app = Celeriac(set_as_current=False)
     with pytest.raises((TypeError, ValueError), match=text):
-        app.task(name="refused", lazy=False, shared=False, **options)(function).policy  # noqa: B018 - binds it
+        app.task(name="refused", lazy=False, shared=False, **options)(function)._celeriac.policy  # noqa: B018 - binds it

@@ -129,13 +129,13 @@ def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
 @pytest.mark.parametrize("ending", ["child killed", "grace period ended", "cold shutdown"])
 def test_a_killed_run_frees_its_overlap_key_although_its_message_is_never_run_again(site, ending):
     here = site()
-    schedules, store = here.app.schedules, here.app.state_store.open("test")
+    schedules, store = here.app.schedules, here.app._celeriac.state_store.open("test")
     worker = here.start_worker("-c", "1", "--grace", "0")
     entry = schedules.add("hold", "hold", 60, args=["hold"], overlap="skip", enabled=False)
     key = overlap_key(ScheduleStore(here.app), entry.entry, run_key(entry.entry))
     schedules.trigger("hold")
     eventually(lambda: here.lines("hold"))
-    here.app.producer.broker().admin.pause("celery", True)
+    here.app._celeriac.producer.broker().admin.pause("celery", True)
     # Without an expiry, so that only the worker can end it.
     store.set(key, *store.get_many([key]), None)
     if ending == "child killed":
@@ -169,7 +169,7 @@ def test_a_dropped_copy_of_a_run_does_not_free_the_overlap_key_of_that_run(site)
 @pytest.mark.filterwarnings("ignore:.*not registered")
 def test_the_overlap_key_of_a_run_whose_process_is_blocked_is_renewed(site):
     here = site()
-    store = here.app.state_store.open("test")
+    store = here.app._celeriac.state_store.open("test")
     worker = here.start_worker("-c", "1")
     entry = here.app.schedules.add("hold", "hold", 60, args=["hold"], overlap="skip", enabled=False)
     here.app.schedules.trigger("hold")

@@ -60,7 +60,7 @@ class World:
 
     def app(self, broker, name="shop", **settings):
         app = Celeriac(name, broker=broker, backend=self.store, set_as_current=False, **settings)
-        app.times = self.clock
+        app._celeriac.times = self.clock
         app.task(name="plain", shared=False)(lambda: None)
         app.task(name="unique", unique_for=3600, shared=False)(lambda: None)
         app.task(name="debounced", debounce=60, shared=False)(lambda: None)
@@ -121,7 +121,7 @@ def world(request):
 
 
 def kv(app):
-    return app.state_store.open("test")
+    return app._celeriac.state_store.open("test")
 
 
 def entry_names(app):

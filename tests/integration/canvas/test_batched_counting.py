@@ -33,7 +33,7 @@ def entries(size: int) -> tuple[bytes, ...]:
 
 @pytest.fixture
 def store(flows):
-    return flows.app.result_consumer.chord_store()
+    return flows.app._celeriac.result_consumer.chord_store()
 
 
 @on_stores

@@ -78,5 +78,5 @@ def test_chains_whose_workers_are_killed_complete_with_each_step_once(flows, sta
     assert runs.keys() == expected
     # What was killed before its end was committed has run again; nothing else has.
     assert sum(runs.values()) - len(runs) <= KILLS * 2 * IN_FLIGHT_MAX
-    depths = flows.app.producer.broker().admin.depth(["celery"])
+    depths = flows.app._celeriac.producer.broker().admin.depth(["celery"])
     assert all((depth.ready, depth.delayed, depth.claimed, depth.dead) == (0, 0, 0, 0) for depth in depths)

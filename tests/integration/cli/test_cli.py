@@ -179,7 +179,7 @@ from proj import add, app, die
 from celeriac.model.message import Bury, Settlement
 
 result = (die.si() | add.si(1, 1)).delay()
-broker = app.producer.broker()
+broker = app._celeriac.producer.broker()
 (delivery,) = broker.take(["celery"], 1, 0)
 broker.settle([Settlement(delivery.receipt, Bury("it died"))])
 for step in (result, result.parent):
@@ -251,7 +251,7 @@ def test_ids_by_the_thousand_pass_through_a_pipe(celeriac: Program, folder: Path
         "with app.batch():\n"
         "    for n in range(3000):\n"
         "        app.tasks['proj.fail'].delay(str(n))\n"
-        "broker = app.make_broker()\n"
+        "broker = app._celeriac.make_broker()\n"
         "broker.open()\n"
         "while taken := broker.take(['celery'], 500, 0.0):\n"
         "    broker.settle([Settlement(one.receipt, Bury('for the test')) for one in taken])\n"

@@ -23,7 +23,7 @@ def make_app(url, **settings):
 
 
 def waiting(app, queue="celery", state=None):
-    with closing(app.make_broker()) as broker:
+    with closing(app._celeriac.make_broker()) as broker:
         broker.open()
         return [one.message for one in broker.admin.peek(queue, 1000, state)]
 

@@ -79,8 +79,8 @@ def store(request, tmp_path):
         else:
             url = request.getfixturevalue(f"{kind}_server").new_database()
         app = stack.enter_context(Celeriac("moving", broker=url, set_as_current=False, **settings))
-        broker = stack.enter_context(closing(app.make_broker()))
-        backend = stack.enter_context(closing(app.make_backend() or app.make_state_store("test")))
+        broker = stack.enter_context(closing(app._celeriac.make_broker()))
+        backend = stack.enter_context(closing(app._celeriac.make_backend() or app._celeriac.make_state_store("test")))
         broker.open()
         backend.open()
         return Store(url, app, broker, backend)
@@ -343,7 +343,7 @@ def test_a_sender_refuses_a_moved_broker_at_its_first_send_or_within_a_minute(st
     clock.monotonic = lambda: 60.0
     for is_connected, send in itertools.product([True, False], sends):
         if not is_connected:
-            old.app.producer.close()
+            old.app._celeriac.producer.close()
         with pytest.raises(BrokerMisconfigured, match="was moved to"):
             send(task)
     assert len(old.drain("celery")) == 1 + len(sends)
@@ -457,7 +457,7 @@ def test_a_state_store_moves_with_the_failures_that_it_keeps_for_another_broker(
         return Celeriac("files", broker=f"filesystem://{tmp_path}/queues", set_as_current=False, **options)
 
     stores = [store(kind) for kind in ("sqlite", "redis", "redis", last)]
-    with app_with(stores[0]) as app, closing(app.make_broker()) as broker:
+    with app_with(stores[0]) as app, closing(app._celeriac.make_broker()) as broker:
         broker.open()
         app.send_task("t", task_id="failed")
         broker.settle([Settlement(broker.take(["celery"], 1, 30)[0].receipt, Bury("why", failed=True))])
@@ -466,7 +466,7 @@ def test_a_state_store_moves_with_the_failures_that_it_keeps_for_another_broker(
             assert main(["migrate", old.url, new.url], app=app) == 0
     assert not stores[1].broker.failures.totals().count
     assert stores[-1].backend.kv.get_many(["moves"]) == [b"3"]
-    with app_with(stores[-1]) as app, closing(app.make_broker()) as broker:
+    with app_with(stores[-1]) as app, closing(app._celeriac.make_broker()) as broker:
         broker.open()
         assert broker.admin.revive(["failed"]) == 1
         assert broker.take(["celery"], 1, 30)[0].message.id == "failed"

@@ -77,7 +77,7 @@ def test_every_effect_happens_once_from_sqlite_through_postgresql_to_redis(tmp_p
         unique_id = start_work(first)
         assert "in use by first@host" in first.cli("migrate", first.url, "sqlite:///unused.db").stderr
         first.kill_workers()
-        WorkerRegistry(first.app.state_store.open("test")).remove(["first@host"])  # instead of waiting
+        WorkerRegistry(first.app._celeriac.state_store.open("test")).remove(["first@host"])  # instead of waiting
         move_with_a_kill(first, second)
         assert "was moved to postgresql" in refusal_of_worker(first)
 

@@ -89,8 +89,8 @@ class Filled:
 
     def __init__(self, stack, url, **settings):
         self.app = stack.enter_context(Celeriac("shop", broker=url, set_as_current=False, **settings))
-        self.broker = stack.enter_context(closing(self.app.make_broker()))
-        self.backend = stack.enter_context(closing(self.app.make_backend()))
+        self.broker = stack.enter_context(closing(self.app._celeriac.make_broker()))
+        self.backend = stack.enter_context(closing(self.app._celeriac.make_backend()))
         self.broker.open()
         self.backend.open()
         for burial in (Bury("why", failed=True), Bury("why"), Bury("why", parked=True)):

@@ -256,5 +256,5 @@ def test_a_locked_store_is_an_error_in_time_while_the_loop_goes_on(tmp_path):
         await app.asend_task("double", (2,))
 
     asyncio.run(main())
-    assert app.producer.broker().admin.depth(["celery"])[0].ready == 2
+    assert app._celeriac.producer.broker().admin.depth(["celery"])[0].ready == 2
     app.close()

@@ -25,14 +25,14 @@ from support.waiting import limit_s
 
 def work(app: Celeriac, count: int) -> None:
     """Run `count` tasks in this thread, as a worker would."""
-    seat = ExecutionSlot(ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results))
-    broker = app.make_broker()
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("celery@test"), app._celeriac.worker_config().results))
+    broker = app._celeriac.make_broker()
     broker.open()
     ends_at = time.monotonic() + 30
     try:
         while count > 0 and time.monotonic() < ends_at:
             for delivery in broker.take(["celery"], 64, 1.0):
-                ended = perform(app.load_tasks(), delivery.message, seat)
+                ended = perform(app._celeriac.load_tasks(), delivery.message, seat)
                 broker.settle([Settlement(delivery.receipt, ended.verdict, ended.records, ended.follow_ups)])
                 count -= 1
     finally:
@@ -76,7 +76,7 @@ def test_without_configuration_messages_are_in_a_file_of_the_working_directory(t
     assert done.returncode == 0, done.stderr
     assert (tmp_path / "celeriac.db").exists()
     app = Celeriac("hello", broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False)
-    broker = app.producer.broker()
+    broker = app._celeriac.producer.broker()
     assert [waiting.message.task for waiting in broker.admin.peek("celery", 5)] == ["hello.add"]
     app.close()
 
@@ -91,7 +91,7 @@ def test_a_process_that_exits_at_once_after_delay_loses_nothing(app, tmp_path):
         os._exit(0)
     """
     assert run_program(program, tmp_path).returncode == 0
-    assert app.producer.broker().admin.depth(["celery"])[0].ready == 20
+    assert app._celeriac.producer.broker().admin.depth(["celery"])[0].ready == 20
 
 
 def test_many_threads_send_and_wait(app):
@@ -134,7 +134,7 @@ def test_a_used_client_survives_four_forks_that_all_send_and_wait(tmp_path):
 
         print(double.delay(0).id)
         app.AsyncResult("nobody").state  # the backend is open, too
-        origin, address = app.producer.origin, app.result_consumer.address()
+        origin, address = app._celeriac.producer.origin, app._celeriac.result_consumer.address()
         children = []
         for child in range(4):
             reader, writer = os.pipe()
@@ -144,9 +144,9 @@ def test_a_used_client_survives_four_forks_that_all_send_and_wait(tmp_path):
                     os.close(reader)
                     inherited = [name for name in descriptors() if "client.db" in name]
                     assert inherited == [], inherited
-                    assert app.producer.origin != origin
+                    assert app._celeriac.producer.origin != origin
                     results = [double.delay(child * 10 + n) for n in range(5)]
-                    assert app.result_consumer.address() != address
+                    assert app._celeriac.result_consumer.address() != address
                     values = [result.get(timeout=30) for result in results]
                     assert values == [2 * (child * 10 + n) for n in range(5)], values
                     os.write(writer, "\\n".join(result.id for result in results).encode())
@@ -194,7 +194,7 @@ def test_a_locked_store_is_an_error_within_the_callers_time(app, tmp_path):
         other.execute("ROLLBACK")
         other.close()
     double.delay(3)
-    assert app.producer.broker().admin.depth(["celery"])[0].ready == 2
+    assert app._celeriac.producer.broker().admin.depth(["celery"])[0].ready == 2
 
 
 def test_a_store_in_a_missing_directory_says_so(tmp_path):
@@ -224,7 +224,7 @@ def test_a_failing_batch_leaves_the_store_as_it_was(app):
     with pytest.raises(ZeroDivisionError), app.batch():
         double.delay(1)
         _ = 1 / 0
-    assert app.producer.broker().admin.depth(["celery"])[0].ready == 1
+    assert app._celeriac.producer.broker().admin.depth(["celery"])[0].ready == 1
 
 
 def test_a_batch_belongs_to_its_thread(app):
@@ -234,14 +234,14 @@ def test_a_batch_belongs_to_its_thread(app):
         other = threading.Thread(target=double.delay, args=(2,))
         other.start()
         other.join(timeout=10)
-        assert app.producer.broker().admin.depth(["celery"])[0].ready == 1
-    assert app.producer.broker().admin.depth(["celery"])[0].ready == 2
+        assert app._celeriac.producer.broker().admin.depth(["celery"])[0].ready == 1
+    assert app._celeriac.producer.broker().admin.depth(["celery"])[0].ready == 2
 
 
 def test_a_waiting_message_that_is_revoked_is_delivered_as_cancelled(app):
     result = app.tasks["double"].apply_async((1,), countdown=0.01)
     result.revoke()
-    broker = app.make_broker()
+    broker = app._celeriac.make_broker()
     broker.open()
     deliveries = broker.take(["celery"], 1, 5)
     broker.close()

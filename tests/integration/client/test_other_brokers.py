@@ -127,7 +127,7 @@ def task_of(app, **options):
 
 
 def waiting(app, other):
-    return [broker.admin.depth(["celery"])[0].ready for broker in (app.producer.broker(), other.broker)]
+    return [broker.admin.depth(["celery"])[0].ready for broker in (app._celeriac.producer.broker(), other.broker)]
 
 
 def test_every_way_to_send_a_task_and_purge_use_the_chosen_broker(app, other):
@@ -196,7 +196,7 @@ def test_a_sandbox_receives_the_calls_for_other_brokers(app, other):
 
 def test_producers_are_reused_up_to_a_limit(app, other, monkeypatch):
     monkeypatch.setattr(producers, "_ADDRESSES_MAX", 1)
-    first = app.producer.at(other.broker_address)
-    assert app.producer.at(app.connection(other.as_uri()).broker_address) is first
+    first = app._celeriac.producer.at(other.broker_address)
+    assert app._celeriac.producer.at(app.connection(other.as_uri()).broker_address) is first
     app.send_task("t", connection=app.connection("memory://third"))
-    assert app.producer.at(other.broker_address) is not first
+    assert app._celeriac.producer.at(other.broker_address) is not first

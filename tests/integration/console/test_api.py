@@ -280,7 +280,7 @@ def test_nothing_is_unpickled_even_if_the_app_accepts_pickle(tmp_path, scheme):
         first = chain(app.signature("first", (trap,)), app.signature("second")).delay().parent
         payload = pickle.dumps({"task_id": first.id, "status": "PROGRESS", "result": trap})
         record = Record(first.id, "PROGRESS", payload, content_type="application/x-python-serialize")
-        app.result_consumer.backend().write([record])
+        app._celeriac.result_consumer.backend().write([record])
         trap.path.unlink(missing_ok=True)  # the SQL backend decodes a record to fill its columns
         with serving(console_app(app)) as client:
             api = Api(client)

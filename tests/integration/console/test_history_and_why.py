@@ -67,7 +67,7 @@ def test_arguments_that_the_sender_hides_stay_hidden(shop):
 
 
 def check_reasons(app: Celeriac, gate: str) -> None:
-    app.producer.broker().admin.pause("held", True)
+    app._celeriac.producer.broker().admin.pause("held", True)
     hourly = [app.send_task("hourly") for _ in range(2)]
     expected = {
         "not_due": (app.send_task("add", (1, 2), countdown=3600), "it is not due until 2"),
@@ -114,7 +114,7 @@ def test_the_command_prints_the_reason_and_a_remedy(shop, capsys):
 def test_on_a_server_old_runs_expire_reasons_are_named_and_a_shutdown_writes_the_last_runs(store, request, tmp_path):
     url = request.getfixturevalue(f"{store}_url")
     with Celeriac(broker=url, set_as_current=False) as earlier:
-        writer = HistoryWriter(earlier.state_store.backend("the task history"))
+        writer = HistoryWriter(earlier._celeriac.state_store.backend("the task history"))
         writer.add_runs(TaskRun(time.time() - days * 86400, str(days), "old", "SUCCESS", "celery") for days in (6, 8))
         writer.flush()
     with shop_on(tmp_path, url) as (app, worker):

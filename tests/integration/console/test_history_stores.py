@@ -33,7 +33,7 @@ def app(request, tmp_path) -> Iterator[Celeriac]:
 
 
 def record(app: Celeriac, runs: list[TaskRun]) -> HistoryWriter:
-    writer = HistoryWriter(app.state_store.backend("the task history"))
+    writer = HistoryWriter(app._celeriac.state_store.backend("the task history"))
     writer.add_runs(runs)
     writer.flush()
     return writer
@@ -159,7 +159,7 @@ def test_the_events_of_a_workflow_give_the_same_record_in_any_order(app):
 
 def test_workflows_are_limited_by_age_and_number(app):
     index = app.history.workflow_index()
-    writer = HistoryWriter(app.state_store.backend("the task history"))
+    writer = HistoryWriter(app._celeriac.state_store.backend("the task history"))
     index.add([StepEvent(NOW + at, f"s{at}", "add", "FAILURE", WorkflowPlace(f"end{at}")) for at in range(10)])
     for now, expires_s, count_max, left in ((NOW + 10, 8.5, None, 8), (NOW, None, 3, 3), (NOW + 99, 1, None, 0)):
         writer.trim(now, expires_s, count_max)

@@ -143,7 +143,7 @@ def test_each_alert_the_scaler_and_the_dashboard_follow_a_cluster_through_its_tr
                 send(app, "plain", 1, None, str(tmp_path / "gate"))
                 app.schedules.add("often", "plain", 1)
                 app.send_task("lost", queue="reports")
-                broker = app.make_broker()
+                broker = app._celeriac.make_broker()
                 broker.open()
                 broker.settle([Settlement(broker.take(["reports"], 1, WAIT_S)[0].receipt, Bury("crashed"))])
                 broker.close()

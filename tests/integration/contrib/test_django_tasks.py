@@ -42,7 +42,9 @@ def test_a_schedule_runs_a_task_in_the_queue_and_with_the_priority_of_its_defini
 def test_the_default_queue_replaces_that_of_the_definition(tmp_path):
     with SampleProject(PROJECT, tmp_path) as site:
         site.run("-c", "from shop import report; report.using(queue_name='default', priority=0).enqueue()")
-        assert [each.message.priority for each in site.app.producer.broker().admin.peek("celery", 9)] == ["normal"]
+        assert [each.message.priority for each in site.app._celeriac.producer.broker().admin.peek("celery", 9)] == [
+            "normal"
+        ]
 
 
 def test_the_stored_arguments_of_an_encrypted_task_are_encrypted(tmp_path):
@@ -61,7 +63,7 @@ assert job.get_result(job.enqueue("planted").id).args == ["planted"]
 def test_an_annotation_names_a_parameter_however_it_is_passed(tmp_path):
     with SampleProject(PROJECT, tmp_path) as site:
         site.run("-c", "from shop import post; post.enqueue(7); post.enqueue(account=7); post.enqueue(8)")
-        messages = [each.message for each in site.app.producer.broker().admin.peek("celery", 9)]
+        messages = [each.message for each in site.app._celeriac.producer.broker().admin.peek("celery", 9)]
         assert sorted(Counter(each.lane for each in messages if each.ordered).values()) == [1, 2]
 
 

@@ -51,7 +51,7 @@ def test_an_autoscaler_sees_the_ready_tasks_behind_more_blocked_ones_than_it_cou
     send(app, "ordered", 7, "a")
     send(app, "fair", 1, "b")
     send(app, "plain", 2)
-    counter = make_counter(app, app.producer.broker, data_formats, imports_tasks=False)
+    counter = make_counter(app, app._celeriac.producer.broker, data_formats, imports_tasks=False)
     assert [counter.count_ready(["celery", "mail"], limit, ()) for limit in (3, 5, 100)] == [3, 4, 4]
     app.operations.queues.pause("celery")
     assert counter.count_ready(["celery"], 3, ()) == 0
@@ -98,7 +98,7 @@ def test_a_worker_has_only_what_it_runs_and_the_age_is_that_of_a_ready_workflow_
     with working(tmp_path, url, "-P", "threads", "-c", "6"):
         # The counts come from several readings, which disagree if the worker claims a task between them.
         settled = {"celery": Holding(claimed=5, limited=2, deferred=0)}
-        registry = WorkerRegistry(app.state_store.open("test"))
+        registry = WorkerRegistry(app._celeriac.state_store.open("test"))
         eventually(lambda: [each.holdings for each in registry.read()] == [settled], WAIT_S)
         eventually(lambda: counts_of(app) == {"blocked": 12, "running": 3}, WAIT_S)
         assert age_s(app) is None
@@ -159,12 +159,12 @@ def test_a_backlog_stays_ready_while_a_worker_searches_it_for_coroutines(redis_u
     store = f"sqlite:///{tmp_path}/state.db"
     with make_app(redis_url, store) as app:
         send(app, "plain", 30, None, str(tmp_path / "gate"))
-        registry = WorkerRegistry(app.state_store.open("test"))
+        registry = WorkerRegistry(app._celeriac.state_store.open("test"))
         searching = {"celery": Holding(claimed=1, limited=0, deferred=0, skipped=29)}
         # With a fixed prefetch, each search holds the tasks for half a second.
         with working(tmp_path, redis_url, "-c", "1", "--prefetch-multiplier", "1", state_store=store):
             eventually(lambda: [each.holdings for each in registry.read()] == [searching], WAIT_S)
-            broker_admin = app.producer.broker().admin
+            broker_admin = app._celeriac.producer.broker().admin
 
             def ready_during_a_search() -> int | None:
                 before = broker_admin.depth(["celery"])[0].ready

@@ -49,7 +49,7 @@ def send_calls(app: Celeriac) -> None:
         app.send_task(task, task_id=f"revoked-{task}", link=link).revoke()
     for number in range(10):
         app.send_task("plain", task_id=f"ignored-{number}", expires=-1, ignore_result=True)
-    app.state_store.open("this test").set("beat:running:busy", b"another run", 600)
+    app._celeriac.state_store.open("this test").set("beat:running:busy", b"another run", 600)
     for mark in (
         TickMark("twice", "a", 600),
         TickMark("twice", "b", 600),
@@ -59,7 +59,7 @@ def send_calls(app: Celeriac) -> None:
     for task in ("unknown", "also_unknown", "durable", "durable", "begun"):
         app.send_task(task, task_id=task)
     for headers in (b'{"id": "bad", "task": "malformed"}', b'{"id": "bad", "task": "malformed", "expires": "?"}'):
-        app.producer.broker().publish(
+        app._celeriac.producer.broker().publish(
             [Message(id="bad", task="malformed", queue="celery", headers=headers, body=b"[[")]
         )
 
@@ -135,7 +135,7 @@ def test_a_worker_without_history_or_metrics_counts_and_warns(request, broker, r
 
 def test_only_a_large_and_recent_share_of_expiries_warns(tmp_path):
     with Celeriac(broker=f"sqlite:///{tmp_path}/celeriac.db", set_as_current=False) as app:
-        writer = StatsWriter(app.state_store.open("this test"))
+        writer = StatsWriter(app._celeriac.state_store.open("this test"))
         for task, age_s, runs, discarded in (
             ("a fifth", 0, 40, {"expired": 10, "superseded": 1000}),
             ("less", 0, 41, {"expired": 10}),

@@ -242,7 +242,7 @@ def test_the_list_prunes_tasks_that_have_ended_or_expired(app, drain):
     ended = start(app, drain, app.tasks["fulfil"], events=["approval"])
     add_to_index(find_stored(app, ended.id))
     expired = start(app, drain, app.tasks["fulfil"])
-    app.state_store.open("a test").delete_many([f"durable:{expired.id}"])
+    app._celeriac.state_store.open("a test").delete_many([f"durable:{expired.id}"])
     waiting = start(app, drain, app.tasks["fulfil"])
     assert len(scan_index(app)) == 3
     assert listed(app) == [(waiting.id, "event approval")]

@@ -73,7 +73,7 @@ def test_the_graph_has_a_failed_member_that_the_history_lacks(shop, shape):
     failed = FailedChord(shop, shape)
     failed.commit_first()
     recorded_id = failed.member_ids[0]
-    writer = HistoryWriter(shop.app.state_store.backend("the history"))
+    writer = HistoryWriter(shop.app._celeriac.state_store.backend("the history"))
     writer.add_runs([TaskRun(time.time(), recorded_id, "step", "FAILURE", "celery")])
     writer.flush()
     writer.workflows.add([StepEvent(time.time(), recorded_id, "step", "FAILURE", WorkflowPlace(failed.id, "step"))])

@@ -102,7 +102,9 @@ def test_a_worker_is_changed_and_stopped_from_the_console_and_is_not_lost(tmp_pa
 def test_a_new_worker_replaces_one_lost_worker_that_differs_only_in_its_host(tmp_path):
     with make_app(broker=f"sqlite:///{tmp_path}/q.db") as app:
         for name, queue in (("web@a", "mail"), ("web@b", "mail"), ("web@0", "other"), ("batch@a", "mail")):
-            WorkerRegistry(app.state_store.open("test")).write(WorkerRecord(name, (queue,), time.time() - 2 * LOST_S))
+            WorkerRegistry(app._celeriac.state_store.open("test")).write(
+                WorkerRecord(name, (queue,), time.time() - 2 * LOST_S)
+            )
         successor = make_presence(app, lambda: WorkerRecord("web@c", ("mail",), time.time()))
         successor.on_node_start()
         eventually(lambda: "web@a" not in {each.name for each in app.operations.workers.records()}, WAIT_S)
@@ -114,7 +116,7 @@ def test_a_new_worker_replaces_one_lost_worker_that_differs_only_in_its_host(tmp
 def test_failures_that_go_on_are_reported_until_they_are_usual(tmp_path, monkeypatch, minutes, is_rising):
     monkeypatch.setattr(health, "_SAMPLE_MAX", 20)
     now = time.time()
-    with make_app(broker=f"sqlite:///{tmp_path}/q.db") as app, closing(app.make_broker()) as broker:
+    with make_app(broker=f"sqlite:///{tmp_path}/q.db") as app, closing(app._celeriac.make_broker()) as broker:
         broker.open()
         for age_s in range(minutes * 60, 0, -10):
             app.send_task("fail", ("declined",))
@@ -132,7 +134,7 @@ def test_a_restart_of_the_scheduler_or_a_worker_gives_no_health_warning(tmp_path
         scheduler.tick()
         scheduler.close()
         app.send_task("add", (1, 2))
-        WorkerRegistry(app.state_store.open("test")).write(
+        WorkerRegistry(app._celeriac.state_store.open("test")).write(
             WorkerRecord("web@a", ("celery",), time.time(), has_stopped=True)
         )
         assert warned(app) == {}

@@ -56,7 +56,7 @@ def test_the_sender_hides_in_the_headers_and_in_errors_and_the_task_gets_the_val
             raise self.retry()
 
         charge.delay(SECRET, Card("ada", SECRET))
-        (waiting,) = app.producer.broker().admin.peek("celery", 1, None)
+        (waiting,) = app._celeriac.producer.broker().admin.peek("celery", 1, None)
         assert b"ada" in waiting.message.headers
         assert b"s3cret" not in waiting.message.headers
         error = charge.apply((SECRET, Card("ada", SECRET))).result

@@ -38,7 +38,7 @@ def test_a_second_retry_repeats_no_task_in_silence(request, redis_url, tmp_path,
     url = request.getfixturevalue("rabbit_url") if broker == "rabbit" else f"filesystem://{tmp_path}/queues"
     with closing(Site(tmp_path, APPS / "interrupted_jobs.py", url, redis_url)) as site:
         task_id = site.send("charge", "order", ignore_result=True).id
-        with closing(site.app.make_broker()) as consumer:
+        with closing(site.app._celeriac.make_broker()) as consumer:
             consumer.open()
             (delivery,) = eventually(lambda: consumer.take(["celery"], 1, 0.1))
             consumer.settle([Settlement(delivery.receipt, VERDICTS[letter])])
@@ -48,7 +48,9 @@ def test_a_second_retry_repeats_no_task_in_silence(request, redis_url, tmp_path,
         first = site.start_command("retry", "--all", "--yes", SIGNAL=str(int(signum)), AFTER=SENDERS[broker])
         assert first.wait(WAIT_S) == (-SIGKILL if is_killed else EXIT_INTERRUPTED)
         eventually(lambda: site.lines("runs"))
-        site.app.state_store.open("the test").delete_many(["operations:retry"])  # instead of waiting for the lock
+        site.app._celeriac.state_store.open("the test").delete_many(
+            ["operations:retry"]
+        )  # instead of waiting for the lock
         second = site.cli("retry", "--all", "--yes")
         assert second.returncode == 0, second.stderr
         assert (f"1 task: {MAY_BE_SENT}" in second.stderr) == is_killed

@@ -81,7 +81,7 @@ def test_why_names_the_lane_of_a_fair_or_limited_task(app):
 )
 def test_why_names_the_task_that_holds_up_an_ordered_lane(app, capsys, verdict, kind, text):
     first, _, last = send(app, "post", "acme", 3)
-    with closing(app.make_broker()) as broker:
+    with closing(app._celeriac.make_broker()) as broker:
         broker.open()
         (held,) = broker.take(["celery"], 10, 0)
         if verdict is not None:
@@ -95,7 +95,7 @@ def test_why_names_the_task_that_holds_up_an_ordered_lane(app, capsys, verdict, 
 
 @pytest.fixture
 def broker(app):
-    with closing(app.make_broker()) as made:
+    with closing(app._celeriac.make_broker()) as made:
         made.open()
         yield made
 
@@ -158,7 +158,7 @@ def test_a_flattened_queue_has_the_same_tasks_and_no_lanes(app):
     assert main(["queues", "flatten", "celery", "--yes"], app=app) == 0
 
     assert app.operations.queues.lanes("celery") == []
-    with closing(app.make_broker()) as broker:
+    with closing(app._celeriac.make_broker()) as broker:
         broker.open()
         taken = [one.message for _ in range(3) for one in broker.take(["celery"], 500, 0)]
         (delayed,) = broker.admin.peek("celery", 5, "delayed")

@@ -16,11 +16,11 @@ from support.large_stores import STORES, WEEK_S
 
 
 def costs_of(store, app):
-    counter = make_counter(app, app.producer.broker, data_formats, imports_tasks=False)
+    counter = make_counter(app, app._celeriac.producer.broker, data_formats, imports_tasks=False)
     idle = ConsumerStatus(("celery",), wants_messages=True, delivered_at=0.0, is_connected=True)
     delayed, revoked = (app.tasks["plain"].apply_async(countdown=2 * WEEK_S) for _ in range(2))
     questions = {
-        "probe": lambda: probes._claimable(app.producer.broker(), idle),
+        "probe": lambda: probes._claimable(app._celeriac.producer.broker(), idle),
         "autoscale": lambda: counter.count_ready(["celery"], 1000, ()),
         "revoke": revoked.revoke,
         "why": lambda: app.operations.tasks.why(delayed.id),

@@ -31,7 +31,7 @@ def work(): ...
 
 
 def registry_of(app: Celeriac) -> WorkerRegistry:
-    return WorkerRegistry(app.state_store.open("this test"))
+    return WorkerRegistry(app._celeriac.state_store.open("this test"))
 
 
 def mixed_warnings(app: Celeriac) -> list[str]:

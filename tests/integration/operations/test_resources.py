@@ -39,7 +39,9 @@ class Watched:
         settings.update(warning_webhook_url=self.webhook.url, warning_check_interval_s=3600)
         self.app = stack.enter_context(make_app(broker, **settings))
         self.client = stack.enter_context(serving(console_app(self.app)))
-        self.monitors = [stack.enter_context(closing(WarningMonitor(self.app, self.app.make_broker))) for _ in range(2)]
+        self.monitors = [
+            stack.enter_context(closing(WarningMonitor(self.app, self.app._celeriac.make_broker))) for _ in range(2)
+        ]
         self.check()
 
     def check(self) -> None:
@@ -114,7 +116,7 @@ def test_the_table_in_the_guide_has_every_kind():
 @pytest.mark.parametrize("use", ["results", "tasks in queues", "failures", "other data"])
 def test_a_nearly_full_redis_says_what_takes_the_room(make_redis, use):
     server = make_redis()
-    with make_app(server.url()) as app, server.client() as client, closing(app.make_broker()) as broker:
+    with make_app(server.url()) as app, server.client() as client, closing(app._celeriac.make_broker()) as broker:
         broker.open()
         client.mset({f"celery-task-meta-{n}": bytes(3000 if use == "results" else 10) for n in range(3000)})
         if use == "other data":
@@ -223,7 +225,7 @@ def test_a_login_that_may_only_read_gets_the_other_warnings_and_announces_none(s
     "table", [pytest.param("celeriac.celeriac_message", marks=pytest.mark.proof), "celery_taskmeta"]
 )
 def test_a_table_that_is_locked_against_writes_is_a_failing_store(postgres_url, table):
-    with make_app(postgres_url) as app, closing(app.make_broker()) as broker:
+    with make_app(postgres_url) as app, closing(app._celeriac.make_broker()) as broker:
         broker.open()
         broker.probe()
         with psycopg.connect(postgres_url.replace("+psycopg", "")) as other:
@@ -233,7 +235,7 @@ def test_a_table_that_is_locked_against_writes_is_a_failing_store(postgres_url, 
 
 def test_a_redis_that_has_evicted_keys_is_reported_although_it_has_room(make_redis):
     server = make_redis({"maxmemory-policy": "allkeys-lru"})
-    with make_app(server.url()) as app, server.client() as client, closing(app.make_broker()) as broker:
+    with make_app(server.url()) as app, server.client() as client, closing(app._celeriac.make_broker()) as broker:
         client.set("lost", "1")
         client.config_set("maxmemory", 1)
         eventually(lambda: not client.exists("lost"), WAIT_S)

@@ -83,7 +83,7 @@ def test_a_retry_waits_for_the_commit_of_a_chord_that_is_just_failing(shop, monk
     commit = shop.perform()
     operator = threading.Thread(target=shop.retry, args=("a",))
     operator.start()
-    store = shop.app.result_consumer.backend()
+    store = shop.app._celeriac.result_consumer.backend()
     eventually(lambda: not store.chords.withdraw_failures(result.parent.id, {}, True).has_failed)
     commit()
     operator.join()
@@ -136,7 +136,7 @@ def test_a_failed_chord_and_the_chord_around_it_last_as_long_as_the_failure_is_k
 
     def days_left(group_id):
         url, now = shop.app.conf.broker_url, time.time()
-        if shop.app.result_consumer.backend().chords.withdraw_failures(group_id, {}, True) is None:
+        if shop.app._celeriac.result_consumer.backend().chords.withdraw_failures(group_id, {}, True) is None:
             return 0
         if url.startswith("redis"):
             with request.getfixturevalue("redis_server").client(int(url.rpartition("/")[2])) as client:
@@ -179,7 +179,9 @@ def test_failed_chords_stay_within_the_limits_on_failures_and_their_loss_is_logg
 @pytest.mark.parametrize("backend", [None, "redis://", "db+postgresql://", "file:///results"])
 def test_a_worker_knows_whether_its_broker_keeps_failures(url, backend):
     with Celeriac("kept", broker=url, backend=backend, set_as_current=False) as app:
-        assert app.worker_config().results.keeps_failures is (app.make_broker().failures is not None)
+        assert app._celeriac.worker_config().results.keeps_failures is (
+            app._celeriac.make_broker().failures is not None
+        )
 
 
 def test_the_warning_about_other_members_covers_the_whole_selection(shop, monkeypatch):

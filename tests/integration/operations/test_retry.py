@@ -154,7 +154,9 @@ def test_a_retried_periodic_run_waits_for_the_run_that_it_would_overlap(tmp_path
 
         failed = send_run("shop.charge", "nightly")
         await_failures(app, 1)
-        app.state_store.open("test").delete_many(["beat:started:shop.charge"])  # it expires long before the failure
+        app._celeriac.state_store.open("test").delete_many(
+            ["beat:started:shop.charge"]
+        )  # it expires long before the failure
         send_run("shop.hold")
         eventually((tmp_path / "holding").exists, WAIT_S)
         (tmp_path / "fixed").touch()
@@ -226,7 +228,7 @@ def test_an_action_leaves_out_what_fails_after_its_preview(app, monkeypatch):
     previews = by_filter.preview(), by_id.preview()
     assert [preview.count for preview in previews] == [5, 5]
     seed_failures(app, range(5, 6))
-    broker, progress = app.producer.broker(), []
+    broker, progress = app._celeriac.producer.broker(), []
 
     def fail_again(count: int) -> None:
         progress.append(count)
@@ -271,7 +273,7 @@ def test_an_interrupted_command_is_repeated_for_the_rest(app, tmp_path: Path, ca
 def test_the_filter_of_dead_letters_covers_parked_messages_in_steps_and_no_failures(app, monkeypatch):
     monkeypatch.setattr(letter_actions, "STEP_SIZE", 2)
     seed_failures(app, range(2))
-    broker, progress = app.producer.broker(), []
+    broker, progress = app._celeriac.producer.broker(), []
     for number in range(6):
         app.send_task("unknown", task_id=f"letter-{number}")
         (taken,) = broker.take(["celery"], 1, 0)
@@ -309,7 +311,7 @@ def test_a_search_is_bounded_says_so_and_finds_a_rare_error_behind_a_frequent_on
 
 def test_the_command_prints_each_group_and_how_many_failures_were_dropped(app, capsys):
     seed_failures(app, range(5))
-    app.producer.broker().failures.trim(FailureLimits(count_max=3))
+    app._celeriac.producer.broker().failures.trim(FailureLimits(count_max=3))
     assert main(["failures"], app=app) == 0
     shown = " ".join(capsys.readouterr().out.split())
     for part in ("3 shop.charge", "KeyError: 'price' at shop/tasks.py:12 first", "e.g. order-4", "lack of room: 2"):

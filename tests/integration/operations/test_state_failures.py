@@ -37,14 +37,14 @@ def app_on_files(folder, state_url, name="queues", **settings):
 
 
 def take_one(app, queue="celery"):
-    (delivery,) = eventually(lambda: app.producer.broker().take([queue], 1, 0.1))
-    app.producer.broker().stop_consuming([queue])
+    (delivery,) = eventually(lambda: app._celeriac.producer.broker().take([queue], 1, 0.1))
+    app._celeriac.producer.broker().stop_consuming([queue])
     return delivery
 
 
 def settle_next(app, verdict=FAILED, queue="celery"):
     delivery = take_one(app, queue)
-    app.producer.broker().settle([Settlement(delivery.receipt, verdict)])
+    app._celeriac.producer.broker().settle([Settlement(delivery.receipt, verdict)])
     return delivery.message
 
 
@@ -98,8 +98,8 @@ def test_a_retry_reaches_only_its_own_queue_with_its_routing_and_priority(rabbit
     rabbit_vhost.declare("owners")
     urls = {"broker_url": rabbit_vhost.url(), "state_backend": f"sqlite:///{tmp_path}/state.db"}
     with make_app(str(tmp_path), **urls, task_queues=queues) as app:
-        assert not app.producer.broker().take(["celery", "audit"], 1, 0)
-        app.producer.broker().stop_consuming(["celery", "audit"])
+        assert not app._celeriac.producer.broker().take(["celery", "audit"], 1, 0)
+        app._celeriac.producer.broker().stop_consuming(["celery", "audit"])
         options = {"exchange": "shop", "routing_key": "order.paid", "priority": 7, "user_id": rabbit_vhost.server.user}
         app.tasks["shop.charge"].apply_async([1], **options)
         first = settle_next(app)
@@ -127,7 +127,7 @@ def test_a_failure_is_not_acknowledged_while_the_state_store_is_down(redis_serve
         FaultyProxy(("127.0.0.1", redis_server.port)) as proxy,
         app_on_files(tmp_path, f"redis://127.0.0.1:{proxy.port}", worker_lease_s=600) as app,
     ):
-        broker = app.producer.broker()
+        broker = app._celeriac.producer.broker()
         result = app.tasks["shop.charge"].delay(1)
         settlements = [Settlement(take_one(app).receipt, FAILED)]
         proxy.refuse()
@@ -147,7 +147,9 @@ def test_failures_expire_without_holding_up_the_thread_that_renews_leases(redis_
         app_on_files(tmp_path, f"redis://127.0.0.1:{proxy.port}", redis_socket_timeout=600) as app,
     ):
         seed_failures(app, range(1))
-        with closing(FailureTrimmer(app.producer.broker().failures, FailureLimits(1e-6), SystemClock())) as trimmer:
+        with closing(
+            FailureTrimmer(app._celeriac.producer.broker().failures, FailureLimits(1e-6), SystemClock())
+        ) as trimmer:
             proxy.stall()
             trimmer.trim_if_due()
             proxy.heal()
@@ -228,7 +230,7 @@ def test_a_failure_is_a_dead_letter_until_the_tables_for_it_are_created(tmp_path
 
 def test_the_worker_and_the_commands_name_the_setting_if_the_state_store_is_unsuitable(tmp_path, capsys, caplog):
     with app_on_files(tmp_path, "disabled", state_backend=tmp_path.as_uri()) as app:
-        log_store_notices(app, app.make_broker(), None, app.load_tasks())
+        log_store_notices(app, app._celeriac.make_broker(), None, app._celeriac.load_tasks())
         assert "set state_backend" in caplog.text
         for arguments in (["failures"], ["retry", "--all", "--yes"]):
             main(arguments, app=app)

@@ -96,7 +96,7 @@ def test_runs_are_split_by_the_fair_key_but_never_by_what_is_hidden(shop):
         "coroutine": ["7"],
         "secret": [],
     }
-    store = shop.state_store.open("this test")
+    store = shop._celeriac.state_store.open("this test")
     assert b"hunter2" not in b"".join(store.get_many(list(store.scan("stats:"))))
 
 
@@ -164,7 +164,7 @@ def test_a_task_that_only_replaces_the_memory_that_a_leak_has_taken_is_no_outlie
         table.rows[name] = Summary(memory_runs=runs, grown_runs=30, growth_bytes=growth_mb[name] * 2**20)
         table.rows[name].add_run_times([0.01] * runs)
     with Celeriac(broker=f"sqlite:///{tmp_path}/c.db", set_as_current=False) as app:
-        writer = StatsWriter(app.state_store.open("this test"))
+        writer = StatsWriter(app._celeriac.state_store.open("this test"))
         writer.add(time.time(), table)
         writer.flush()
         assert [each.task for each in app.operations.stats.outliers()] == expected

@@ -47,7 +47,7 @@ def app(request, tmp_path) -> Iterator[Celeriac]:
 
 @pytest.fixture
 def broker(app):
-    with closing(app.make_broker()) as made:
+    with closing(app._celeriac.make_broker()) as made:
         made.open()
         yield made
 

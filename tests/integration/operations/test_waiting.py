@@ -138,7 +138,7 @@ def test_one_tenant_is_found_and_its_tasks_are_moved_run_now_and_deleted(app, dr
 def test_running_all_now_leaves_the_retries_that_it_causes(app, monkeypatch):
     monkeypatch.setattr("celeriac.operations.waiting.STEP_SIZE", 2)
     flood(app, ["acme"] * 5, countdown=3600)
-    broker, action = app.producer.broker(), app.operations.queues.running_now("celery", WaitingFilter())
+    broker, action = app._celeriac.producer.broker(), app.operations.queues.running_now("celery", WaitingFilter())
 
     def retry_later(count: int) -> None:
         assert count <= 5
@@ -297,7 +297,7 @@ def test_rates_come_from_two_samples_and_are_unknown_if_tasks_may_have_passed_un
     (first,) = operations.stats("celery", interval_s=0)
     assert (first.in_per_s, first.out_per_s, first.empty_in_s) == (None, None, None)
     flood(app, ["acme"] * 2)
-    with closing(app.make_broker()) as broker:
+    with closing(app._celeriac.make_broker()) as broker:
         broker.open()
         assert len(broker.take(["celery"], 6, 0)) == 6
         asked_at = time.time()
@@ -312,7 +312,7 @@ def test_rates_come_from_two_samples_and_are_unknown_if_tasks_may_have_passed_un
 
 def settle(app: Celeriac, count: int, verdict: Bury | Release) -> None:
     """Take the next tasks and give them this verdict, as a worker would."""
-    with closing(app.make_broker()) as broker:
+    with closing(app._celeriac.make_broker()) as broker:
         broker.open()
         deliveries = broker.take(["celery"], count, 0)
         assert len(deliveries) == count
@@ -338,7 +338,7 @@ def test_the_preview_of_a_move_creates_no_queue(app):
 
 @on_redis
 def test_a_target_that_redis_cannot_hold_is_refused(app):
-    app.producer.broker()._shared.call("SET", "taken", "1")
+    app._celeriac.producer.broker()._shared.call("SET", "taken", "1")
     for name in ("unacked", "taken"):
         with pytest.raises(InvalidArgument, match=r"^to: "):
             app.operations.queues.moving("celery", ACME, to=name)
@@ -400,7 +400,7 @@ def test_the_count_of_a_long_queue_is_reused_and_marked_but_hides_no_other_chang
     assert counts(periodic=False)[0] == (3, 6, False)
     flood(app, ["acme"] * 4)
     assert counts()[0] == (7, 6, False)
-    app.producer.broker().admin.purge("celery")
+    app._celeriac.producer.broker().admin.purge("celery")
     flood(app, ["acme"])
     assert counts()[0] == (1, 0, False)
 
@@ -477,7 +477,7 @@ def test_a_message_of_celery_is_moved_and_run_now_with_the_routing_and_eta_that_
             "delivery_tag": "tag",
         },
     }
-    call = app.producer.broker()._shared.call
+    call = app._celeriac.producer.broker()._shared.call
     call("LPUSH", "celery", json.dumps(sent))
     assert app.operations.queues.moving("celery", "theirs", to="slow").run().count == 1
     assert [each.sent_at for each in app.operations.queues.peek("slow", state="delayed")] == [None]

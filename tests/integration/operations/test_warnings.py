@@ -39,7 +39,7 @@ def app(tmp_path, webhook):
 
 
 def monitor_of(app) -> closing[WarningMonitor]:
-    return closing(WarningMonitor(app, app.make_broker))
+    return closing(WarningMonitor(app, app._celeriac.make_broker))
 
 
 def check(*monitors: WarningMonitor, times: int = 3) -> None:

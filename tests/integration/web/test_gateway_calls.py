@@ -161,7 +161,7 @@ def url(request, tmp_path):
 
 
 def waiting(app):
-    return sum(depth.ready for depth in app.producer.broker().admin.depth())
+    return sum(depth.ready for depth in app._celeriac.producer.broker().admin.depth())
 
 
 def test_one_key_gives_one_task(url):

@@ -164,7 +164,7 @@ def test_events_and_the_history_get_only_the_host_of_a_callers_url(webhooks):
     with Celeriac(broker="memory://", set_as_current=False) as app:
         task = app.tasks[webhooks.dispatch.name]
         for send in (webhooks.URL(url, app=app).get_async, lambda: task.delay(url=url), task.s(url).delay):
-            (message,) = app.producer.collect_messages(send)
+            (message,) = app._celeriac.producer.collect_messages(send)
             assert b"https://example.com/**" in message.headers
             assert b"Tiger" not in message.headers
 
@@ -198,8 +198,8 @@ def test_the_task_is_registered_only_on_request():
     program = """
 from celeriac import Celeriac
 app = Celeriac(broker="memory://")
-print("celery.task.http.dispatch" in app.load_tasks())
+print("celery.task.http.dispatch" in app._celeriac.load_tasks())
 app.conf.imports = ["celeriac.web.webhooks"]
-print("celery.task.http.dispatch" in app.load_tasks())
+print("celery.task.http.dispatch" in app._celeriac.load_tasks())
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["False", "True"]

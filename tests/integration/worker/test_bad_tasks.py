@@ -137,7 +137,7 @@ def test_a_corrupt_message_is_a_dead_letter_and_the_worker_goes_on(
     connection.close()
     start("-c", "1")
     assert works(jobs)
-    broker = jobs.app.make_broker()
+    broker = jobs.app._celeriac.make_broker()
     broker.open()
     eventually(lambda: len(broker.admin.dead(None, 10)) == 3)
     assert all(letter.reason for letter in broker.admin.dead(None, 10))
@@ -157,7 +157,7 @@ def test_hostile_headers_become_dead_letters_and_the_node_survives(
         b'{"task": 5, "id": []}',
         b'{"task": "jobs.add", "id": "1", "expires": "tomorrow"}',
     )
-    broker = jobs.app.make_broker()
+    broker = jobs.app._celeriac.make_broker()
     broker.open()
     broker.publish(
         [
@@ -191,7 +191,7 @@ def test_an_invalid_terminate_signal_does_not_harm_the_worker(jobs: ModuleType, 
         jobs.sleep.delay(0).revoke(terminate=True, signal="99")
     result = jobs.sleep.delay(60, "trace")
     eventually(lambda: lines(folder / "trace"))
-    broker = jobs.app.make_broker()
+    broker = jobs.app._celeriac.make_broker()
     broker.open()
     broker.admin.cancel([result.id])
     said = {"task_id": [result.id], "terminate": True, "signal": "99", "stored": True}
@@ -207,7 +207,7 @@ def test_an_unknown_task_waits_for_the_code_that_knows_it(jobs: ModuleType, star
     old = start("-c", "1")
     assert works(jobs)
     assert result.state == "PENDING"
-    broker = jobs.app.make_broker()
+    broker = jobs.app._celeriac.make_broker()
     broker.open()
     (depth,) = broker.admin.depth(["celery"])
     assert depth.parked == 1
@@ -231,7 +231,7 @@ def test_a_running_worker_revives_tasks_that_an_older_worker_parked(
     eventually(lambda: lines(folder / "trace"))
     old = start("-c", "1")
     result = jobs.app.send_task("jobs.later", (1,))
-    broker = jobs.app.make_broker()
+    broker = jobs.app._celeriac.make_broker()
     broker.open()
     eventually(lambda: broker.admin.depth(["celery"])[0].parked == 1 or "Received an unregistered task" in old.output())
     assert old.stop() == 0

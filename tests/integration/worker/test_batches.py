@@ -75,7 +75,7 @@ def test_full_and_partial_batches_run_beside_every_pool(jobs, options):
 @pytest.mark.parametrize("store", STORES)
 def test_a_batch_fills_whatever_the_prefetch_and_the_slots(jobs):
     jobs.start("--prefetch-multiplier", "1", "--async-slots", "2", "--max-tasks-per-child", "10")
-    size = jobs.large.batching.size
+    size = jobs.large._celeriac.batching.size
     assert set(group(jobs.large.s(number) for number in range(size)).delay().get(WAIT_S)) == {size}
 
 
@@ -100,7 +100,9 @@ def test_an_item_that_crashes_the_process_is_buried_alone(jobs):
     jobs.start()
     first, fatal, last = values(results)
     assert (first, type(fatal), last) == (["a", 1], WorkerLostError, ["c", 1])
-    assert [letter.message.id for letter in jobs.app.producer.broker().admin.dead(None, 10)] == [results[1].id]
+    assert [letter.message.id for letter in jobs.app._celeriac.producer.broker().admin.dead(None, 10)] == [
+        results[1].id
+    ]
 
 
 @pytest.mark.parametrize("name", ["slow", "slow_later"])

@@ -163,7 +163,7 @@ def test_a_message_consumer_acknowledges_buries_and_hands_back(tmp_path, broker_
         site.note("order", body={"sku": 7}, headers={"shop": "a"}, thread="user-code")
         assert site.worker.stop() == 0
         assert len(site.notes("order")) == 3
-        broker: Any = site.app.producer.broker()
+        broker: Any = site.app._celeriac.producer.broker()
         (dead,) = broker.admin.dead("orders", 10)
         assert (dead.message.body, dead.reason) == (b'"bad"', "its consumer raised ValueError('bad order')")
         assert [one.message.body for one in broker.take(["orders"], 10, WAIT_S)] == [b'"kept"']

@@ -53,7 +53,7 @@ def test_a_skewed_worker_warns_obeys_fresh_commands_and_retries_on_time(request,
         assert app.control.rate_limit("retried", "999/s", reply=True, timeout=WAIT_S, limit=1)
 
         stale = Request("shutdown", expires_at=time.time() - 60, expires_at_on_bus=time.time() - 60)
-        app.producer.broker().bus.publish_topic(control_topic(), encode_request(stale))
+        app._celeriac.producer.broker().bus.publish_topic(control_topic(), encode_request(stale))
         eventually(lambda: "arrived after its deadline and is ignored" in worker.output())
 
         later = app.send_task("retried", (SKEW_S / 2,))
@@ -67,7 +67,7 @@ def listening(url):
     """Yield the bus, a function that waits for the next accepted request, and the warnings of a listener."""
     warnings = []
     with closing(Celeriac("client", broker=url, set_as_current=False)) as app, closing(EventQueue()) as mailbox:
-        bus = app.producer.broker().bus
+        bus = app._celeriac.producer.broker().bus
         listener = ControlListener(
             ControlChannel(bus, app.clock),
             "w@h",

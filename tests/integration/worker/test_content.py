@@ -94,7 +94,7 @@ def test_a_body_that_is_not_listed_runs_nothing_and_is_a_dead_letter(site: Site)
     """Whoever writes to the queue could run code otherwise."""
     start_worker(site)
     site.app.send_task("t.add", (Trap(site.folder / "sprung"), 3), serializer="pickle")
-    letters = eventually(lambda: site.app.producer.broker().admin.dead(None, 10))  # type: ignore[attr-defined]
+    letters = eventually(lambda: site.app._celeriac.producer.broker().admin.dead(None, 10))  # type: ignore[attr-defined]
     assert "pickle" in letters[0].reason
     assert "accept_content" in letters[0].reason
     assert not (site.folder / "sprung").exists()

@@ -231,7 +231,7 @@ def test_the_steps_behind_a_revoked_step_of_unknown_name_are_revoked(jobs: Modul
     missing = signature("jobs.missing", app=jobs.app)
     result = (jobs.add.s(1, 1) | missing | jobs.add.s(1) | group(jobs.add.s(1), jobs.add.s(2))).delay()
     parked, last = result.parent.parent, result.results[1]
-    broker = jobs.app.producer.broker()
+    broker = jobs.app._celeriac.producer.broker()
     eventually(lambda: [letter.message.id for letter in broker.admin.dead(None, 10)] == [parked.id])
     parked.revoke()
     with pytest.raises(TaskRevokedError):
@@ -360,7 +360,7 @@ def test_malformed_control_messages_are_logged_and_the_worker_keeps_running(
     jobs: ModuleType, start: Start, control: Control
 ) -> None:
     worker = start("-c", "1", "-n", "w1@h")
-    bus = jobs.app.producer.broker().bus
+    bus = jobs.app._celeriac.producer.broker().bus
     for word in (
         b"",
         b"\xff\xfe",

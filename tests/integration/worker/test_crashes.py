@@ -31,7 +31,7 @@ def test_a_task_that_always_kills_its_process_is_a_dead_letter_after_three_crash
         doomed.get(timeout=15)
     assert len(lines(folder / "trace")) == 3
     assert [result.get(timeout=10) for result in innocent] == list(range(100))
-    broker = jobs.app.make_broker()
+    broker = jobs.app._celeriac.make_broker()
     broker.open()
     (letter,) = broker.admin.dead(None, 10)
     assert letter.message.id == doomed.id

@@ -236,7 +236,7 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
         }
         found["store"] = dump(url)
         if store == "rabbit":
-            broker = app.producer.broker()
+            broker = app._celeriac.producer.broker()
             found["store"] = [
                 broker.admin.peek("idle", 9, None),
                 broker.admin.dead(None, 99),
@@ -272,7 +272,7 @@ def test_keys_rotate_with_tasks_in_flight_and_a_task_with_an_unknown_key_is_retr
             for part in early.parent.results:
                 with pytest.raises(DecodeError, match="no key in encryption_keys"):
                     part.get(WAIT_S)
-        letters = new.producer.broker().admin.dead(None, 9)
+        letters = new._celeriac.producer.broker().admin.dead(None, 9)
         assert [(letter.crashes, "encryption_keys" in letter.reason) for letter in letters] == [(0, True)] * 2
         settings = {**base, "encryption_keys": [NEW, OLD]}
         with working(tmp_path, settings, "-Q", "celery,later", "-P", "threads"):

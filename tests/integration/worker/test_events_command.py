@@ -156,7 +156,7 @@ def test_keys_select_a_task_and_show_revoke_or_limit_it(tasks: ModuleType, watch
     press("jt", "line two")
     press("\x1b[Bi", "args: (2, 3)")
     press("r", "No result.")
-    with closing(tasks.app.producer.broker().bus.subscribe([control_topic("celery")])) as requests:
+    with closing(tasks.app._celeriac.producer.broker().bus.subscribe([control_topic("celery")])) as requests:
         press("l10/x\x7fm\n", "No worker answered.")
         ((_, request),) = requests.receive(10)
     assert decode_request(request, ["json"]).arguments == {"task_name": "event_jobs.add", "rate_limit": "10/m"}

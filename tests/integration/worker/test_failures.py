@@ -59,7 +59,7 @@ def working(folder: Path, url: str, *options: str, **settings: Any) -> Iterator[
     try:
         with closing(Celeriac("client", set_as_current=False)) as app:
             app.conf.update(settings)
-            with opened(app.make_broker()) as broker:
+            with opened(app._celeriac.make_broker()) as broker:
                 yield app, broker, worker.ready()
     finally:
         worker.kill_all()
@@ -194,7 +194,10 @@ def test_failures_leave_room_for_tasks_on_a_full_redis(tmp_path, make_redis):
 
 def test_reading_repairs_the_index_after_redis_has_lost_a_dead_letter(request, tmp_path):
     url = url_of(request, "redis", tmp_path)
-    with closing(Celeriac("client", broker=url, set_as_current=False)) as app, opened(app.make_broker()) as broker:
+    with (
+        closing(Celeriac("client", broker=url, set_as_current=False)) as app,
+        opened(app._celeriac.make_broker()) as broker,
+    ):
         for name in "ab":
             broker.publish([Message(name, "late", "celery", b"{}", b"")])
             broker.settle([Settlement(broker.take(["celery"], 1, limit_s(10))[0].receipt, Bury("why"))])

@@ -160,7 +160,7 @@ def test_delayed_tasks_stay_in_the_store_and_survive_restarts(jobs: ModuleType, 
 
 
 def test_pause_survives_restarts_and_resume_acts_at_once(jobs: ModuleType, start: Start, folder: Path) -> None:
-    broker = jobs.app.make_broker()
+    broker = jobs.app._celeriac.make_broker()
     broker.open()
     broker.admin.pause("celery", True)
     result = jobs.record.delay("trace", "ran")

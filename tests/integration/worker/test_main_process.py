@@ -139,7 +139,7 @@ def test_a_task_that_ignores_a_cold_shutdown_returns_to_the_queue(app, start, po
     (pid,) = eventually(lambda: lines(Path("stuck")))
     assert worker.stop(signal.SIGQUIT) == 1
     assert life_of(pid) == (LIFE if FORK_IS_SAFE else ["import", "worker_process_init"])
-    (waiting,) = app.producer.broker().admin.peek("celery", 5, "ready")
+    (waiting,) = app._celeriac.producer.broker().admin.peek("celery", 5, "ready")
     assert waiting.crashes == 0
 
 
@@ -233,7 +233,7 @@ def test_the_whole_worker_restarts_if_no_replacement_starts_and_exits_if_that_fa
     Path("broken").touch()
     send(app, "crash", 1)
     assert worker.process.wait(WAIT_S) == os.EX_SOFTWARE
-    (waiting,) = app.producer.broker().admin.peek("celery", 5, "ready")
+    (waiting,) = app._celeriac.producer.broker().admin.peek("celery", 5, "ready")
     assert waiting.crashes == 1
 
 

@@ -68,7 +68,7 @@ def troubled(self, value, folder):
 
 def dead_reasons(site: Site, count: int) -> dict[str, str]:
     """Wait for `count` dead letters, and return their reasons by task id."""
-    broker: Any = site.app.producer.broker()
+    broker: Any = site.app._celeriac.producer.broker()
     eventually(lambda: len(broker.admin.dead(None, 100)) >= count, 30)
     return {letter.message.id: letter.reason for letter in broker.admin.dead(None, 100)}
 
@@ -149,7 +149,7 @@ def test_hostile_messages_are_dead_letters_with_their_reason_and_others_are_run(
     wrong = hostile()
     if addresses["broker"].startswith("amqp"):
         del wrong["large-headers"]  # the server's frames are smaller
-    broker = site.app.producer.broker()
+    broker = site.app._celeriac.producer.broker()
     results = []
     for name, (changes, _) in wrong.items():
         broker.publish([told(name, **changes)])
@@ -221,7 +221,7 @@ def test_a_tampered_message_or_one_from_an_untrusted_signer_is_a_dead_letter(
         assert site.app.send_task("t.same", ["signed"]).get(timeout=10) == "signed"
         message = encode_call(Call(id="changed", task="t.again", queue="celery", args=(1,), serializer="auth"))
         renamed = replace(message, headers=message.headers.replace(b"t.again", b"t.same"))
-        site.app.producer.broker().publish([renamed])
+        site.app._celeriac.producer.broker().publish([renamed])
         stranger.trusts(stranger)
         site.app.conf.update(stranger.settings())
         site.app.setup_security()
@@ -245,14 +245,18 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
     blobs = {"task_blob_store": str(tmp_path / "blobs"), "task_blob_bytes_min": 10_000}
     site = make_site(broker=f"sqlite:///{tmp_path}/celeriac.db", **settings, **blobs)
     app: Any = site.app
-    broker, store, same = app.producer.broker(), app.result_consumer.backend(), app.signature("t.same")
+    broker, store, same = (
+        app._celeriac.producer.broker(),
+        app._celeriac.result_consumer.backend(),
+        app.signature("t.same"),
+    )
 
     def header() -> list[Any]:
         return [same.clone((number,)) for number in range(3)]
 
     def held_back(workflow: Any) -> tuple[Any, list[Message]]:
         results = []
-        messages = app.producer.collect_messages(lambda: results.append(workflow.delay()))
+        messages = app._celeriac.producer.collect_messages(lambda: results.append(workflow.delay()))
         return results[0], list(messages)
 
     try:

@@ -165,4 +165,4 @@ def test_invalid_options_are_refused_at_the_start(options, settings, text):
     app = Celeriac("refused", broker="memory://", set_as_current=False)
     app.conf.update(settings)
     with pytest.raises(ImproperlyConfigured, match=text):
-        app.worker_config(**options)
+        app._celeriac.worker_config(**options)

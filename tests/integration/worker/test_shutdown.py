@@ -98,7 +98,7 @@ def test_a_task_that_always_times_out_unacknowledged_becomes_a_dead_letter(site,
         result.get(WAIT_S)
     assert worker.output().count("exceeded its hard time limit (0.2 s)") == 2
     assert lines(site.folder / "noted") == ["on_failure TimeLimitExceeded"]
-    broker = site.app.make_broker()
+    broker = site.app._celeriac.make_broker()
     broker.open()
     dead = broker.admin.dead(None, 10)
     broker.close()

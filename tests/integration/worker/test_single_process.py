@@ -182,8 +182,8 @@ def test_what_needs_more_processes_is_refused_with_a_fix(settings: Any, options:
     with Celeriac(broker="memory://", set_as_current=False) as app:
         app.conf.update(settings)
         with pytest.raises(ImproperlyConfigured, match=advice):
-            app.worker_config(single_process=True, **options)
-        assert app.worker_config(single_process=True, **fix).is_solo
+            app._celeriac.worker_config(single_process=True, **options)
+        assert app._celeriac.worker_config(single_process=True, **fix).is_solo
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,7 @@ def test_each_reason_is_named(settings, tmp_path, monkeypatch):
     is_rabbitmq = settings["broker"].startswith("amqp")
     (tmp_path / "blocking.py").write_text(PROGRAM.format(settings=settings))
     with Celeriac(set_as_current=False, **settings) as app:
-        broker: Any = app.producer.broker()
+        broker: Any = app._celeriac.producer.broker()
         unconsumed = app.send_task("block", queue="mail")
         no_worker = f"no worker consumes queue 'mail' in {broker.facts.store_id}"
         assert no_worker in str(timeout_of(unconsumed))
@@ -135,7 +135,7 @@ def test_a_task_behind_more_messages_than_are_read_gets_the_reason_of_its_queue(
 
 def test_a_task_whose_worker_is_gone_is_not_called_running(app):
     result = app.send_task("any")
-    assert app.producer.broker().take(["celery"], 1, 0)
+    assert app._celeriac.producer.broker().take(["celery"], 1, 0)
     assert "it was taken by a worker, but no worker consumes queue 'celery' now" in str(timeout_of(result))
 
 
@@ -147,7 +147,7 @@ def test_no_worker_is_not_claimed_where_workers_cannot_be_asked(app):
 def test_a_claimed_task_is_not_called_running_where_workers_cannot_be_asked(app):
     app.conf.worker_enable_remote_control = False
     result = app.send_task("any")
-    assert app.producer.broker().take(["celery"], 1, 0)
+    assert app._celeriac.producer.broker().take(["celery"], 1, 0)
     assert str(timeout_of(result)).endswith("it is running, or reserved by a worker")
 
 
@@ -163,7 +163,7 @@ def test_only_reading_the_message_asks_the_broker_and_that_is_rate_limited(app, 
     monkeypatch.setattr(diagnosis, "LOOKUP_INTERVAL_S", 1e9)
     result = app.send_task("any")
     errors = [timeout_of(result) for _ in range(diagnosis.LOOKUPS_BURST + 2)]
-    app.producer.broker().admin.pause("celery", True)
+    app._celeriac.producer.broker().admin.pause("celery", True)
     assert ["is paused" in str(error) for error in errors] == [True] * diagnosis.LOOKUPS_BURST + [False] * 2
     assert "is paused" in str(errors[0])
     assert str(pickle.loads(pickle.dumps(errors[0]))) == errors[0].args[0]

@@ -120,8 +120,8 @@ def test_the_result_and_state_stores_and_a_socket_are_relative_to_where_the_app_
     results = Celeriac(broker="redis+socket://redis.sock", backend="sqlite:///results.db", set_as_current=False)
     state = Celeriac(broker="amqp://", state_backend="sqlite:///state.db", set_as_current=False)
     os.chdir(scratch)
-    assert results.make_backend().facts.store_id == f"sqlite://{scratch.parent}/results.db"
-    assert results.make_broker().facts.store_id == f"redis+socket://{scratch.parent}/redis.sock/0"
+    assert results._celeriac.make_backend().facts.store_id == f"sqlite://{scratch.parent}/results.db"
+    assert results._celeriac.make_broker().facts.store_id == f"redis+socket://{scratch.parent}/redis.sock/0"
     assert make_state(state.conf).facts.store_id == f"sqlite://{scratch.parent}/state.db"
 
 

@@ -109,4 +109,4 @@ def test_a_worker_runs_with_none_in_every_setting_that_allows_it(store, request,
 
 def test_dead_letters_without_a_limit_are_kept_for_longer_than_by_default():
     with Celeriac(broker="amqp://box//", dead_letter_expires_s=None, set_as_current=False) as app:
-        assert app.make_broker().dead_keep_s > 10 * 365 * 86400
+        assert app._celeriac.make_broker().dead_keep_s > 10 * 365 * 86400

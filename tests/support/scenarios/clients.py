@@ -59,7 +59,7 @@ def confirmed_is_stored(stage: Stage, *, clients: int, chance: random.Random) ->
 
 
 def _stored(stage: Stage) -> list[str]:
-    broker = stage.jobs.app.make_broker()
+    broker = stage.jobs.app._celeriac.make_broker()
     broker.open()
     try:
         return [waiting.message.id for waiting in broker.admin.peek("celery", 1_000_000)]

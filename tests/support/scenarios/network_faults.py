@@ -223,7 +223,7 @@ def confirmed_tasks_survive_the_death_of_the_server(stage: Stage, *, rounds: int
         _start_again(server)
     # The short timeout was for the sends. A server that has just started may need longer.
     jobs.app.conf.update(broker_connection_timeout=20 * SCALE)
-    broker = jobs.app.make_broker()
+    broker = jobs.app._celeriac.make_broker()
     broker.open()
     stored = [waiting.message.id for waiting in broker.admin.peek("celery", 10_000_000)]
     broker.close()

@@ -45,7 +45,10 @@ def untidy_stores(module: Path, client: Celeriac, environment: Mapping[str, str]
 
 
 def _fill_broker(broker_url: str, state_url: str) -> None:
-    with private_app("earlier", broker=broker_url, backend=state_url) as app, closing(app.make_broker()) as broker:
+    with (
+        private_app("earlier", broker=broker_url, backend=state_url) as app,
+        closing(app._celeriac.make_broker()) as broker,
+    ):
         broker.open()
         add_leftovers(broker)
         # This introduces the broker to the state store, or the test's first process would warn that it is new there.

@@ -61,7 +61,7 @@ def test_objects_and_lists_of_them_are_asked_for_each_task(app, tasks):
             return {"time_limit": 60} if task.name == "one" else None
 
     app.conf.task_annotations = [Slower, {"other": {"time_limit": 5}}]
-    limits = [(task.policy.time_limit_s, task.default_retry_delay) for task in tasks]
+    limits = [(task._celeriac.policy.time_limit_s, task.default_retry_delay) for task in tasks]
     assert limits == [(60, 9), (5, 9)]
 
 

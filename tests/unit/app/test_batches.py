@@ -157,7 +157,7 @@ def test_retry_works_in_a_batch_of_one(app, define):
     store, batches = define(lambda items: items if len(batches) == 2 else store.retry(exc=KeyError(), countdown=0))
     assert store.apply((1,)).get() == 1
     with pytest.raises(KeyError):
-        asyncio.run(store(1)) if store.runs_on_loop else store(1)
+        asyncio.run(store(1)) if store._celeriac.runs_on_loop else store(1)
 
 
 def test_every_call_that_has_no_retries_left_shows_the_traceback(sandbox, define):
@@ -238,7 +238,7 @@ def test_items_and_results_can_be_models(app, sandbox):
 
 def test_eager_and_plain_calls_run_batches_of_one(app, define):
     store, batches = define(lambda items: [item or KeyError(item) for item in items])
-    call = (lambda item: asyncio.run(store(item))) if store.runs_on_loop else store
+    call = (lambda item: asyncio.run(store(item))) if store._celeriac.runs_on_loop else store
     app.conf.task_always_eager = True
     assert (store.delay([1]).get(), call(2), store.map([3]).delay().get()) == ([1], 2, [3])
     assert batches == [[[1]], [2], [3]]

@@ -296,7 +296,7 @@ class Killed(BaseException):
 
 def before_request(patch, app, number, action):
     """Call `action` before the sender's request with this number. Return a list that is true once that has happened."""
-    store, broker = app.state_store.open("a test"), app.producer.broker()
+    store, broker = app._celeriac.state_store.open("a test"), app._celeriac.producer.broker()
     count, happened = itertools.count(), []
 
     def watch(owner, name):

@@ -56,7 +56,7 @@ def test_results_are_compressed_and_read_whatever_the_reader_has_set(app, drain)
     app.conf.result_compression = "zlib"
     result = long.delay()
     drain(app)
-    (record,) = app.result_consumer.backend().read([result.id])
+    (record,) = app._celeriac.result_consumer.backend().read([result.id])
     assert len(record.payload) < 1000
     app.conf.result_compression = None
     assert result.get(timeout=1) == "a" * 10_000
@@ -65,7 +65,7 @@ def test_results_are_compressed_and_read_whatever_the_reader_has_set(app, drain)
 def test_an_unknown_result_compression_is_refused_at_worker_start(app):
     app.conf.result_compression = "zib"
     with pytest.raises(ImproperlyConfigured, match=r"result_compression.*zlib"):
-        app.worker_config()
+        app._celeriac.worker_config()
 
 
 def test_an_unknown_call_compression_raises_in_the_caller(add):

@@ -31,8 +31,12 @@ def export(tenant):
 def stored_name(options, value, **settings):
     with Celeriac(uuid(), set_as_current=False, **settings) as app:
         task = app.task(name="export", **options)(export)
-        rule = task.policy.unique or task.policy.debounce
-        return call_key("unique_for", rule.by, task, (value,), {}) if rule else lane_of(task.policy, (value,), {})
+        rule = task._celeriac.policy.unique or task._celeriac.policy.debounce
+        return (
+            call_key("unique_for", rule.by, task, (value,), {})
+            if rule
+            else lane_of(task._celeriac.policy, (value,), {})
+        )
 
 
 @pytest.mark.parametrize("options", OPTIONS)

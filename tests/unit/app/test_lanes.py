@@ -162,14 +162,14 @@ def test_every_way_of_sending_reaches_the_same_lane_without_a_priority(app, sand
     messages = sent(sandbox, post)
     assert [(one.lane, one.ordered, one.priority) for one in messages] == [(SEVEN, True, None)] * 11
     assert {json.loads(one.headers)["celeriac_lane"] for one in messages} == {SEVEN}
-    assert post.policy.acks_late is None
+    assert post._celeriac.policy.acks_late is None
 
 
 def test_a_program_without_the_task_names_the_parameter(app, stranger):
     app.task(name="post", ordered_by=("account", "amount"))(echo).delay(7, 1)
     stranger.send_task("post", [7, 1], order_key={"amount": 1, "account": 7})
     stranger.send_task("post", [7, 1], fair_key={"amount": 1, "account": 7})
-    waiting = [one.message for one in app.producer.broker().admin.peek("celery", 3, "ready")]
+    waiting = [one.message for one in app._celeriac.producer.broker().admin.peek("celery", 3, "ready")]
     own, named, fair = sorted(waiting, key=lambda message: message.id)
     assert own.lane == named.lane != fair.lane
     assert (named.ordered, fair.ordered) == (True, False)
@@ -299,7 +299,7 @@ def test_a_retry_in_another_queue_frees_the_lane_and_a_retried_failure_goes_last
 
     _, failed, _, _ = (post.delay(7, what) for what in ("moves", "fails", "waits", "last"))
     sandbox.drain()
-    assert app.producer.broker().admin.revive([failed.id]) == 1
+    assert app._celeriac.producer.broker().admin.revive([failed.id]) == 1
     sandbox.advance(60)
     assert ran == ["moves", "fails", "waits", "waits", "last", "fails", "moves"]
     assert {one.lane for one in sent(sandbox, post)} == {SEVEN}

@@ -63,7 +63,7 @@ def test_a_sender_warns_once_if_the_default_file_looks_like_a_slip(tmp_path, mon
         warnings.simplefilter("always")
         for _ in range(2):
             app.send_task("echo")
-            app.producer.close()
+            app._celeriac.producer.close()
         texts = [str(each.message) for each in caught if each.category is CeleriacWarning]
         assert [cause in text and "celeriac.db" in text for text in texts] == ([True] if cause else [])
         assert len(list(review_app(app, app.tasks))) == len(texts)
@@ -72,7 +72,7 @@ def test_a_sender_warns_once_if_the_default_file_looks_like_a_slip(tmp_path, mon
 def test_a_url_that_is_assigned_to_the_app_instead_of_its_settings_is_doubted():
     with Celeriac(set_as_current=False) as app:
         app.broker_url = URL
-        assert "assign app.conf.broker_url" in app.doubt_default_store().text
+        assert "assign app.conf.broker_url" in app._celeriac.doubt_default_store().text
 
 
 @pytest.mark.parametrize("is_configured", [False, True])
@@ -93,7 +93,7 @@ print([each.id for each in django.core.checks.run_checks()], *celeriac.app.revie
 
 def test_a_broker_of_none_leaves_the_configured_one():
     with Celeriac(broker=None, config_source={"broker_url": URL}, set_as_current=False) as app:
-        assert (app.conf.broker_url, app.doubt_default_store()) == (URL, None)
+        assert (app.conf.broker_url, app._celeriac.doubt_default_store()) == (URL, None)
 
 
 @pytest.mark.parametrize(("name", "fix"), [("on_after_configure", "use app.on_"), ("on_after_finalize", "connect it")])
@@ -237,7 +237,7 @@ def test_the_arguments_of_a_deleted_task_stay_encrypted(app):
     app.conf.accept_content = ["json", "encrypted"]
     sent = app.task(name="echo", serializer="encrypted")(echo).delay("card number")
     app.operations.queues.deleting("celery", [sent.id]).run()
-    (record,) = app.result_consumer.backend().read([sent.id])
+    (record,) = app._celeriac.result_consumer.backend().read([sent.id])
     assert b"card number" not in record.payload
     assert list(app.AsyncResult(sent.id).args) == ["card number"]
 

@@ -39,7 +39,7 @@ def add(x, y=0):
     ("rate", "interval_s"), [(5, 0.2), ("5", 0.2), (0.5, 2), ("2.5/s", 0.4), ("6/m", 10), ("2/h", 1800), ("24/d", 3600)]
 )
 def test_the_forms_of_a_rate(app, rate, interval_s):
-    assert app.task(rate_limit=rate)(add).policy.limits.interval_s == interval_s
+    assert app.task(rate_limit=rate)(add)._celeriac.policy.limits.interval_s == interval_s
 
 
 @pytest.mark.parametrize(
@@ -75,9 +75,14 @@ def test_the_rate_comes_from_annotations_the_task_or_the_default_unless_disabled
     app.conf.update(task_default_rate_limit="1/s", task_annotations={"c": {"rate_limit": "1/h"}})
     rates = {"a": None, "b": "1/m", "c": "1/m", "d": 0}
     tasks = [app.task(name=name, rate_limit=rate)(add) for name, rate in rates.items()]
-    assert [task.policy.limits and task.policy.limits.interval_s for task in tasks] == [1, 60, 3600, None]
+    assert [task._celeriac.policy.limits and task._celeriac.policy.limits.interval_s for task in tasks] == [
+        1,
+        60,
+        3600,
+        None,
+    ]
     app.conf.worker_disable_rate_limits = True
-    assert [task.policy.limits for task in tasks] == [None] * 4
+    assert [task._celeriac.policy.limits for task in tasks] == [None] * 4
 
 
 @pytest.mark.parametrize("options", [{}, {"rate_scope": "global"}, {"max_concurrency": 1}])
@@ -198,7 +203,7 @@ def test_a_call_whose_arguments_cannot_be_compared_is_sent_with_a_warning(app, c
 
 
 def test_an_equal_call_is_sent_only_if_the_first_was_purged_or_forgotten(app):
-    task, broker = app.task(unique_for=60)(add), app.producer.broker()
+    task, broker = app.task(unique_for=60)(add), app._celeriac.producer.broker()
     first = {name: task.delay(name) for name in ("finished", "forgotten", "running", "purged")}
     first["elsewhere"] = task.apply_async(["elsewhere"], queue="other")
     for delivery in broker.take(["celery"], 3, 0)[:2]:
@@ -236,7 +241,7 @@ def test_concurrent_threads_and_coroutines_send_one_message(app):
 
     with ThreadPoolExecutor(8) as threads:
         assert len(set(threads.map(send, range(8)))) == 1
-    assert app.producer.broker().admin.depth(["celery"])[0].ready == 1
+    assert app._celeriac.producer.broker().admin.depth(["celery"])[0].ready == 1
 
 
 def test_a_call_that_could_not_be_published_does_not_suppress_the_next(tmp_path):
@@ -247,7 +252,7 @@ def test_a_call_that_could_not_be_published_does_not_suppress_the_next(tmp_path)
             task.delay(1)
     with Celeriac(broker="memory://unique", state_backend=state) as app:
         app.task(unique_for=60)(add).delay(1)
-        assert app.producer.broker().admin.purge("celery") == 1
+        assert app._celeriac.producer.broker().admin.purge("celery") == 1
 
 
 def test_without_a_state_store_a_unique_call_says_what_is_missing():

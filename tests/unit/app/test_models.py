@@ -86,7 +86,7 @@ def app():
 
 def sent(app):
     """What lies in the queue, decoded."""
-    taken = app.producer.broker().take(["celery"], 10, 0)
+    taken = app._celeriac.producer.broker().take(["celery"], 10, 0)
     return [decode_request(one.message) for one in taken]
 
 
@@ -243,10 +243,10 @@ def test_a_task_without_models_is_called_without_a_wrapper(app):
     def plain(x: int, when: datetime, names: list[str], what: dict[str, Any] | None = None) -> str:
         return "done"
 
-    assert plain.resolved().models is None
+    assert plain._celeriac.resolved().models is None
     body = plain.run
     assert plain.apply((1, AT, [])).get() == "done"
-    assert plain._body == body, "nothing stands between the worker and the function"
+    assert plain._celeriac._body == body, "nothing stands between the worker and the function"
 
 
 @pytest.mark.parametrize("name", ["json", "msgpack", "yaml"])

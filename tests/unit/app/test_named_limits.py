@@ -90,7 +90,7 @@ def test_equal_definitions_are_one_limit_and_a_class_may_have_limits_of_its_own(
 
     app.task(name="a", limits=PROVIDER)(summarize)
     app.task(name="b", limits=(Limit("provider", rate=0.1, max_concurrency=20),))(translate)
-    assert app.task(name="c", base=Bounded)(summarize).policy.limits is None
+    assert app.task(name="c", base=Bounded)(summarize)._celeriac.policy.limits is None
     assert [(status.name, status.tasks) for status in app.operations.limits.list()] == [("provider", ["a", "b"])]
 
 
@@ -203,7 +203,7 @@ def test_a_hidden_key_is_neither_stored_nor_shown(app, settings):
         assert start_times(sandbox) == [0, 1]
         (use,) = app.operations.limits.get("per customer").keys
         assert (use.key, use.rate, use.is_overridden) == (None, "1/s", True)
-        store = app.state_store.open("the test")
+        store = app._celeriac.state_store.open("the test")
         keys = list(store.scan("limit:"))
         assert keys
         assert "acme" not in repr([keys, store.get_many(keys)])

@@ -19,13 +19,13 @@ from celeriac import Celeriac
 from celeriac.app.open_transactions import TransactionCheck
 
 app = Celeriac("shop", broker="memory://")
-assert TransactionCheck(app).opened_since() is None
+assert TransactionCheck(app._celeriac.integration).opened_since() is None
 assert not settings.configured
 
 database = {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}
 settings.configure(DATABASES={"default": dict(database), "other": dict(database)})
 DEFAULT = "a Django transaction on the database 'default'"
-check = TransactionCheck(app)
+check = TransactionCheck(app._celeriac.integration)
 assert check.opened_since() is None
 assert connections.all(initialized_only=True) == []
 
@@ -49,7 +49,7 @@ async def in_coroutine():
 
 
 with transaction.atomic():  # that of a test
-    check = TransactionCheck(app)
+    check = TransactionCheck(app._celeriac.integration)
     assert in_own_transaction() == (None, DEFAULT)
     assert ThreadPoolExecutor().submit(in_own_transaction).result() == (None, DEFAULT)
     assert asyncio.run(in_coroutine()) is None
@@ -60,7 +60,7 @@ with transaction.atomic():  # that of a test
 
 def test_without_a_framework_no_transaction_is_open():
     app = Celeriac("shop", broker="memory://", set_as_current=False)
-    assert TransactionCheck(app).opened_since() is None
+    assert TransactionCheck(app._celeriac.integration).opened_since() is None
 
 
 def test_only_the_django_transactions_that_were_opened_since_count():

@@ -114,7 +114,7 @@ def test_a_property_that_another_library_named_like_an_option_is_no_option_of_th
 
     keeper.delay()
     properties = {"queue": {"x": 1}, "assertQueue": True, "eta": 5, "argsrepr": "(<hidden>,)", "expiration": "5000"}
-    broker = app.producer.broker()
+    broker = app._celeriac.producer.broker()
     (held,) = broker.take(("celery",), 1, 0)
     foreign = replace(held.message, properties=json.dumps(properties).encode())
     broker.settle([Settlement(held.receipt, Ack())])

@@ -43,7 +43,7 @@ def seen(connect):
 
 
 def waiting(app):
-    return [each.message for each in app.producer.broker().admin.peek("celery", 10)]
+    return [each.message for each in app._celeriac.producer.broker().admin.peek("celery", 10)]
 
 
 def in_batch(add):
@@ -179,6 +179,6 @@ def test_the_apps_signals_wait_until_the_configuration_and_the_tasks_are_used():
     app.conf.timezone = "UTC"
     app.task(name="late")(lambda: None).s()
     assert not found
-    app.load_tasks()
-    app.load_tasks()
+    app._celeriac.load_tasks()
+    app._celeriac.load_tasks()
     assert found == ["q", True]

@@ -46,7 +46,7 @@ def test_a_worker_is_made_with_the_options_of_the_command_line(app):
 )
 def test_the_retry_settings_give_the_longest_outage(app, settings, at_startup_s, later_s):
     app.conf.update(settings)
-    config = app.worker_config()
+    config = app._celeriac.worker_config()
     assert (config.startup_outage_max_s, config.outage_max_s) == (at_startup_s, later_s)
 
 
@@ -156,8 +156,8 @@ def test_a_result_backend_and_a_connection_say_what_to_use_for_methods_of_celery
 @pytest.mark.parametrize("backend", ["amqp", "amqp://", "librabbitmq://box/shop"])
 def test_the_amqp_result_backend_is_on_the_brokers_server_and_does_not_hold_its_state(backend):
     app = Celeriac("old", broker="amqp://box/shop", backend=backend, set_as_current=False)
-    assert app.make_backend().facts.store_id.startswith("amqp://box:5672/shop#")
-    assert not app.make_broker().facts.pauses
+    assert app._celeriac.make_backend().facts.store_id.startswith("amqp://box:5672/shop#")
+    assert not app._celeriac.make_broker().facts.pauses
 
 
 def test_an_attribute_error_inside_a_property_is_not_masked():

@@ -12,7 +12,7 @@ import sys
 from celeriac import Celeriac
 app = Celeriac("alone", broker="sqlite:///nowhere/x.db", backend="sqlite:///nowhere/x.db")
 task = app.task(lambda: 1, name="task", acks_late=False)
-assert task.policy.acks_late is False
+assert task._celeriac.policy.acks_late is False
 print([name for name in sys.modules if name.startswith(("celeriac.adapters.sqlite", "sqlite3"))])
 """
 
@@ -25,8 +25,8 @@ def test_the_policy_of_a_task_loads_no_adapter():
 def test_the_policy_follows_the_settings_and_the_attributes_of_the_task():
     with Celeriac("follows", broker="memory://", set_as_current=False) as app:
         task = app.task(lambda: 1, name="task")
-        assert (task.policy.ignore_result, task.policy.acks_late) == (False, None)
+        assert (task._celeriac.policy.ignore_result, task._celeriac.policy.acks_late) == (False, None)
         app.conf.update(task_ignore_result=True)
         task.acks_late = False
-        assert (task.policy.ignore_result, task.policy.acks_late) == (True, False)
-        assert task.resolved().policy == task.policy
+        assert (task._celeriac.policy.ignore_result, task._celeriac.policy.acks_late) == (True, False)
+        assert task._celeriac.resolved().policy == task._celeriac.policy

@@ -158,7 +158,7 @@ def test_decorator_options_win_over_the_base_class_and_that_over_settings(app):
     def derived(): ...
 
     assert (derived.ignore_result, derived.max_retries, derived.serializer) == (True, 1, "pickle")
-    assert derived.policy.ignore_result is True
+    assert derived._celeriac.policy.ignore_result is True
     assert derived.acks_late is None
 
 
@@ -401,10 +401,10 @@ def test_modules_of_tasks_are_imported_when_tasks_are_loaded(tmp_path, monkeypat
     app = Celeriac("loading", broker="memory://loading", include=["front_bare"])
     app.autodiscover_tasks(lambda: ["front_pkg", "front_bare"])
     assert "front_pkg.tasks" not in sys.modules
-    assert "front_pkg.tasks.found" in app.load_tasks()
+    assert "front_pkg.tasks.found" in app._celeriac.load_tasks()
     app.conf.imports = ["front_broken"]
     with pytest.raises(ModuleNotFoundError, match="front_missing_dependency"):
-        app.load_tasks()
+        app._celeriac.load_tasks()
 
 
 def test_modules_of_tasks_are_found_by_the_configuration_of_a_django_app(tmp_path, monkeypatch):
@@ -415,11 +415,11 @@ def test_modules_of_tasks_are_found_by_the_configuration_of_a_django_app(tmp_pat
     monkeypatch.syspath_prepend(str(tmp_path))
     app = Celeriac("site", broker="memory://site")
     app.autodiscover_tasks(lambda: ["front_polls.apps.PollsConfig"])
-    app.load_tasks()
+    app._celeriac.load_tasks()
     assert "front_polls.tasks" in sys.modules
     app.autodiscover_tasks(["front_polls.apps.NoConfig"])
     with pytest.raises(ModuleNotFoundError, match="NoConfig"):
-        app.load_tasks()
+        app._celeriac.load_tasks()
 
 
 def test_a_request_can_be_simulated(app):
@@ -440,14 +440,14 @@ def test_acks_options_become_the_policy(app):
     @app.task(acks_late=False, acks_on_failure_or_timeout=False, time_limit=5, reject_on_worker_lost=False)
     def risky(): ...
 
-    policy = risky.policy
+    policy = risky._celeriac.policy
     assert (policy.acks_late, policy.acks_on_failure, policy.acks_on_timeout) == (False, False, False)
     assert (policy.time_limit_s, policy.reject_on_worker_lost) == (5, False)
 
     @app.task(acks_on_failure_or_timeout=False, acks_on_failure=True)
     def mixed(): ...
 
-    assert (mixed.policy.acks_on_failure, mixed.policy.acks_on_timeout) == (True, False)
+    assert (mixed._celeriac.policy.acks_on_failure, mixed._celeriac.policy.acks_on_timeout) == (True, False)
 
 
 def test_exception_options_are_one_class_or_several_and_nothing_else(app):
@@ -598,4 +598,4 @@ def test_a_task_module_that_exits_is_an_import_error(app, tmp_path, monkeypatch,
     else:
         app.conf.include = ["script_that_exits"]
     with pytest.raises(ImportError, match=r"called exit\(0\)"):
-        app.load_tasks()
+        app._celeriac.load_tasks()

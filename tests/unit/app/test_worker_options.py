@@ -22,13 +22,13 @@ def make(**settings) -> Celeriac:
 
 def test_an_app_provides_what_workers_need():
     home: WorkerApp = make()
-    assert isinstance(home.make_broker(), MemoryBroker)
-    assert isinstance(home.make_backend(), MemoryBackend)
-    assert "celeriac.no.such" not in home.load_tasks()
+    assert isinstance(home._celeriac.make_broker(), MemoryBroker)
+    assert isinstance(home._celeriac.make_backend(), MemoryBackend)
+    assert "celeriac.no.such" not in home._celeriac.load_tasks()
 
 
 def test_without_settings_and_options_the_safe_defaults_hold():
-    config = make().worker_config()
+    config = make()._celeriac.worker_config()
     assert config.queues == ("celery",)
     assert [pool.name for pool in config.policy.pools] == ["prefork"]
     assert config.policy.pools[0].children >= 1
@@ -67,14 +67,14 @@ def test_settings_become_options_and_options_win_over_settings():
         task_body_bytes_max=99,
         task_queues=["a", "b"],
     )
-    config = app.worker_config()
+    config = app._celeriac.worker_config()
     assert config.queues == ("a", "b")
     policy = config.policy
     assert (policy.pools[0].children, policy.time_limit_s, policy.soft_time_limit_s) == (3, 60, 50)
     assert (policy.prefetch_multiplier, policy.task_unknown) == (1, "fail")
     assert (config.tasks_per_child_max, config.memory_per_child_max_kib, config.grace_s) == (10, 1000, 0.0)
     assert (config.results.track_started, config.results.extended, config.results.body_bytes_max) == (True, True, 99)
-    config = app.worker_config(
+    config = app._celeriac.worker_config(
         concurrency=5,
         queues="x, y",
         exclude_queues=["y"],
@@ -90,7 +90,7 @@ def test_settings_become_options_and_options_win_over_settings():
 @pytest.mark.parametrize("name", ["a\nb@c", "w\x1b[31m@h", "w\u2028@h", "w\udc80@h"])
 def test_the_name_of_a_node_can_be_printed(name: str):
     with pytest.raises(ImproperlyConfigured, match=r"node name \(-n, --hostname\) 'w?a?.* cannot be printed"):
-        make().worker_config(hostname=name)
+        make()._celeriac.worker_config(hostname=name)
 
 
 @pytest.mark.parametrize(
@@ -109,10 +109,10 @@ def test_the_name_of_a_node_can_be_printed(name: str):
     ],
 )
 def test_options_without_effect_on_the_chosen_pools_are_reported(pools, concurrency, async_slots, without):
-    config = make().worker_config(pool=pools, concurrency=concurrency, async_slots=async_slots)
+    config = make()._celeriac.worker_config(pool=pools, concurrency=concurrency, async_slots=async_slots)
     assert [option for option, _ in ineffective_options(config, concurrency, async_slots)] == without
     if pools is not None:
-        in_settings = make(worker_pool=pools).worker_config(concurrency=concurrency, async_slots=async_slots)
+        in_settings = make(worker_pool=pools)._celeriac.worker_config(concurrency=concurrency, async_slots=async_slots)
         assert [option for option, _ in ineffective_options(in_settings, concurrency, async_slots)] == without
 
 
@@ -122,7 +122,7 @@ def shape(config: WorkerConfig) -> list[tuple[str, int, int]]:
 
 
 def test_solo_has_one_slot():
-    config = make(worker_pool="solo", worker_concurrency=8).worker_config()
+    config = make(worker_pool="solo", worker_concurrency=8)._celeriac.worker_config()
     assert config.is_solo
     assert shape(config) == [("solo", 1, 1)]
 
@@ -147,18 +147,18 @@ def test_solo_has_one_slot():
     ],
 )
 def test_pools_are_chosen_by_name_and_the_first_is_the_default(options: dict, pools: list):
-    config = make().worker_config(**options)
+    config = make()._celeriac.worker_config(**options)
     assert shape(config) == pools
     killing = {"prefork"} if FORK_IS_SAFE else {"prefork", "solo"}
     assert [pool.kills for pool in config.policy.pools] == [pool[0] in killing for pool in pools]
     assert not any(pool.on_demand for pool in config.policy.pools)
     settings = {"worker_pool": options["pool"], "worker_concurrency": options.get("concurrency")}
     if "async_slots" not in options:
-        assert shape(make(**settings).worker_config()) == pools
+        assert shape(make(**settings)._celeriac.worker_config()) == pools
 
 
 def test_threads_without_a_number_are_one_per_core():
-    assert shape(make().worker_config(pool="threads")) == [("threads", 1, os.cpu_count())]
+    assert shape(make()._celeriac.worker_config(pool="threads")) == [("threads", 1, os.cpu_count())]
 
 
 def test_pools_that_tasks_need_are_added_unless_pools_are_configured():
@@ -168,28 +168,28 @@ def test_pools_that_tasks_need_are_added_unless_pools_are_configured():
     def plain() -> None: ...
 
     def policies() -> list[TaskPolicy]:
-        return [task.policy for task in app.tasks.values()]
+        return [task._celeriac.policy for task in app.tasks.values()]
 
-    assert shape(with_pools_of(app.worker_config(), policies())) == [("prefork", 3, 1)]
+    assert shape(with_pools_of(app._celeriac.worker_config(), policies())) == [("prefork", 3, 1)]
 
     @app.task
     async def coroutine() -> None: ...
 
-    config = with_pools_of(app.worker_config(), policies())
+    config = with_pools_of(app._celeriac.worker_config(), policies())
     assert shape(config) == [("prefork", 3, 1), ("asyncio", 1, 50)]
     assert [pool.on_demand for pool in config.policy.pools] == [False, True]
 
     @app.task(pool="threads")
     def on_thread() -> None: ...
 
-    config = with_pools_of(app.worker_config(), policies())
+    config = with_pools_of(app._celeriac.worker_config(), policies())
     assert shape(config) == [("prefork", 3, 1), ("asyncio", 1, 50), ("threads", 1, 3)]
     assert with_pools_of(config, policies()) == config
     for chosen in ("prefork", "prefork,asyncio"):
-        config = app.worker_config(pool=chosen)
+        config = app._celeriac.worker_config(pool=chosen)
         assert with_pools_of(config, policies()) == config
     app.conf.worker_pool = "prefork"
-    assert shape(with_pools_of(app.worker_config(), policies())) == [("prefork", 3, 1)]
+    assert shape(with_pools_of(app._celeriac.worker_config(), policies())) == [("prefork", 3, 1)]
 
 
 def test_the_pool_of_a_task_is_its_option_or_asyncio_for_a_coroutine():
@@ -199,12 +199,12 @@ def test_the_pool_of_a_task_is_its_option_or_asyncio_for_a_coroutine():
 
     def function() -> None: ...
 
-    assert app.task(name="a")(function).policy.pool is None
-    assert app.task(name="b")(coroutine).policy.pool == "asyncio"
-    assert app.task(name="c", bind=True)(coroutine).policy.pool == "asyncio"
+    assert app.task(name="a")(function)._celeriac.policy.pool is None
+    assert app.task(name="b")(coroutine)._celeriac.policy.pool == "asyncio"
+    assert app.task(name="c", bind=True)(coroutine)._celeriac.policy.pool == "asyncio"
     for pool in ("prefork", "threads", "asyncio"):
-        assert app.task(name=f"f {pool}", pool=pool)(function).policy.pool == pool
-        assert app.task(name=f"c {pool}", pool=pool)(coroutine).policy.pool == pool
+        assert app.task(name=f"f {pool}", pool=pool)(function)._celeriac.policy.pool == pool
+        assert app.task(name=f"c {pool}", pool=pool)(coroutine)._celeriac.policy.pool == pool
 
 
 def test_an_invalid_pool_is_refused_when_the_task_is_defined():
@@ -233,45 +233,45 @@ def test_an_invalid_pool_is_refused_when_the_task_is_defined():
 )
 def test_an_option_that_cannot_be_is_refused(options: dict, words: str):
     with pytest.raises(ImproperlyConfigured, match=words):
-        make().worker_config(**options)
+        make()._celeriac.worker_config(**options)
 
 
 def test_an_unknown_option_is_refused():
     with pytest.raises(TypeError, match="no option 'conurrency'"):
-        make().worker_config(conurrency=1)
+        make()._celeriac.worker_config(conurrency=1)
 
 
 def test_without_creation_of_queues_a_worker_cannot_consume_undefined_ones():
     with pytest.raises(Exception, match="'b' is not in task_queues"):
-        make(task_create_missing_queues=False, task_queues=["a"]).worker_config(queues="b")
+        make(task_create_missing_queues=False, task_queues=["a"])._celeriac.worker_config(queues="b")
 
 
 def test_a_backend_is_an_address_an_alias_a_dotted_class_or_a_class():
     path = "celeriac.adapters.memory.backend.MemoryBackend"
     for backend in ("memory://named", path, MemoryBackend):
-        assert isinstance(make(backend=backend).make_backend(), MemoryBackend)
+        assert isinstance(make(backend=backend)._celeriac.make_backend(), MemoryBackend)
     aliased = make(backend="mine://named", override_backends={"mine": path})
-    assert isinstance(aliased.make_backend(), MemoryBackend)
+    assert isinstance(aliased._celeriac.make_backend(), MemoryBackend)
     with pytest.raises(BackendMisconfigured, match=r"mine://.*memory://.* sqlite://"):
-        make(backend="mine://named").make_backend()
+        make(backend="mine://named")._celeriac.make_backend()
     with pytest.raises(BackendMisconfigured, match=r"cannot load no\.such\.Class"):
-        make(backend="mine://named", override_backends={"mine": "no.such.Class"}).make_backend()
+        make(backend="mine://named", override_backends={"mine": "no.such.Class"})._celeriac.make_backend()
 
 
 def test_the_backend_follows_the_broker_where_it_can():
-    assert make().make_backend().facts.store_id == "memory://options"
-    assert make(backend="disabled").make_backend() is None
+    assert make()._celeriac.make_backend().facts.store_id == "memory://options"
+    assert make(backend="disabled")._celeriac.make_backend() is None
 
 
 def test_several_urls_are_refused_for_the_memory_broker():
     with pytest.raises(ImproperlyConfigured, match="several URLs"):
-        make(broker="memory://a;memory://b").make_broker()
-    assert make(broker=["memory://a"]).make_broker().facts.store_id == "memory://a"
+        make(broker="memory://a;memory://b")._celeriac.make_broker()
+    assert make(broker=["memory://a"])._celeriac.make_broker().facts.store_id == "memory://a"
 
 
 @pytest.mark.parametrize("given", [20, "20", "info", "INFO"])
 def test_a_task_sees_the_log_level_as_a_number_however_it_was_given(app, given):
-    env = make_env(app.worker_config(loglevel=given), {}, lambda: False)
+    env = make_env(app._celeriac.worker_config(loglevel=given), {}, lambda: False)
     assert env.run_environment.loglevel == 20
 
 
@@ -289,9 +289,11 @@ def test_an_invalid_limit_on_failures_is_named(app, name, value, expected):
 
 
 def test_the_limits_on_failures_come_from_their_settings(app):
-    assert app.worker_config().results.failure_limits == FailureLimits()
+    assert app._celeriac.worker_config().results.failure_limits == FailureLimits()
     app.conf.update(task_failure_expires_s=None, task_failure_count_max=2, task_failure_bytes_max=3)
-    assert app.worker_config().results.failure_limits == FailureLimits(expires_s=None, count_max=2, bytes_max=3)
+    assert app._celeriac.worker_config().results.failure_limits == FailureLimits(
+        expires_s=None, count_max=2, bytes_max=3
+    )
 
 
 @pytest.mark.parametrize(
@@ -304,4 +306,4 @@ def test_the_limits_on_failures_come_from_their_settings(app):
     ],
 )
 def test_celerys_start_method_spawn_means_exec(settings, options, start):
-    assert make(**settings).worker_config(**options).start == start
+    assert make(**settings)._celeriac.worker_config(**options).start == start

@@ -35,7 +35,7 @@ class ClockedApp:
             broker_transport_options=options,
             result_backend_transport_options=options,
         )
-        app.times = self.clock
+        app._celeriac.times = self.clock
         app.now = lambda: datetime.fromtimestamp(self.clock.wall(), timezone.utc)
         self.task = app.task(name="note")(lambda text="": None)
         self.sent: list[dict] = []

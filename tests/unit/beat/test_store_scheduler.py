@@ -48,7 +48,7 @@ def test_a_scheduler_that_dies_after_sending_delays_the_others_by_its_lease_and_
     world, survivor_is_new
 ):
     doomed, other = world.start(often={"schedule": 1, "missed": "skip"}), world.start()
-    store = world.app.state_store.backend("test")
+    store = world.app._celeriac.state_store.backend("test")
 
     def cut_off(**_):
         store.close()
@@ -84,7 +84,11 @@ def test_missed_runs_follow_the_policy_of_each_entry(world, outage, caplog):
         world.clock.advance(3700)
         scheduler = world.start()
     else:
-        server = world.app.producer.broker() if outage == "broker" else world.app.state_store.backend("test")
+        server = (
+            world.app._celeriac.producer.broker()
+            if outage == "broker"
+            else world.app._celeriac.state_store.backend("test")
+        )
         server.close()
         for _ in range(37):
             world.clock.advance(100)
@@ -200,7 +204,7 @@ def test_every_way_of_declaring_an_entry_survives_later_configuration(world):
     names = {"decorated", "signalled", "note()", "configured", "added"}
     assert {sent["periodic_task_name"] for sent in world.sent} == scheduler.schedule.keys() == names
     app.conf.beat_schedule = {}
-    assert "decorated" in app.load_schedule()
+    assert "decorated" in app._celeriac.load_schedule()
     with pytest.raises(InvalidEntry, match="args and kwargs"):
         app.task(name="needs_an_argument", schedule=5)(lambda n: None)
 

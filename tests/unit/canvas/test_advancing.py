@@ -25,7 +25,7 @@ from celeriac.worker.child.execute import perform, perform_async
 @pytest.fixture
 def perform_message(app):
     """What becomes of one message, without settling it."""
-    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app._celeriac.worker_config().results))
     yield lambda message, final_state=None: perform(app.tasks, message, seat, final_state=final_state)
     seat.close()
 
@@ -156,7 +156,7 @@ def test_an_error_callback_of_a_coroutine_does_not_hold_up_the_loop(app, tasks, 
     result = fails.apply_async(link_error=[on_error.s(), later.s(), tasks.on_error.s()])
 
     async def main():
-        seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+        seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app._celeriac.worker_config().results))
         performing = asyncio.ensure_future(perform_async(app.tasks, peek(app)[0], seat))
         assert await asyncio.to_thread(begun.wait, 10)
         performing.cancel()  # as one who ends all tasks of the loop does
@@ -313,7 +313,7 @@ def test_a_coroutine_whose_hook_asks_for_a_retry_carries_its_workflow_on(app, ta
     result = (fails.s() | tasks.add.s(1)).apply_async(link_error=tasks.on_error3.s())
 
     async def main():
-        seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+        seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app._celeriac.worker_config().results))
         ended = await perform_async(app.tasks, peek(app)[0], seat)
         seat.close()
         return ended
@@ -501,7 +501,7 @@ def test_large_bodies_of_a_coroutine_come_and_go_beside_its_event_loop(app, peek
 
     async def run():
         return await perform_async(
-            app.tasks, message, ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+            app.tasks, message, ExecutionSlot(ProcessEnv(RunEnvironment("n"), app._celeriac.worker_config().results))
         )
 
     ended = asyncio.run(run())

@@ -27,13 +27,15 @@ def t(app, tasks):
 @pytest.fixture
 def run_next(app):
     """Perform the next message as often as asked, and settle it; with `final`, only conclude it."""
-    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app._celeriac.worker_config().results))
 
     def run_next(times=1, final=None):
-        (delivery,) = app.producer.broker().take(("celery",), 1, 0)
+        (delivery,) = app._celeriac.producer.broker().take(("celery",), 1, 0)
         ended = [perform(app.tasks, delivery.message, seat, final_state=final) for _ in range(times)]
         last = ended[-1]
-        app.producer.broker().settle([Settlement(delivery.receipt, last.verdict, last.records, last.follow_ups)])
+        app._celeriac.producer.broker().settle(
+            [Settlement(delivery.receipt, last.verdict, last.records, last.follow_ups)]
+        )
         return ended
 
     yield run_next
@@ -212,7 +214,7 @@ def test_callbacks_that_are_chords_are_counted_too(app, t, drain):
 def test_a_chord_without_a_chord_store_is_refused_at_the_call_and_names_the_setting(app, t, settings):
     # Nobody is there: it would be heard of if anything were sent.
     app.conf.update(settings, broker_url="amqp://127.0.0.1:1")
-    app.result_consumer.close()
+    app._celeriac.result_consumer.close()
     works = [chord(pair(t), t.total.s()), chain(t.add.s(1, 1), group(t.add.s(1), t.add.s(2)), t.total.s())]
     for work in works:
         with pytest.raises(NotImplementedError, match="result_backend"):
@@ -235,7 +237,7 @@ def test_a_header_task_is_released_without_records_while_the_chord_store_is_unav
     result = chord([t.add.s(1, 1)])(t.total.s())
     monkeypatch.setattr(chords, "_UNAVAILABLE_S_MAX", 0.0)
     with monkeypatch.context() as patch:
-        patch.setattr(app.result_consumer.chord_store(), "add_result", away)
+        patch.setattr(app._celeriac.result_consumer.chord_store(), "add_result", away)
         (ended,) = run_next(final=FinalState("REVOKED", "TaskRevokedError", ("expired",)))
     assert (ended.records, ended.follow_ups) == ((), ())
     assert isinstance(ended.verdict, Release)

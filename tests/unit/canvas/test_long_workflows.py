@@ -21,12 +21,12 @@ from celeriac.worker.node.committer import Committer
 @pytest.fixture
 def work(app):
     """Run what waits, committed as a node does it. With `lose` each run is done twice, the first one being lost."""
-    broker = app.producer.broker()
-    committer = Committer(broker, app.result_consumer.backend(), lambda action, text, **_: pytest.fail(text))
+    broker = app._celeriac.producer.broker()
+    committer = Committer(broker, app._celeriac.result_consumer.backend(), lambda action, text, **_: pytest.fail(text))
 
     def run(lose=False, final_state=None):
         done = []
-        seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+        seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app._celeriac.worker_config().results))
         while deliveries := broker.take(("celery",), 64, 0):
             for delivery in deliveries:
                 if lose:
@@ -108,7 +108,7 @@ def test_a_dead_letter_continues_its_chain_when_revived(tasks, work):
     result = chain(flaky.s(), *(tasks.add.s(1) for _ in range(40))).delay()
     work()
     assert result.state == "FAILURE"
-    broker = tasks.app.producer.broker()
+    broker = tasks.app._celeriac.producer.broker()
     broker.admin.revive([broker.admin.dead("celery", 10)[0].message.id])
     work()
     assert result.get() == 41

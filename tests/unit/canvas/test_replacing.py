@@ -142,8 +142,8 @@ def test_the_exception_of_a_replacement_is_an_ignore():
 def test_a_group_replacement_without_a_chord_store_fails_the_task_and_names_the_setting(app, t, drain, monkeypatch):
     t.by = lambda x: group(t.add.s(x, 1), t.add.s(x, 2))
     result = t.swap.delay(1)
-    assert app.result_consumer.has_chord_store()
-    monkeypatch.setattr(app.result_consumer.backend(), "chords", None)
+    assert app._celeriac.result_consumer.has_chord_store()
+    monkeypatch.setattr(app._celeriac.result_consumer.backend(), "chords", None)
     drain(app)
     with pytest.raises(NotImplementedError, match="result_backend"):
         result.get(timeout=1)
@@ -155,7 +155,7 @@ def test_a_replacement_whose_chord_the_store_refuses_fails_the_task(app, t, drai
 
     t.by = lambda x: group(t.add.s(x, 1), t.add.s(x, 2))
     result = (t.swap.s(1) | t.same.s()).delay()
-    monkeypatch.setattr(app.result_consumer.chord_store(), "register_chords", refuse)
+    monkeypatch.setattr(app._celeriac.result_consumer.chord_store(), "register_chords", refuse)
     drain(app)
     with pytest.raises(BackendRejected, match="no room"):
         result.get(timeout=1)

@@ -198,7 +198,7 @@ def test_arguments_of_a_chain_are_for_its_first_task(tasks, drain):
 
 def test_a_group_is_one_publish_in_order_with_places(tasks, peek):
     published = []
-    broker = tasks.app.producer.broker()
+    broker = tasks.app._celeriac.producer.broker()
     publish = broker.publish
     broker.publish = lambda messages: published.append(len(messages)) or publish(messages)
     result = group(tasks.add.s(i, i) for i in range(4)).apply_async(task_id="g", queue="q")
@@ -363,7 +363,7 @@ def test_tilde_sends_and_waits(tasks, app):
 
 def test_chord_registration_does_not_block_the_event_loop(app, tasks, drain, monkeypatch):
     threads = []
-    store = app.result_consumer.chord_store()
+    store = app._celeriac.result_consumer.chord_store()
     register = store.register_chords
     monkeypatch.setattr(
         store, "register_chords", lambda headers: (threads.append(threading.get_ident()), register(headers))

@@ -93,7 +93,7 @@ def test_stamps_are_kept_by_retries_and_replacements_and_shown_with_extended_res
     requests = [decode_request(message) for ended in drain(app) for message in ended.follow_ups]
     assert [request.stamps for request in requests] == [{"tenant": "acme"}, {"own": 1, "tenant": "acme"}]
     assert result.get(timeout=1) == 2
-    record = app.result_consumer.backend().read([result.id])[0]
+    record = app._celeriac.result_consumer.backend().read([result.id])[0]
     assert b'"tenant"' in record.payload
 
 

@@ -224,7 +224,7 @@ def test_an_override_that_passes_a_call_on_does_not_change_its_route(app, routes
         with app_class("own", broker=app.conf.broker_url) as own:
             own.conf.update(task_routes=routes, task_default_priority=1)
             job = own.task(lambda: None, name="job", **declared)
-            (message,) = own.producer.collect_messages(lambda: job.apply_async(**options))
+            (message,) = own._celeriac.producer.collect_messages(lambda: job.apply_async(**options))
         return message.queue, message.priority, message.content_type, json.loads(message.headers)["expires"] is None
 
     assert route_in(AppOfTenant) == route_in(Celeriac)

@@ -11,7 +11,10 @@ URL = "gcpubsub://projects/shop"
 
 def test_a_task_that_ran_twice_counts_as_one_completed_task(tmp_path):
     app = Celeriac(broker=URL, backend=results_url(URL, str(tmp_path)), set_as_current=False)
-    with closing(SeparateResultsLog(URL, str(tmp_path), "chaos-", 7)) as log, closing(app.make_backend()) as backend:
+    with (
+        closing(SeparateResultsLog(URL, str(tmp_path), "chaos-", 7)) as log,
+        closing(app._celeriac.make_backend()) as backend,
+    ):
         log.open()
         backend.open()
         for task_id in ("chaos-a", "chaos-a", "chaos-b"):

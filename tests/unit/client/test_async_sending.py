@@ -51,7 +51,7 @@ class FlakyBroker(MemoryBroker):
 def flaky(app):
     """An app on a whimsical broker, and that broker."""
     broker = FlakyBroker()
-    app.producer = MessageProducer(lambda: broker)
+    app._celeriac.producer = MessageProducer(lambda: broker)
     return broker
 
 
@@ -190,7 +190,7 @@ def test_an_outage_while_a_rejected_batch_is_split_fails_its_senders_without_a_r
             super().publish(messages)
 
     broker = LeavesAfterFirst()
-    app.producer = MessageProducer(lambda: broker)
+    app._celeriac.producer = MessageProducer(lambda: broker)
 
     async def main():
         sends = [add.aapply_async((1, 1), retry=False) for _ in range(5)]
@@ -221,7 +221,7 @@ def test_senders_wait_when_too_many_messages_are_pending(flaky, add, monkeypatch
         return sum(not isinstance(outcome, asyncio.CancelledError) for outcome in outcomes)
 
     def flaky_gates(app):
-        return list(app.producer._async_producer._buffers.values())
+        return list(app._celeriac.producer._async_producer._buffers.values())
 
     arrived = asyncio.run(main())
     assert most == 10
@@ -321,7 +321,7 @@ def test_close_flushes_a_message_queued_just_before_it(flaky, add):
         flaky.open_producer.clear()
         first = asyncio.ensure_future(add.adelay(1, 1))
         await until(lambda: "celeriac-async-producer" in threads())
-        arriving = add.app.producer._async_producer._arriving
+        arriving = add.app._celeriac.producer._async_producer._arriving
         await until(arriving.empty)
         second = asyncio.ensure_future(add.adelay(2, 2))
         closing = asyncio.ensure_future(asyncio.to_thread(add.app.close))
@@ -428,7 +428,7 @@ def test_a_shared_task_and_one_in_a_batch_of_another_app_are_sent(app, add):
         app.set_current()
         async with other.batch():
             result = await shared.adelay()
-            assert result.id in queued(app.producer.broker())
+            assert result.id in queued(app._celeriac.producer.broker())
 
     asyncio.run(main())
     other.close()
@@ -461,7 +461,7 @@ async def main():
         add.delay(1, 1)
         with app.batch():
             (add.s(1, 1) | add.s(1)).delay()
-    assert len(app.producer.broker().admin.peek("celery", 10)) == 5
+    assert len(app._celeriac.producer.broker().admin.peek("celery", 10)) == 5
     CALL  # HERE
     CALL
     add.apply_async((1, 1))
@@ -496,11 +496,11 @@ def test_send_many_publishes_one_batch(flaky, app, add):
         add.delay(1, 1)
         add.delay(2, 2)
     messages = [waiting.message for waiting in flaky.admin.peek("celery", 5)]
-    app.producer.send_many(messages, NO_RETRIES)
-    app.producer.send_many([], NO_RETRIES)
+    app._celeriac.producer.send_many(messages, NO_RETRIES)
+    app._celeriac.producer.send_many([], NO_RETRIES)
     assert [len(batch) for batch in flaky.batches] == [2, 2]
     with app.batch():
-        app.producer.send_many(messages, NO_RETRIES)
+        app._celeriac.producer.send_many(messages, NO_RETRIES)
         assert len(flaky.batches) == 2
     assert [len(batch) for batch in flaky.batches] == [2, 2, 2]
 

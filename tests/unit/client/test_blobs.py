@@ -223,7 +223,7 @@ def test_large_arguments_leave_the_client_as_references(tmp_path):
         with app.batch():
             app.send_task("t", ["y" * 2000])
             app.send_task("t", ["small"])
-        taken = app.producer.broker().take(["celery"], 10, 0)
+        taken = app._celeriac.producer.broker().take(["celery"], 10, 0)
         assert [one.message.content_type for one in taken] == [BLOB, BLOB, "application/json"]
         assert len(names(Path(tmp_path))) == 2
 
@@ -233,7 +233,7 @@ def test_task_blob_store_must_be_set_and_be_a_key_value_store():
         with pytest.raises(ImproperlyConfigured, match="task_blob_store is missing"):
             app.send_task("t", ["x" * 20])
         with pytest.raises(ImproperlyConfigured, match="task_blob_store is missing"):
-            app.worker_config()
+            app._celeriac.worker_config()
         app.conf.task_blob_store = "disabled"
     with (
         Celeriac(

@@ -47,7 +47,7 @@ def test_the_first_router_that_returns_a_route_selects_the_queue(app, peek, rout
     monkeypatch.setitem(__import__("sys").modules, __name__, request.module)
     app.task(lambda: None, name="feed.read").delay()
     assert len(peek(app)) == 1
-    app.producer.broker().admin.purge("celery")
+    app._celeriac.producer.broker().admin.purge("celery")
     app.conf.task_routes = routes
     app.tasks["feed.read"].delay()
     assert [message.task for message in peek(app, queue)] == ["feed.read"]

@@ -107,7 +107,7 @@ def test_countdown_and_eta_delay_a_message(app, add, peek):
     add.apply_async((1,), countdown=100)
     eta = only(peek(app)).eta
     assert before + 100 <= eta.timestamp() <= time.time() + 100
-    app.producer.broker().admin.purge("celery")
+    app._celeriac.producer.broker().admin.purge("celery")
     moment = datetime(2099, 1, 2, 3, tzinfo=timezone(timedelta(hours=2)))
     add.apply_async((1,), eta=moment)
     assert only(peek(app)).eta == moment
@@ -356,7 +356,7 @@ def test_send_task_needs_no_code_and_takes_options_of_a_known_task(app, peek):
 
 def test_a_batch_leaves_at_its_end_as_one(app, add, peek, monkeypatch):
     published = []
-    broker = app.producer.broker()
+    broker = app._celeriac.producer.broker()
     monkeypatch.setattr(broker, "publish", lambda messages: published.append([message.id for message in messages]))
     with app.batch():
         first = add.delay(1)
@@ -435,13 +435,13 @@ class Broken:
 
 
 def test_a_send_is_repeated_while_the_broker_is_unavailable(app, add):
-    broker = app.producer._broker = Broken(2)
+    broker = app._celeriac.producer._broker = Broken(2)
     add.delay(1)
     assert broker.tried == 3
 
 
 def test_after_the_retries_the_caller_sees_that_the_broker_is_unavailable(app, add):
-    broker = app.producer._broker = Broken(100)
+    broker = app._celeriac.producer._broker = Broken(100)
     with pytest.raises(BrokerUnavailable):
         add.apply_async((1,), retry_policy={"max_retries": 1, "interval_start": 0})
     assert broker.tried == 2
@@ -451,7 +451,7 @@ def test_after_the_retries_the_caller_sees_that_the_broker_is_unavailable(app, a
 
 
 def test_a_send_that_may_have_been_stored_is_not_repeated(app, add):
-    broker = app.producer._broker = Broken(100)
+    broker = app._celeriac.producer._broker = Broken(100)
     broker.maybe_sent = True
     with pytest.raises(BrokerUnavailable) as failed:
         add.delay(1)
@@ -460,7 +460,7 @@ def test_a_send_that_may_have_been_stored_is_not_repeated(app, add):
 
 def test_retries_of_a_send_end_with_the_connection_timeout(app, add):
     app.conf.broker_connection_timeout = 0.3
-    broker = app.producer._broker = Broken(10**6)
+    broker = app._celeriac.producer._broker = Broken(10**6)
     started = time.monotonic()
     with pytest.raises(BrokerUnavailable):
         add.apply_async((1,), retry_policy={"max_retries": None, "interval_step": 0.1, "interval_max": 0.1})

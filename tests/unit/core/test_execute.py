@@ -219,9 +219,9 @@ def test_the_traceback_begins_with_the_tasks_own_frames():
 
 def test_the_traceback_of_a_call_that_did_not_reach_the_body_shows_where_it_was_tried():
     task = SampleTask(None)
-    task.perform = len
+    task._celeriac.perform = len
     outcome = execute(Run(task, Context(id="id-1")), (), {}, ManualClock())
-    assert "task.perform(args, kwargs)" in outcome.traceback
+    assert "task._celeriac.perform(args, kwargs)" in outcome.traceback
 
 
 def test_the_traceback_of_a_soft_limit_ends_at_the_interrupted_line():

@@ -52,12 +52,12 @@ def app():
     ],
 )
 def test_all_words_must_match_and_an_argument_must_have_exactly_the_value(app, text, is_match):
-    search = Search(text, app.load_tasks)
+    search = Search(text, app._celeriac.load_tasks)
     assert search.matches("shop.charge", saferepr(ARGS), saferepr(KWARGS), "KeyError: price") is is_match
 
 
 def test_an_argument_that_was_cut_off_or_has_no_known_name_is_left_out(app):
-    search = Search(None, app.load_tasks)
+    search = Search(None, app._celeriac.load_tasks)
     assert search.arguments("shop.charge", saferepr((5, "x" * 5000)), "{'a': 12...") == {"order": "5"}
     assert search.arguments("other", "(5,)", "{'a': 12}") == {"a": "12"}
 

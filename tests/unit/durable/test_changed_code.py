@@ -149,7 +149,7 @@ def test_a_check_drops_what_the_body_sends_outside_its_steps(app, sandbox, relea
         await durable.await_for("go")
 
     def contents():
-        store = app.state_store.open("test")
+        store = app._celeriac.state_store.open("test")
         return len(sandbox.sent), store.get_many(sorted(store.scan("")))
 
     result = task.delay()

@@ -349,7 +349,7 @@ def test_a_lost_wakeup_is_recovered_by_the_timer(app, sandbox):
     task = app.task(durable=True, name="task")(lambda: durable.wait_for("go"))
     result = task.delay()
     sandbox.drain()
-    app.producer.collect_messages(lambda: result.notify("go", 1))
+    app._celeriac.producer.collect_messages(lambda: result.notify("go", 1))
     sandbox.advance("12 hours")
     assert result.state == "SUCCESS"
 
@@ -368,7 +368,9 @@ def test_a_long_sleep_outlasts_limits_expiry_and_the_lifetimes_of_journal_and_pa
 
     assert (task.delay().get(), len(did), len(sandbox.ran)) == (20_000, 20, 2)
     sandbox.advance("2 days")  # the pages expire with the result
-    assert [key.partition(":")[0] for key in app.state_store.open("test").scan("") if "durable" in key] == ["durable"]
+    assert [key.partition(":")[0] for key in app._celeriac.state_store.open("test").scan("") if "durable" in key] == [
+        "durable"
+    ]
 
 
 @pytest.mark.parametrize("prefix", ["durable:", "page:"])
@@ -380,7 +382,7 @@ def test_a_task_whose_journal_is_lost_fails_and_never_starts_over(app, sandbox, 
 
     result = task.delay()
     sandbox.drain()
-    store = app.state_store.open("test")
+    store = app._celeriac.state_store.open("test")
     store.delete_many([*store.scan(prefix)])
     sandbox.advance(5)
     retry(app, sandbox, result)

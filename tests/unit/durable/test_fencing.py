@@ -23,7 +23,7 @@ KEY = "MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY="
 def run_without_lease(sandbox, sent):
     """Run a message as a worker does whose outcome the broker will drop."""
     app = sandbox.app
-    env = make_env(app.worker_config(), app.tasks, lambda: False, sandbox.clock)
+    env = make_env(app._celeriac.worker_config(), app.tasks, lambda: False, sandbox.clock)
     return JobSlot(app.tasks, env).perform(JobFrame(1, 0, sent.message, 1, 0))
 
 
@@ -142,7 +142,7 @@ def test_the_journal_of_an_encrypted_task_holds_no_plain_value(app, settings):
         result = task.delay("secret")
         for _ in range(2):
             result.notify("unread", "secret")
-            store = app.state_store.open("test")
+            store = app._celeriac.state_store.open("test")
             stored = [*store.get_many([*store.scan("")]), *(repr(each.message).encode() for each in sandbox.sent)]
             assert not [value for value in stored if b"secret" in value]
             sandbox.drain()

@@ -101,7 +101,7 @@ def test_a_step_has_a_time_limit_of_its_own_for_each_attempt(app, sandbox, did):
 
 def test_a_task_whose_journal_is_lost_during_a_step_or_before_a_retry_does_not_start_over(app, sandbox, did):
     def lose_journals():
-        store = app.state_store.open("test")
+        store = app._celeriac.state_store.open("test")
         store.delete_many([*store.scan("durable:")])
 
     @app.task(durable=True, **RETRIED)

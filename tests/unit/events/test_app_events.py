@@ -73,7 +73,7 @@ def test_the_default_dispatcher_uses_the_origin_of_the_process_as_hostname(app: 
     heard = hear()
     with app.events.default_dispatcher() as dispatcher:
         dispatcher.send("shop-opened")
-    assert heard.wait(1)[0]["hostname"] == app.producer.origin
+    assert heard.wait(1)[0]["hostname"] == app._celeriac.producer.origin
 
 
 def test_a_receiver_gets_only_events_that_match_its_routing_key(app: Celeriac, hear: Callable[..., Heard]):

@@ -227,9 +227,9 @@ def _run(words: Sequence[str], settings: dict[str, Any]) -> NoReturn:
     main(list(words), app=None if "-A" in words else app)
     if "call" not in words:
         show_and_exit()
-    broker = app.make_broker()
+    broker = app._celeriac.make_broker()
     broker.open()
-    print(app.make_backend().facts.store_id)
+    print(app._celeriac.make_backend().facts.store_id)
     show_and_exit([broker.admin.peek(queue, 1) for queue in ("celery", "reports", "other")])
 
 

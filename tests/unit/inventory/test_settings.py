@@ -85,12 +85,12 @@ def job():
 
 
 def of_worker(app: Celeriac) -> object:
-    return app.worker_config(autoscale="3,1")
+    return app._celeriac.worker_config(autoscale="3,1")
 
 
 def of_task(app: Celeriac) -> object:
     task = app.task(name="job")(job)
-    return task.resolved(), task.policy, make_entities(app.conf)
+    return task._celeriac.resolved(), task._celeriac.policy, make_entities(app.conf)
 
 
 def of_stores(app: Celeriac) -> object:
@@ -104,12 +104,12 @@ def of_beat(app: Celeriac) -> object:
         name: value for name, value in vars(PingResponder(service, "beat")).items() if isinstance(value, (int, float))
     }
     plain = {name: value for name, value in {**vars(scheduler), **vars(service)}.items() if name != "app"}
-    return plain, ping, app.load_schedule(), str(app.timezone)
+    return plain, ping, app._celeriac.load_schedule(), str(app.timezone)
 
 
 def of_imports(app: Celeriac) -> object:
     try:
-        return list(app.load_tasks())
+        return list(app._celeriac.load_tasks())
     except ImportError as exc:
         return str(exc)
 

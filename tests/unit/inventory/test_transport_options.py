@@ -199,7 +199,9 @@ def test_an_option_without_effect_is_reported_once_however_many_connections_are_
 ):
     monkeypatch.chdir(tmp_path)
     app = Celeriac(set_as_current=False, **{"broker_url": "memory://", **settings})
-    (said,) = warnings_of(lambda: [(make_broker(app.conf), make_backend(app.conf), app.worker_config()) for _ in "ab"])
+    (said,) = warnings_of(
+        lambda: [(make_broker(app.conf), make_backend(app.conf), app._celeriac.worker_config()) for _ in "ab"]
+    )
     assert text in said
     assert "secret_part" not in said
 
@@ -236,5 +238,5 @@ def test_options_that_take_effect_cause_no_warning(settings):
 def test_a_harmless_option_is_found_for_doctor_and_causes_no_warning():
     options = {"health_check_interval": 5}
     app = Celeriac(broker="redis://h?socket_keepalive=true", broker_transport_options=options, set_as_current=False)
-    assert warnings_of(lambda: (make_broker(app.conf), make_backend(app.conf), app.worker_config())) == []
+    assert warnings_of(lambda: (make_broker(app.conf), make_backend(app.conf), app._celeriac.worker_config())) == []
     assert len(find_ineffective_options(app.conf)) == 2

@@ -211,7 +211,7 @@ def test_the_settings_reach_the_log_of_a_worker(logs, tmp_path):
     app = Celeriac(set_as_current=False, worker_hijack_root_logger=False, worker_task_log_datefmt="at %Y")
     before = logging.getLogger().handlers[:]
     logs(hijack_root=False)  # for its cleanup
-    setup_logs(app.worker_config(logfile=str(tmp_path / "w.log")).log_options("Main"))
+    setup_logs(app._celeriac.worker_config(logfile=str(tmp_path / "w.log")).log_options("Main"))
     get_task_logger("jobs").warning("one")
     assert logging.getLogger().handlers == before
     assert re.match(r"\[at \d{4}: WARNING/Main\] ", (tmp_path / "w.log").read_text())

@@ -74,7 +74,7 @@ def test_revive_keeps_the_states_of_steps_that_did_not_fail_with_the_dead_letter
 def test_parked_unreadable_and_standalone_dead_letters_are_revived(app, tasks, drain):
     (signature("no.such", app=app) | tasks.add.s(1)).delay()
     tasks.fragile.delay(1)
-    broker = app.producer.broker()
+    broker = app._celeriac.producer.broker()
     odd = encode_call(Call(id="odd", task=tasks.add.name, queue="celery", args=(1, 1), chain=[{"x": 1}]))
     bad = encode_call(Call(id="bad", task=tasks.add.name, queue="celery", args=(1,), serializer="pickle"))
     broker.publish([odd, bad])

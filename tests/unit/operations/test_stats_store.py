@@ -61,7 +61,7 @@ def test_a_period_has_its_own_runs_from_all_writers(app):
     now = time.time()
 
     def write(_number: int) -> None:
-        writer = StatsWriter(app.state_store.open("this test"))
+        writer = StatsWriter(app._celeriac.state_store.open("this test"))
         for age_s in (0, 1800, 12 * 3600, 6 * 86400, 8 * 86400):
             writer.add(now - age_s, table_of({"add": [1.0]}))
         while writer.has_unwritten:
@@ -73,7 +73,7 @@ def test_a_period_has_its_own_runs_from_all_writers(app):
 
 
 def test_a_write_whose_reply_is_lost_is_counted_once(app, monkeypatch):
-    store = app.state_store.open("this test")
+    store = app._celeriac.state_store.open("this test")
     compare_and_set = store.compare_and_set
 
     def lose_reply(*arguments):
@@ -114,7 +114,7 @@ KEYS = {"encryption_keys": ["A" * 43 + "="]}
 def test_which_argument_splits_the_statistics(app, settings, options, expected):
     def split_names() -> list[str]:
         task = app.task(name="bill", shared=False, **options)(lambda tenant, plan: None)
-        return [each.name for each in task.policy.stats_by]
+        return [each.name for each in task._celeriac.policy.stats_by]
 
     app.conf.update(settings)
     if isinstance(expected, list):

@@ -125,10 +125,10 @@ class Hosting:
         bodies.wipe()
         self.mode = mode
         self.marks = SlotTable(mmap.mmap(-1, RECORDS * RECORD_BYTES), RECORDS)
-        config = bodies.app.worker_config()
+        config = bodies.app._celeriac.worker_config()
         policy = PoolPolicy(mode.pool, 1, options.pop("slots", mode.slots), kills=mode.pool == "prefork")
         config = replace(config, policy=replace(config.policy, pools=(policy,)), **options)
-        tasks = bodies.app.load_tasks()
+        tasks = bodies.app._celeriac.load_tasks()
         parent = os.getpid()
 
         def run_in_child(position: ChildPosition, sockets: Sockets) -> None:

@@ -202,7 +202,7 @@ def test_a_revoked_task_does_not_run_and_its_result_says_so(app, drain):
     ran = []
     app.task(name="never")(lambda: ran.append(1))
     result = app.tasks["never"].delay()
-    listener = app.producer.broker().bus.subscribe([CONTROL_TOPIC])
+    listener = app._celeriac.producer.broker().bus.subscribe([CONTROL_TOPIC])
     result.revoke(terminate=True, signal="SIGKILL")
     assert result.state == "REVOKED"
     with pytest.raises(TaskRevokedError, match="revoked"):
@@ -213,7 +213,7 @@ def test_a_revoked_task_does_not_run_and_its_result_says_so(app, drain):
     said = decode_request(heard[0][1])
     expected = {"task_id": [result.id], "terminate": True, "signal": "SIGKILL", "stored": True}
     assert (said.command, dict(said.arguments)) == ("revoke", expected)
-    assert app.producer.broker().take(["celery"], 1, 0)[0].cancelled
+    assert app._celeriac.producer.broker().take(["celery"], 1, 0)[0].cancelled
 
 
 def test_a_revoke_does_not_undo_a_success_and_works_for_ids_no_one_knows(app, div, drain):
@@ -226,13 +226,13 @@ def test_a_revoke_does_not_undo_a_success_and_works_for_ids_no_one_knows(app, di
 
 def test_revoke_leaves_the_state_of_a_claimed_task_to_its_node(app, div, drain):
     held, waiting, delayed = div.delay(6, 2), div.delay(1, 1), div.apply_async((1, 1), countdown=3600)
-    node = app.make_broker()
+    node = app._celeriac.make_broker()
     node.open()
     (delivery,) = node.take(["celery"], 1, 0)
     assert delivery.message.id == held.id
     app.revoke([held.id, waiting.id, delayed.id])
     assert [each.state for each in (held, waiting, delayed)] == ["PENDING", "REVOKED", "REVOKED"]
-    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app._celeriac.worker_config().results))
     ended = perform(app.tasks, delivery.message, seat)
     seat.close()
     node.settle([Settlement(delivery.receipt, ended.verdict, ended.records)])
@@ -349,14 +349,14 @@ def test_a_custom_state_is_not_replaced_by_a_late_started_record(app, monkeypatc
     reports = []
 
     def report_later(record):
-        reports.append(threading.Timer(0.05, app.result_consumer.backend().write, ([record],)))
+        reports.append(threading.Timer(0.05, app._celeriac.result_consumer.backend().write, ([record],)))
         reports[-1].start()
 
     seat = ExecutionSlot(
-        ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=report_later)
+        ProcessEnv(RunEnvironment("celery@test"), app._celeriac.worker_config().results, on_started=report_later)
     )
-    (waiting,) = app.producer.broker().admin.peek("celery", 1)
-    perform(app.load_tasks(), waiting.message, seat)
+    (waiting,) = app._celeriac.producer.broker().admin.peek("celery", 1)
+    perform(app._celeriac.load_tasks(), waiting.message, seat)
     reports[0].join()
     assert result.state == "HALTED"
     seat.close()
@@ -368,20 +368,22 @@ def test_custom_states_are_queued_behind_a_slow_started_record(app, monkeypatch)
     @app.task(bind=True, track_started=True)
     def own(self):
         self.update_state(state="FIRST")
-        app.result_consumer.backend().write([with_the_node.pop(0)])
+        app._celeriac.result_consumer.backend().write([with_the_node.pop(0)])
         self.update_state(state="LAST")
         raise Ignore
 
     result = own.delay()
     with_the_node = []
     seat = ExecutionSlot(
-        ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=with_the_node.append)
+        ProcessEnv(
+            RunEnvironment("celery@test"), app._celeriac.worker_config().results, on_started=with_the_node.append
+        )
     )
-    (waiting,) = app.producer.broker().admin.peek("celery", 1)
-    perform(app.load_tasks(), waiting.message, seat)
+    (waiting,) = app._celeriac.producer.broker().admin.peek("celery", 1)
+    perform(app._celeriac.load_tasks(), waiting.message, seat)
     seat.close()
     assert [record.state for record in with_the_node] == ["FIRST", "LAST"]
-    app.result_consumer.backend().write(with_the_node)
+    app._celeriac.result_consumer.backend().write(with_the_node)
     assert result.state == "LAST"
 
 
@@ -420,7 +422,7 @@ def test_errors_of_a_task_whose_result_is_ignored_are_kept_if_it_says_so(app, dr
 
 
 def test_tasks_are_revoked_by_their_stamps_from_a_handle(app):
-    listener = app.producer.broker().bus.subscribe([CONTROL_TOPIC])
+    listener = app._celeriac.producer.broker().bus.subscribe([CONTROL_TOPIC])
     handle = app.AsyncResult("an-id")
     handle.revoke_by_stamped_headers({"customer": ["acme"]}, terminate=True)
     said = decode_request(listener.receive(5)[0][1])

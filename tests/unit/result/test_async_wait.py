@@ -102,7 +102,7 @@ def test_an_awaited_result_times_out_with_the_state_it_is_in(app, div):
             await result.aget(timeout=0.05)
         stays.cancel()
         gc.collect()  # only then does PyPy close the generator that `first_of` has left
-        await until(lambda: len(app.result_consumer.listener) == 0)
+        await until(lambda: len(app._celeriac.result_consumer.listener) == 0)
 
     asyncio.run(main())
 
@@ -111,13 +111,13 @@ def test_a_cancelled_wait_removes_its_subscription(app, div, drain):
     async def main():
         results = [div.delay(n, 1) for n in range(20)]
         waiting = [asyncio.ensure_future(result.aget()) for result in results]
-        await until(lambda: len(app.result_consumer.listener) == 20)
+        await until(lambda: len(app._celeriac.result_consumer.listener) == 20)
         for each in waiting[:10]:
             each.cancel()
-        await until(lambda: len(app.result_consumer.listener) == 10)
+        await until(lambda: len(app._celeriac.result_consumer.listener) == 10)
         await drained(app, drain)
         assert await asyncio.gather(*waiting[10:]) == list(range(10, 20))
-        assert len(app.result_consumer.listener) == 0
+        assert len(app._celeriac.result_consumer.listener) == 0
         assert await results[0].aget(timeout=5) == 0
 
     asyncio.run(main())
@@ -133,7 +133,7 @@ def test_thousands_of_async_waits_share_one_thread(app, drain):
             results = [same.delay(n) for n in range(2000)]
         before = threads()
         waiting = [asyncio.ensure_future(result.aget(timeout=30)) for result in results]
-        await until(lambda: len(app.result_consumer.listener) == 2000)
+        await until(lambda: len(app._celeriac.result_consumer.listener) == 2000)
         assert set(threads()) - set(before) <= {"celeriac-results"}
         assert threads().count("celeriac-results") == 1
         await drained(app, drain)
@@ -180,8 +180,8 @@ def test_astates_yields_each_state_change(app, drain):
 
     async def run():
         main_task = asyncio.ensure_future(main())
-        await until(lambda: len(app.result_consumer.listener) == 1)
-        waiting = app.producer.broker().admin.peek("celery", 5)
+        await until(lambda: len(app._celeriac.result_consumer.listener) == 1)
+        waiting = app._celeriac.producer.broker().admin.peek("celery", 5)
         app.backend.store_result(waiting[0].message.id, {"done": 1}, "PROGRESS")
         return await main_task
 
@@ -377,7 +377,7 @@ def test_an_unencodable_id_is_refused_and_other_waits_continue(tmp_path):
 def test_closing_the_app_fails_pending_waits(app, div):
     async def main():
         waiting = asyncio.ensure_future(div.delay(1, 1).aget(timeout=30))
-        await until(lambda: len(app.result_consumer.listener) == 1)
+        await until(lambda: len(app._celeriac.result_consumer.listener) == 1)
         app.close()
         with pytest.raises(BackendUnavailable, match="closed"):
             await waiting
@@ -456,7 +456,7 @@ def test_the_listener_thread_ends_when_idle_and_restarts_on_demand(app, div, dra
 
 def test_a_result_that_is_its_own_child_does_not_loop_forever(app):
     record = {"status": "SUCCESS", "result": 7, "children": [[["round", None], None]], "date_done": "2026-01-02T03:04Z"}
-    app.result_consumer.backend().write([Record("round", "SUCCESS", json.dumps(record).encode())])
+    app._celeriac.result_consumer.backend().write([Record("round", "SUCCESS", json.dumps(record).encode())])
     result = app.AsyncResult("round")
     assert list(result.iterdeps()) == [(None, result), (result, result)]
     assert result.get_leaf() == 7

@@ -53,7 +53,7 @@ class Plain(Backend):
 def plain(app: Celeriac) -> Plain:
     plain = Plain()
     assert plain.waits is None
-    app.result_consumer = ResultConsumer(lambda: plain)
+    app._celeriac.result_consumer = ResultConsumer(lambda: plain)
     return plain
 
 
@@ -76,7 +76,7 @@ def later(plain: Plain) -> Iterator[Callable[..., None]]:
 
 
 def test_get_polls_until_the_result_is_ready(app, plain, later):
-    assert app.result_consumer.address() == ""
+    assert app._celeriac.result_consumer.address() == ""
     later(Record("a", "STARTED", b'{"status":"STARTED"}'), when=lambda: plain.looks)
     later(Record("a", "SUCCESS", b'{"status":"SUCCESS","result":1}'), when=lambda: plain.looks > 2)
     assert app.AsyncResult("a").get(timeout=20) == 1

@@ -113,7 +113,7 @@ def test_the_amqp_extra_has_no_dependencies():
 def test_an_app_that_does_not_speak_amqp_does_not_load_it():
     program = (
         "import sys; from celeriac import Celeriac\n"
-        "Celeriac('a', broker='memory://', set_as_current=False).make_broker()\n"
+        "Celeriac('a', broker='memory://', set_as_current=False)._celeriac.make_broker()\n"
         "print([name for name in sys.modules if 'amqp_' in name])"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)

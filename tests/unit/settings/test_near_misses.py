@@ -55,7 +55,7 @@ def said_by(make_app) -> list[str]:
     def use() -> None:
         with make_app() as app:
             app.send_task("job")
-            app.worker_config()
+            app._celeriac.worker_config()
 
     return warnings_of(use)
 

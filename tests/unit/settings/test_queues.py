@@ -243,9 +243,9 @@ def test_a_retry_goes_to_the_queue_it_came_from_and_not_through_an_exchange():
     app = make_app(task_queues=[Broadcast("news", queue="news.mine"), Queue("orders", TASKS, routing_key="orders.#")])
     for queue in ("news.mine", "orders", "gone"):
         fields = RequestFields(id="id", task="task", queue=queue)
-        again = prepare_retry(fields, app.router(), "json", {"countdown": 1}, (), {}, 1_700_000_000.0)
+        again = prepare_retry(fields, app._celeriac.router(), "json", {"countdown": 1}, (), {}, 1_700_000_000.0)
         assert (again.queue, again.exchange, again.routing_key) == (queue, "", "")
-    again = prepare_retry(fields, app.router(), "json", {"queue": "orders"}, (), {}, 1_700_000_000.0)
+    again = prepare_retry(fields, app._celeriac.router(), "json", {"queue": "orders"}, (), {}, 1_700_000_000.0)
     assert (again.queue, again.exchange) == ("orders", "tasks")
 
 
@@ -272,12 +272,12 @@ def test_the_delivery_mode_comes_from_the_call_then_the_exchange_then_the_settin
 
 def test_a_worker_takes_queues_by_name_or_alias():
     app = make_app(task_queues=[Queue("a", alias="alpha"), Broadcast("news", queue="news.mine"), Queue("b")])
-    assert app.worker_config(queues="alpha,news,new").queues == ("a", "news.mine", "new")
-    assert app.worker_config(exclude_queues="news,b").queues == ("a",)
+    assert app._celeriac.worker_config(queues="alpha,news,new").queues == ("a", "news.mine", "new")
+    assert app._celeriac.worker_config(exclude_queues="news,b").queues == ("a",)
 
 
 def test_a_worker_can_have_a_queue_of_its_own():
-    config = make_app(worker_direct=True).worker_config(hostname="w1@here")
+    config = make_app(worker_direct=True)._celeriac.worker_config(hostname="w1@here")
     assert config.queues == ("celery", "w1@here.dq2")
     own = make_entities(make_app().conf).queue("w1@here.dq2")
     assert own.all_bindings == [(Exchange("C.dq2"), "w1@here", {})]

@@ -33,13 +33,13 @@ def test_the_adapter_catalogue_and_the_url_parser_list_the_same_schemes():
 def test_results_are_stored_on_the_brokers_server_by_default():
     app = Celeriac("settings", broker=SERVER, set_as_current=False)
 
-    backend = app.make_backend()
+    backend = app._celeriac.make_backend()
 
     assert backend.facts.store_id.startswith("redis://box:7000/2")
     assert "secret" not in backend.facts.store_id
-    assert app.make_broker().facts.atomic_commit
+    assert app._celeriac.make_broker().facts.atomic_commit
     app.conf.result_backend = "disabled"
-    assert app.make_backend() is None
+    assert app._celeriac.make_backend() is None
 
 
 def test_a_backend_on_another_server_shares_no_transaction():

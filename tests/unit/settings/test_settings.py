@@ -223,7 +223,7 @@ def test_durations_are_numbers_or_timedeltas():
     assert app.conf.seconds("result_expires") == 3600
     app.conf.result_expires = 0
     assert app.conf.seconds("result_expires") is None
-    assert app.worker_config().results.expires_s is None
+    assert app._celeriac.worker_config().results.expires_s is None
 
 
 def test_a_setting_without_effect_warns_when_it_is_assigned_late():
@@ -264,8 +264,8 @@ def test_the_environment_wins_over_everything_configured(monkeypatch: pytest.Mon
     monkeypatch.setenv("CELERIAC_RESULT_BACKEND", "disabled")
     app = make(broker="memory://kept")
     assert app.conf.broker_url == "memory://environment"
-    assert app.make_broker().facts.store_id == "memory://environment"
-    assert app.make_backend() is None
+    assert app._celeriac.make_broker().facts.store_id == "memory://environment"
+    assert app._celeriac.make_backend() is None
 
 
 def test_a_changed_default_container_stays_changed():

@@ -39,14 +39,14 @@ USES = {
     "revoke": lambda app: app.control.revoke("some-id"),
     "purge": lambda app: app.control.purge(),
     "operations": lambda app: app.operations.queues.purge("celery"),
-    "backlog": lambda app: app.producer.broker().backlog.measure("celery"),
+    "backlog": lambda app: app._celeriac.producer.broker().backlog.measure("celery"),
     "connection": lambda app: app.connection_for_write().broker.admin.purge("celery"),
-    "new broker": lambda app: app.make_broker().open(),
+    "new broker": lambda app: app._celeriac.make_broker().open(),
 }
 
 
 def waiting(app):
-    return sum(depth.ready + depth.delayed for depth in app.producer.broker().admin.depth())
+    return sum(depth.ready + depth.delayed for depth in app._celeriac.producer.broker().admin.depth())
 
 
 @pytest.mark.parametrize("is_connected", [False, True])

@@ -511,7 +511,7 @@ def test_a_failed_assert_sent_lists_the_messages_that_were_sent(app, sandbox):
 def test_the_app_is_restored_when_the_sandbox_closes():
     app = Celeriac("outside", broker="memory://outside", set_as_current=False)
     app.conf.task_always_eager = True
-    before = app.producer, app.result_consumer, app.times
+    before = app._celeriac.producer, app._celeriac.result_consumer, app._celeriac.times
 
     @app.task
     def add(x, y):
@@ -520,7 +520,7 @@ def test_the_app_is_restored_when_the_sandbox_closes():
     with Sandbox(app) as sandbox:
         assert add.delay(1, 2).state == "PENDING"
         assert sandbox.drain()
-    assert (app.producer, app.result_consumer, app.times) == before
+    assert (app._celeriac.producer, app._celeriac.result_consumer, app._celeriac.times) == before
     assert add.delay(1, 2).get() == 3
     with pytest.raises(RuntimeError, match="not open"):
         sandbox.drain()

@@ -53,7 +53,7 @@ def make_app(keys=(KEY,), **settings):
 
 
 def waiting(app):
-    return [each.message for each in app.producer.broker().admin.peek("celery", 9)]
+    return [each.message for each in app._celeriac.producer.broker().admin.peek("celery", 9)]
 
 
 @pytest.mark.parametrize(
@@ -130,11 +130,11 @@ def test_one_encrypted_call_or_task_stays_encrypted_in_an_app_that_otherwise_use
         with start_worker(app):
             values = [result.get(WAIT_S) for result in (*results, clear)]
         assert values == [SECRET, card, {"number": SECRET, "limit": values[2]["limit"]}, 1, "clear"]
-        *records, plain = app.result_consumer.read_many([result.id for result in (*results, clear)])
+        *records, plain = app._celeriac.result_consumer.read_many([result.id for result in (*results, clear)])
         assert [SECRET.encode() in record.payload for record in records] == [False] * 4
         assert b'"clear"' in plain.payload
         with pytest.raises(DecodeError, match="another task"):
-            app.decode_result(replace(records[0], id=results[1].id))
+            app._celeriac.decode_result(replace(records[0], id=results[1].id))
 
 
 @pytest.mark.parametrize(
@@ -227,7 +227,7 @@ def test_the_error_of_a_chord_is_encrypted_if_an_unknown_task_ends_it():
         with start_worker(app, queues=["later"]):
             eventually(result.ready, WAIT_S)
         assert SECRET in str(result.result)
-        assert SECRET.encode() not in app.result_consumer.read_many([result.id])[0].payload
+        assert SECRET.encode() not in app._celeriac.result_consumer.read_many([result.id])[0].payload
 
 
 @pytest.mark.parametrize("keys", [None, [KEY]])
@@ -250,7 +250,7 @@ def test_the_recorded_text_of_an_error_is_encrypted(caplog):
 
         result = fail.delay(SECRET)
         assert SECRET in str(result.get(propagate=False))
-        assert SECRET.encode() not in app.result_consumer.read_many([result.id])[0].payload
+        assert SECRET.encode() not in app._celeriac.result_consumer.read_many([result.id])[0].payload
         assert SECRET not in caplog.text
 
 

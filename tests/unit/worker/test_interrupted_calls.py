@@ -44,14 +44,14 @@ def test_a_first_send_interrupted_at_any_line_does_not_block_other_threads(app):
     line = 1
     while broken_at(line, noop.delay):
         assert on_another_thread(noop.delay).id
-        app.producer.close()
+        app._celeriac.producer.close()
         line += 7
     assert 20 < line < LINES_MAX
 
 
 def test_a_shared_batch_send_interrupted_at_any_line_does_not_block_other_threads(app):
     noop = app.tasks["noop"]
-    store = app.producer.broker()._store
+    store = app._celeriac.producer.broker()._store
     line = 1
 
     def beside() -> None:
@@ -66,10 +66,10 @@ def test_a_shared_batch_send_interrupted_at_any_line_does_not_block_other_thread
 
 def test_a_wait_interrupted_at_any_line_leaks_nothing(app):
     result = app.tasks["noop"].delay()
-    result_listener = app.result_consumer.backend()._store.result_listener
+    result_listener = app._celeriac.result_consumer.backend()._store.result_listener
     line = 1
     while broken_at(line, lambda: result.get(timeout=0.001)):
-        assert on_another_thread(lambda: app.result_consumer.wait("other", 0.0) is None)
+        assert on_another_thread(lambda: app._celeriac.result_consumer.wait("other", 0.0) is None)
         assert (result_listener._wanted, result_listener._reading) == ({}, False)
         line += 1
     assert 40 < line < LINES_MAX
@@ -79,13 +79,13 @@ def test_a_result_set_wait_interrupted_at_any_line_leaks_nothing(app):
     results = [app.tasks["noop"].delay() for _ in range(2)]
     line = 1
     while broken_at(line, lambda: celeriac.ResultSet(results).get(timeout=0.001)):
-        assert on_another_thread(lambda: app.result_consumer.wait("other", 0.0) is None)
+        assert on_another_thread(lambda: app._celeriac.result_consumer.wait("other", 0.0) is None)
         line += 1
     assert 40 < line < LINES_MAX
 
 
 def test_a_subscription_interrupted_at_any_line_does_not_affect_other_subscribers(app):
-    backend, listener = app.result_consumer.backend(), app.result_consumer.listener
+    backend, listener = app._celeriac.result_consumer.backend(), app._celeriac.result_consumer.listener
 
     def ask() -> None:
         tickets = [ResultSubscription("one", None, lambda *_: None), ResultSubscription("two", None, lambda *_: None)]

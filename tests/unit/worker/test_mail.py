@@ -24,7 +24,7 @@ from celeriac.worker.observers.mail import find_secrets, hide_secrets
 def test_an_invalid_setting_is_refused_at_the_start_by_name(name: str, value: object):
     app = Celeriac(set_as_current=False, changes={"error_mail_to": ["ops@example.com"], name: value})
     with pytest.raises(ImproperlyConfigured, match=f"setting {name}") as raised:
-        app.worker_config()
+        app._celeriac.worker_config()
     assert "hunter2" not in str(raised.value)
 
 

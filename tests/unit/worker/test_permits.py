@@ -169,7 +169,7 @@ def test_the_key_depends_only_on_the_named_arguments_however_they_are_passed(ser
     calls = (lambda: mail.delay("a"), lambda: mail.delay("b", "ann"), lambda: mail.delay(user="ann", text="c"))
     key = MessageKeys(["json", "pickle"]).limit_keys
     keys = [
-        key(*app.producer.collect_messages(call), mail.policy.limits)
+        key(*app._celeriac.producer.collect_messages(call), mail._celeriac.policy.limits)
         for call in (*calls, lambda: mail.delay("a", "bo"))
     ]
     digests = [found["user"].digest for found in keys]

@@ -23,7 +23,7 @@ FRAME = DoneFrame(1, "SUCCESS", Ack(), 0.5, usage=Usage(runs=1, cpu_s=0.25))
 @given(st.lists(st.integers(1, 300), max_size=8))
 def test_the_sample_of_waits_does_not_depend_on_the_batches(sizes):
     with Celeriac(broker="memory://", set_as_current=False) as app:
-        together, singly = (StatsRecorder(app.make_state_store("statistics"), {}) for _ in range(2))
+        together, singly = (StatsRecorder(app._celeriac.make_state_store("statistics"), {}) for _ in range(2))
     for size in sizes:
         together.on_successes("task", [FRAME] * size, IN_FLIGHT)
         singly.on_frames([FRAME] * size, IN_FLIGHT)

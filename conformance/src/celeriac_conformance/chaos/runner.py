@@ -193,7 +193,7 @@ class _ChaosRun:
             app = make_app(config.url, config.queue, config.folder, config.settings, config.workload)
             stack.callback(app.close)
             # Opening a broker creates the store. The SQLite audit log needs its tables.
-            broker = app.make_broker()
+            broker = app._celeriac.make_broker()
             broker.open()
             broker.close()
             self._audit_log.open()
@@ -228,7 +228,7 @@ class _ChaosRun:
             if self._plan.url:
                 self._audit_log.erase(self._config.queue)
                 for ids in batched(self._ids, _READ) if self._plan.workload == "durable" else ():
-                    app.state_store.open("chaos").delete_many([journal_key(each) for each in ids])
+                    app._celeriac.state_store.open("chaos").delete_many([journal_key(each) for each in ids])
             self._audit_log.close()
             # Otherwise the app's console would list the killed workers as lost.
             for record in app.operations.workers.records() if self._plan.url else ():
@@ -365,7 +365,7 @@ def _sleep(seconds: float) -> None:
 
 def _read_final_results(app: Celeriac, ids: Sequence[str]) -> dict[str, FinalResult]:
     """Read the final results of the finished tasks from the backend, as a client would."""
-    backend = app.make_backend()
+    backend = app._celeriac.make_backend()
     assert backend is not None, "the chaos app has a result backend"
     finals: dict[str, FinalResult] = {}
     backend.open()

@@ -30,7 +30,7 @@ class SeparateResultsLog(SqliteAuditLog):
 
     def open(self) -> None:
         """Create the tables of the results, and start logging."""
-        backend = self._app.make_backend()
+        backend = self._app._celeriac.make_backend()
         assert backend is not None
         with closing(backend):
             backend.open()
@@ -43,12 +43,12 @@ class SeparateResultsLog(SqliteAuditLog):
 
     def sees_claimed(self) -> bool:
         """Return whether `waiting` includes the messages that workers hold."""
-        with closing(self._app.make_broker()) as broker:
+        with closing(self._app._celeriac.make_broker()) as broker:
             return broker.facts.depth_counts_all
 
     def waiting(self) -> int:
         """Return the number of messages in the test's queue."""
-        with closing(self._app.make_broker()) as broker:
+        with closing(self._app._celeriac.make_broker()) as broker:
             broker.open()
             assert broker.admin is not None
             return sum(each.ready + each.delayed + each.claimed for each in broker.admin.depth([self._queue]))

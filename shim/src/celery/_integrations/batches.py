@@ -10,13 +10,14 @@ import logging
 import threading
 from collections.abc import Mapping, Sequence
 from concurrent import futures
-from functools import cache, cached_property
+from functools import cache
 from typing import Any, NoReturn
 
 from celery_batches import Batches, SimpleRequest  # pyright: ignore[reportMissingImports]
 from celery_batches.trace import apply_batches_task  # pyright: ignore[reportMissingImports]
 from msgspec.structs import replace
 
+from celeriac.app.task_internals import TaskInternals
 from celeriac.execution.batches import BatchBuffer
 from celeriac.model.context import Context, Run, get_worker_run
 from celeriac.model.errors import CeleriacError, Ignore
@@ -43,16 +44,13 @@ _starting = threading.Lock()
 
 def adapt(task: Any) -> None:
     """Make a `Batches` task buffer its messages. One that overrides `Strategy` too gets a warning when it is bound."""
-    cls = type(task)
-    if not isinstance(task, _Buffering):
-        names = {"__module__": cls.__module__, "__doc__": cls.__doc__}
-        if cls.Strategy is Batches.Strategy:
-            names["Strategy"] = None
-        task.__class__ = type(cls.__name__, (_Buffering, cls), names)
+    task._celeriac.__class__ = _Buffering
+    if task.__class__.Strategy is Batches.Strategy:
+        task.Strategy = None
 
 
-class _Buffering:
-    """The worker's side of a `Batches` task, which `adapt` puts before the task's own class."""
+class _Buffering(TaskInternals):
+    """The worker's side of a `Batches` task."""
 
     _has_warned = False
 
@@ -61,8 +59,10 @@ class _Buffering:
         """The task's policy, changed so that a buffered message is neither acknowledged nor failed."""
         return replace(
             super().policy,
-            batch=Batching(min(max(1, self.flush_every), _SIZE_MAX), self.flush_interval, sends_signals=False),
-            pool=BATCH_POOL + self.name,
+            batch=Batching(
+                min(max(1, self.task.flush_every), _SIZE_MAX), self.task.flush_interval, sends_signals=False
+            ),
+            pool=BATCH_POOL + self.task.name,
             acks_late=True,
             reject_on_worker_lost=True,
             track_started=False,
@@ -72,20 +72,20 @@ class _Buffering:
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Return a coroutine that waits for the message's batch or, outside the task's pool, end the message."""
-        context = self.request
+        context = self.task.request
         if context.is_eager:
             # `Batches.apply` has already built the batch, except in a workflow.
             is_batch = args and isinstance(args[0], list) and args[0] and isinstance(args[0][0], SimpleRequest)
-            return super().perform(args if is_batch else ([_request_of(context, self)],), {})
-        run, request = get_worker_run(), _request_of(context, self)
+            return super().perform(args if is_batch else ([_request_of(context, self.task)],), {})
+        run, request = get_worker_run(), _request_of(context, self.task)
         if running_loop() is not None:
             return self._add(run, request)
         if _can_wait():
             self._wait_on_thread(run, request)
         if not self._has_warned:
             self._has_warned = True
-            logger.warning("Task %s gets batches of one message: a solo worker cannot buffer", self.name)
-        raise _ending(_run_batch(self, [request]))
+            logger.warning("Task %s gets batches of one message: a solo worker cannot buffer", self.task.name)
+        raise _ending(_run_batch(self.task, [request]))
 
     def _wait_on_thread(self, run: Run, request: SimpleRequest) -> NoReturn:
         """Wait for the batch in an embedded worker, which starts another thread for each one that waits."""
@@ -101,15 +101,16 @@ class _Buffering:
 
     async def _add(self, run: Run, request: SimpleRequest) -> NoReturn:
         """Wait until a batch with this request has run."""
-        wait_s = min(self.flush_interval, run.context.time_limit / 2, run.context.soft_time_limit / 2)
-        raise _ending(*await self._batch_buffer.add(run, request, wait_s))
+        wait_s = min(self.task.flush_interval, run.context.time_limit / 2, run.context.soft_time_limit / 2)
+        if self.batch_buffer is None:
+            self.batch_buffer = self._make_buffer()
+        raise _ending(*await self.batch_buffer.add(run, request, wait_s))
 
-    @cached_property
-    def _batch_buffer(self) -> BatchBuffer:
+    def _make_buffer(self) -> BatchBuffer:
         def run_batch(requests: list[SimpleRequest]) -> list[tuple[BaseException | None]]:
-            return [(_run_batch(self, list(requests)),)] * len(requests)  # in tuples, so that they count as values
+            return [(_run_batch(self.task, list(requests)),)] * len(requests)  # in tuples, so that they count as values
 
-        return BatchBuffer(self, run_batch, self.policy.batch.size)
+        return BatchBuffer(self.task, run_batch, self.policy.batch.size)
 
 
 @cache

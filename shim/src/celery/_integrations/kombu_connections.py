@@ -159,7 +159,7 @@ class AdapterConnection(Connection):
 
     connection_errors = recoverable_connection_errors = (BrokerUnavailable,)
     channel_errors = recoverable_channel_errors = ()
-    instead = dict.fromkeys(
+    _alternatives = dict.fromkeys(
         ("SimpleQueue", "Producer", "Consumer", "client", "drain_events"),
         "kombu is used only on RabbitMQ, and on Redis with celery[redis]; publish with app.producer_or_acquire()",
     )
@@ -206,7 +206,7 @@ class ProducerPool:
         connection = self._app.connection_for_write()
         if isinstance(connection, KombuConnection):
             return _KombuProducer(connection, auto_declare=False)
-        return _AdapterProducer(self._app.conf, self._app.producer)
+        return _AdapterProducer(self._app.conf, self._app._celeriac.producer)
 
     def release(self, producer: Any) -> None:
         """Close a producer returned by `acquire`."""

@@ -162,7 +162,7 @@ def _in_result_backend(app: Celeriac) -> Iterator[Override]:
     if stand_in is not None:
         yield from _in_built_in_store(app, stand_in)
         return
-    backend = app.result_consumer.user_backend()
+    backend = app._celeriac.result_consumer.user_backend()
     if backend is None:
         return
     cls = type(backend)

@@ -19,7 +19,7 @@ _send_task, _set_setting = Celeriac.send_task, Settings.__setitem__
 class _Celeriac:
     # Not a method of `Celery`, because an app that overrides `send_task` sends every task through it.
     send_task = positional(_send_task, _SEND_TASK)
-    default_send_task = send_task
+    _default_send_task = send_task
 
 
 @extends(Settings)

@@ -12,7 +12,8 @@ from celeriac import Task
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.app.retry import raise_original
-from celeriac.client.options import FROM_SETTINGS
+from celeriac.app.task_internals import TaskInternals
+from celeriac.client.options import FROM_SETTINGS, missing_attribute_message
 from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context, queue_of_request
 from celeriac.model.introspection import passes_arguments_on
@@ -29,9 +30,9 @@ _CALL_OPTIONS = (
     "queue", "routing_key", "exchange", "priority", "expires", "serializer", "delivery_mode", "compression",
     "time_limit", "soft_time_limit", "immediate", "mandatory",
 )  # fmt: skip
-_SET_BY_BINDING = frozenset({"_resolved", "_policy", "_checks_arguments", "_read_models", "_autoretry_for"})
-_bind, _on_replace, _from_settings = Task.bind, Task.on_replace, Task._from_settings  # noqa: SLF001 - extended below
-_read_options = Task._read_options  # noqa: SLF001 - extended below
+_bind = Task.bind
+_on_replace = Task.on_replace
+_read_options = TaskInternals.read_options
 
 
 @extends(Context)
@@ -88,6 +89,24 @@ def _bind_class(cls: Any, app: Celeriac) -> Any:
     return app
 
 
+@extends(TaskInternals)
+class _TaskInternals:
+    def read_options(self: Any) -> None:
+        convert_task_options(self.task)
+        _read_options(self)
+        if passes_arguments_on(self.task.run):  # Celery checks against the wrapper, which may supply arguments
+            self.checks_arguments = False
+
+    def bind_on_use(self: Any) -> None:
+        # As in Celery, a task with a name can be used without having been registered.
+        if not self.task.name:
+            raise AttributeError(missing_attribute_message(self.task, "name"))
+        self.bind(self.task.app)
+
+    def end_direct_call(self: Any, exc: BaseException | None, current: BaseException | None) -> None:
+        raise_original(exc, None if exc is None else current)  # without `exc`, Retry also while an error is handled
+
+
 @extends(Task)
 class _Task:
     name = _app = __trace__ = None
@@ -110,23 +129,7 @@ class _Task:
     @derived
     def __header__(self: Any) -> Callable[..., None]:
         """A function that raises TypeError for arguments that the task does not take."""
-        return lambda *args, **kwargs: self._check_arguments(args, kwargs)
-
-    def _read_options(self: Any) -> None:
-        convert_task_options(self)
-        _read_options(self)
-        if passes_arguments_on(self.run):  # Celery checks against the wrapper, which may supply arguments
-            self._checks_arguments = False
-
-    def _from_settings(self: Any, name: str) -> Any:
-        # As in Celery, a task with a name can be used without having been registered.
-        if name in _SET_BY_BINDING and self.name and "_body" not in vars(self):
-            _bind(self, self.app)
-            return getattr(self, name)
-        return _from_settings(self, name)
-
-    def _end_direct_call(self: Any, exc: BaseException | None, current: BaseException | None) -> None:
-        raise_original(exc, None if exc is None else current)  # without `exc`, Retry also while an error is handled
+        return lambda *args, **kwargs: self._celeriac.check_arguments(args, kwargs)
 
     def on_replace(self: Any, sig: Any) -> Any:
         """Perform the replacement for `replace`. As in Celery, it has only its own stamps, not those of this task."""

@@ -151,8 +151,8 @@ class _AppQueues(Queues):
 
     def __init__(self, app: Celeriac) -> None:
         super().__init__(**_queue_defaults(app))
-        self._app, self._selection = app, app.queue_selection
-        self.update({name: self.new_missing(name) for name in app.router().queues})
+        self._app, self._selection = app, app._celeriac.queue_selection
+        self.update({name: self.new_missing(name) for name in app._celeriac.router().queues})
 
     def new_missing(self, name: str) -> kombu.Queue:
         """Return a queue as the settings describe it."""
@@ -167,7 +167,7 @@ class _AppQueues(Queues):
         new = queue_of(options, queue) if isinstance(queue, str) and options else queue_of(queue)
         conf = self._app.conf
         known = conf.derived(make_entities)
-        others = [known.queue(name) for name in self._app.router().queues if name != new.name]
+        others = [known.queue(name) for name in self._app._celeriac.router().queues if name != new.name]
         # A name alone gets its own exchange and key, as a queue that is created on demand does.
         conf["task_queues"] = [*others, known.queue(queue) if isinstance(queue, str) and not options else new]
         self[new.name] = self.new_missing(new.name)
@@ -175,7 +175,7 @@ class _AppQueues(Queues):
 
     def _unselected(self) -> Iterable[str]:
         worker = workers.get(self._app)
-        return self._app.router().queues if worker is None else worker.config.queues
+        return self._app._celeriac.router().queues if worker is None else worker.config.queues
 
 
 def _queue_defaults(app: Celeriac) -> dict[str, Any]:
@@ -204,7 +204,7 @@ class Router:
         self, options: Mapping[str, Any], name: str, args: Any = (), kwargs: Any = None, task_type: Any = None
     ) -> dict[str, Any]:
         """Return `options` completed by the route of the task `name`, with ``queue`` as a `kombu.Queue`."""
-        router = self.app.router()
+        router = self.app._celeriac.router()
         given = {key: value for key, value in options.items() if value is not None}
         routed = {**router.route(name, args, kwargs, given, task_type), **given}
         return {**routed, "queue": self.app.amqp.queues[router.queue_of(routed)]}
@@ -213,13 +213,13 @@ class Router:
         self, name: str, args: Any = None, kwargs: Any = None, options: Any = None, task_type: Any = None
     ) -> dict[str, Any] | None:
         """Return the options of the first route that matches the task `name`, or None."""
-        return dict(self.app.router().route(name, args or (), kwargs, options, task_type)) or None
+        return dict(self.app._celeriac.router().route(name, args or (), kwargs, options, task_type)) or None
 
     def expand_destination(self, route: str | Mapping[str, Any]) -> dict[str, Any]:
         """Return a route, given as options or as the name of a queue, with ``queue`` as a `kombu.Queue`."""
         options = {"queue": route} if isinstance(route, str) else dict(route)
         if isinstance(options.get("queue"), str):
-            options["queue"] = self.app.amqp.queues[self.app.router().queue_of({"queue": options["queue"]})]
+            options["queue"] = self.app.amqp.queues[self.app._celeriac.router().queue_of({"queue": options["queue"]})]
         return options
 
 
@@ -329,7 +329,7 @@ class AMQP:
         args, kwargs = args or (), kwargs or {}
         options["argsrepr"] = options.get("argsrepr") or saferepr(args, self.argsrepr_maxsize)
         options["kwargsrepr"] = options.get("kwargsrepr") or saferepr(kwargs, self.kwargsrepr_maxsize)
-        call = prepare(defaults, args, kwargs, options, run and run.context, self.app.times.wall(), uuid)
+        call = prepare(defaults, args, kwargs, options, run and run.context, self.app._celeriac.times.wall(), uuid)
         headers, event = headers_of(call), None
         if create_sent_event:
             event = {key: headers[key] for key in ("root_id", "parent_id", "retries", "eta", "expires")}

@@ -23,6 +23,8 @@ from msgspec.structs import replace
 import celeriac
 from celeriac._state import Forwarded
 from celeriac.adapters.table import backend_row
+from celeriac.app.integration import Integration
+from celeriac.app.internals import AppInternals
 from celeriac.app.task import TaskBase
 from celeriac.app.task_options import check_task_options
 from celeriac.settings.adapters import backend_url, make_backend
@@ -71,6 +73,28 @@ class PendingConfiguration:
     """Celery's class for settings that are not read yet. Nothing is an instance: `conf.changes` is always a dict."""
 
 
+class _Internals(AppInternals):
+    is_eager_like_celery = True
+
+    def load_tasks(self) -> Any:
+        """Import the task modules through `loader`, and return all tasks by name."""
+        self.app.loader.import_default_modules()
+        return self.app.tasks
+
+    def make_backend(self) -> Any:
+        """Return a new, unopened result backend. It is a `RedisBackend` if that has a replaced method for storing."""
+        if not stores_through_class(self.app.conf):
+            return super().make_backend()
+        return make_backend(self.app.conf, cls=celery_class(self.app.conf))
+
+    def worker_config(self, **options: Any) -> Any:
+        """Return the configuration of one worker. A replaced method for storing runs in the process of the task."""
+        config = super().worker_config(**options)
+        if stores_through_class(self.app.conf):
+            return replace(config, results=replace(config.results, written_by_task=True))
+        return config
+
+
 class Celery(celeriac.Celeriac):
     """An application. It takes the arguments of `celeriac.Celeriac`, and Celery's for replacing components.
 
@@ -78,12 +102,18 @@ class Celery(celeriac.Celeriac):
     has run. Each component is a class or its dotted name, given as an argument or as the attribute ``<name>_cls``.
     """
 
-    instead: ClassVar[Mapping[str, str]] = {}
+    _alternatives: ClassVar[Mapping[str, str]] = {}
     IS_WINDOWS, IS_macOS = SYSTEM_NAME == "Windows", SYSTEM_NAME == "Darwin"
     SYSTEM = SYSTEM_NAME
     __class_getitem__: Any = classmethod(GenericAlias)
 
-    is_eager_like_celery = True
+    _internals_cls = _Internals
+    # Celery lacks these names, so a program may assign its own values to them.
+    history = derived(attrgetter("_celeriac.history"))
+    operations = derived(attrgetter("_celeriac.operations"))
+    queue_selection = derived(attrgetter("_celeriac.queue_selection"))
+    schedules = derived(attrgetter("_celeriac.schedules"))
+
     amqp_cls: Any = _DEFAULT_AMQP
     backend_cls: Any = None
     control_cls: Any = "celery.app.control:Control"
@@ -135,6 +165,17 @@ class Celery(celeriac.Celeriac):
         self.fixups = set(fixups or ())
         self._fixups = [resolve(fixup)(self) for fixup in self.fixups]
         self.on_init()
+
+    @property
+    def integration(self) -> Any:
+        """As `Celeriac.integration`. A value of another type is the program's own."""
+        return vars(self).get("integration", self._celeriac.integration)
+
+    @integration.setter
+    def integration(self, value: Any) -> None:
+        vars(self)["integration"] = value
+        if "_celeriac" in vars(self):  # a subclass may assign it before it calls the constructor
+            self._celeriac.integration = value if isinstance(value, Integration) else None
 
     def on_init(self) -> None:
         """Called at the end of the constructor. Does nothing unless overridden."""
@@ -229,11 +270,6 @@ class Celery(celeriac.Celeriac):
             self._pending[key].__evaluate__()
             del self._pending[key]
 
-    def load_tasks(self) -> Any:
-        """Import the task modules through `loader`, and return all tasks by name."""
-        self.loader.import_default_modules()
-        return self.tasks
-
     # Components
 
     @cached_property
@@ -311,19 +347,6 @@ class Celery(celeriac.Celeriac):
             importlib.import_module("celery.backends.redis" if is_redis else "celery.backends.base")
         return super().backend
 
-    def make_backend(self) -> Any:
-        """Return a new, unopened result backend. It is a `RedisBackend` if that has a replaced method for storing."""
-        if not stores_through_class(self.conf):
-            return super().make_backend()
-        return make_backend(self.conf, cls=celery_class(self.conf))
-
-    def worker_config(self, **options: Any) -> Any:
-        """Return the configuration of one worker. A replaced method for storing runs in the process of the task."""
-        config = super().worker_config(**options)
-        if stores_through_class(self.conf):
-            return replace(config, results=replace(config.results, written_by_task=True))
-        return config
-
     def _get_backend(self) -> Any:
         return self.backend
 
@@ -372,7 +395,7 @@ class Celery(celeriac.Celeriac):
     @property
     def oid(self) -> str:
         """An id of this app in this process."""
-        return str(uuid3(NAMESPACE_OID, f"{self.producer.origin}-{id(self)}"))
+        return str(uuid3(NAMESPACE_OID, f"{self._celeriac.producer.origin}-{id(self)}"))
 
     @property
     def thread_oid(self) -> str:
@@ -394,5 +417,5 @@ class Celery(celeriac.Celeriac):
 def default_app() -> Celery:
     """Create the app of a program that creates none. It reads ``CELERY_CONFIG_MODULE`` or ``celeryconfig``."""
     app = Celery("default", os.environ.get("CELERY_LOADER") or "default", set_as_current=False)
-    app.is_fallback = True
+    app._celeriac.is_fallback = True
     return app

@@ -99,8 +99,7 @@ def build_tracer(name: str, task: Any, *_args: Any, propagate: bool = False, **_
     """Return the function ``(uuid, args, kwargs, request)`` that runs `task`. With `propagate`, an eager run raises."""
     if type(task) is not task.__class__ and hasattr(task, "_self_wrapper"):
         # An agent has put the task into a proxy of the package wrapt, and expects the body to be called through that.
-        inner = task.__wrapped__
-        inner._calls_itself, inner._body = True, inner._first_body(task)  # noqa: SLF001 - as for a custom `__call__`
+        task.__wrapped__._celeriac.call_through(task)
 
     def trace(uuid: str, args: Any, kwargs: Any, request: Any = None) -> trace_ok_t:
         run = _worker_run.get()
@@ -143,7 +142,7 @@ def _tracer_of(task: Any) -> Callable[..., Any]:
         if builder is None and task.autoretry_for and not task_has_custom(task, "__call__"):
             task.run = _retrying(task, task.run)
         if task_has_custom(task, "__call__"):  # looked up for each run, because an agent may wrap it in the class
-            task._body = task._first_body(task)  # noqa: SLF001 - the task keeps the method that it calls
+            task._celeriac.call_through(task)
         tracer = build_tracer(task.name, task, task.app.loader, app=task.app)
         task._tracer = (build_tracer, tracer)  # noqa: SLF001 - this module's own attribute
     return tracer
@@ -157,7 +156,7 @@ def _retrying(task: Any, body: Callable[..., Any]) -> Callable[..., Any]:
         try:
             return body(*args, **kwargs)
         except Exception as error:
-            again = task._retry_automatically(error)  # noqa: SLF001 - the decision that the task itself would make
+            again = task._celeriac.retry_automatically(error)
             if again is error:
                 raise
             raise again from error

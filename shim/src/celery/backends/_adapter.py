@@ -164,7 +164,7 @@ class _ChordsInStateStore(ChordStore):
 
     def _chosen(self) -> ChordStore:
         try:
-            kv = self._app.state_store.open("a chord")
+            kv = self._app._celeriac.state_store.open("a chord")
         except ImproperlyConfigured:
             return self._fallback
         return CountedChords(kv, lambda _group_id: None)

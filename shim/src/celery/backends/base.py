@@ -190,7 +190,7 @@ class _ResultStore:
 class BaseBackend(ResultStore, ABC):
     """A result backend. Implement `_store_result`, `_get_task_meta_for` and `_forget`, and the same for groups."""
 
-    instead: ClassVar[Mapping[str, str]] = {}
+    _alternatives: ClassVar[Mapping[str, str]] = {}
     supports_autoexpire = supports_native_join = False
     _cache: Mapping[str, Any] = MappingProxyType({})
 

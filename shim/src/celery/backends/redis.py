@@ -131,7 +131,7 @@ class BuiltInRedisBackend(RedisBackend):
     def decode_result(self, payload: Any) -> Any:
         """Deserialize the record of a task, which may be compressed or refer to the blob store."""
         data = payload.encode() if isinstance(payload, str) else payload
-        return as_dict(self.app.decode_result(record_of("", data, result_formats(self.app.conf))))
+        return as_dict(self.app._celeriac.decode_result(record_of("", data, result_formats(self.app.conf))))
 
     @cached_property
     def client(self) -> Any:
@@ -148,7 +148,7 @@ class BuiltInRedisBackend(RedisBackend):
 def _replaced_unpacking() -> UnpackEntry | None:
     """Return a function that calls `_unpack_chord_result`, if a program has replaced it for the current app's backend."""
     app = get_current_app()
-    backend = app.result_consumer.user_backend()
+    backend = app._celeriac.result_consumer.user_backend()
     cls = celery_class(app.conf) if backend is None else type(backend)
     if cls is None or not issubclass(cls, RedisBackend) or not has_foreign(cls, ["_unpack_chord_result"]):
         return None

@@ -14,6 +14,7 @@ from typing import Any
 
 import celery
 from celeriac import Celeriac, signals
+from celeriac.app.internals import AppInternals
 from celeriac.app.loader import TaskDiscovery
 from celeriac.settings.sources import parse_text, resolve
 from celery.utils.collections import force_mapping
@@ -123,7 +124,7 @@ class BaseLoader:
 
     def import_default_modules(self) -> list[ModuleType]:
         """Import all task modules, and return those in `default_modules`."""
-        Celeriac.load_tasks(self.app)
+        AppInternals.load_tasks(self.app._celeriac)
         return [self.import_task_module(module) for module in self.default_modules]
 
     def autodiscover_tasks(self, packages: Any, related_name: str | None = "tasks") -> None:

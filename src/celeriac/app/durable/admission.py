@@ -113,7 +113,7 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
     """Implement `Runnable.open_journal`."""
     run = get_current_run()
     assert run is not None
-    now = task.app.times.wall()
+    now = task.app._celeriac.times.wall()
     is_expired = fields.expires is not None and aware(fields.expires).timestamp() <= now
     claim = _Claim(_claimant_of(fields, job), job, is_expired, now, token=new_id())
     stored = StoredJournal(task.app, fields.id, is_encrypted=hides_all(fields))
@@ -140,7 +140,7 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
         return _REVOKE
     durable_run = DurableRun(task, run, stored, job.on_record)
     durable_run.follows_retry = claim.follows_retry
-    if not task.durable and stored.journal.result is None:  # its body would repeat the recorded work
+    if not task._celeriac.is_durable and stored.journal.result is None:  # its body would repeat the recorded work
         text = f"task {task.name} began as a durable task; restore durable=True and its steps, and retry the task"
         durable_run.writer.ending = JournalMismatch(text)
     return durable_run
@@ -226,7 +226,7 @@ def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestField
     journal = stored.journal
     claimant = claim.claimant
     is_same_workflow = claimant.workflow in ("", journal.workflow)
-    facts = stored.app.result_consumer.facts()
+    facts = stored.app._celeriac.result_consumer.facts()
     needs_reply = facts is not None and facts.addressed and claim.job.final_state is None
     needs_outcome = needs_reply or not is_same_workflow
     if not journal.end and (needs_outcome or rules.may_be_owner(journal, claimant)):

@@ -25,12 +25,14 @@ def next_run_of(task: TaskLike, fields: RequestFields) -> Call:
     """Return a call that runs the task again. Unlike a retry, it is not counted and sends no publish signal."""
     fields = replace(fields, expires=None)
     serializer = by_content_type(fields.content_type).name
-    call = prepare_retry(fields, task.app.router(), serializer, {}, fields.args, fields.kwargs, task.app.times.wall())
+    call = prepare_retry(
+        fields, task.app._celeriac.router(), serializer, {}, fields.args, fields.kwargs, task.app._celeriac.times.wall()
+    )
     call = replace(call, retries=fields.retries)
-    hidden = ALL_HIDDEN if hides_all(fields) else task.policy.hidden
+    hidden = ALL_HIDDEN if hides_all(fields) else task._celeriac.policy.hidden
     if hidden is not None:
         call = with_hidden(hidden, call)
-    return with_retry_lane(task.policy, call, fields.lane)
+    return with_retry_lane(task._celeriac.policy, call, fields.lane)
 
 
 def as_continuation(call: Call, ticket: str) -> Call:

@@ -69,7 +69,7 @@ class _Blocking:
         return call()
 
     async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
-        integration = task.app.integration
+        integration = task.app._celeriac.integration
         return work() if integration is None else integration.run(task.request, work)
 
     def iterate(self, items: Any) -> Any:
@@ -99,7 +99,7 @@ class _OnLoop:
         return await run_in_thread(call)
 
     async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
-        integration = task.app.integration
+        integration = task.app._celeriac.integration
 
         async def finish() -> Any:
             # Accept plain functions too. They have already run, so an error here would make a retry repeat them.

@@ -38,8 +38,8 @@ def find_replay_problem(stored: StoredJournal, *, timeout_s: float = _TIMEOUT_S)
     if journal.wait is None or journal.end:
         return None
     message = journal.wait.messages[0]
-    task = stored.app.load_tasks().get(message.task)
-    if task is None or not task.durable:
+    task = stored.app._celeriac.load_tasks().get(message.task)
+    if task is None or not task._celeriac.is_durable:
         return f"no durable task is registered as {message.task!r}"
     try:
         stored.read_pages()
@@ -52,14 +52,14 @@ def find_replay_problem(stored: StoredJournal, *, timeout_s: float = _TIMEOUT_S)
 
 
 def _replay(task: TaskLike, fields: RequestFields, stored: StoredJournal) -> str | None:
-    run = Run(task, context_of(fields, task.policy, RunEnvironment()), collects=True)
+    run = Run(task, context_of(fields, task._celeriac.policy, RunEnvironment()), collects=True)
     run.run_coroutine = asyncio.run
     durable_run = DurableRun(task, run, JournalCopy(stored))
     run.durable = durable_run
     enter_run(run)  # until the thread ends
     try:
-        if task.preload_function is not None:
-            task.ensure_preloaded()
+        if task._celeriac.preload_function is not None:
+            task._celeriac.ensure_preloaded()
         value = durable_run.perform(fields.args, fields.kwargs)
         if type(value) is CoroutineType:
             asyncio.run(value)
@@ -70,6 +70,6 @@ def _replay(task: TaskLike, fields: RequestFields, stored: StoredJournal) -> str
     except BaseException as error:  # noqa: BLE001 - whatever a body raises
         if run.retry_calls and durable_run.replay.key_ahead() is None:  # it waits for this retry
             return None
-        is_secret = hides_all(fields) or task.policy.hidden is not None
+        is_secret = hides_all(fields) or task._celeriac.policy.hidden is not None
         return f"its replay raises {type(error).__name__}" + ("" if is_secret else f": {error!s:.1000}")
     return None

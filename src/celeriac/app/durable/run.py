@@ -153,7 +153,7 @@ class DurableRun:
 
     def now(self) -> float:
         """Return the POSIX time."""
-        return self.task.app.times.wall()
+        return self.task.app._celeriac.times.wall()
 
     def warn(self, text: str) -> None:
         """Log a warning that follows the task's name and id. A plain call has no id, and logs nothing."""
@@ -166,7 +166,7 @@ class DurableRun:
         """Run the body like `Runnable.perform`, and record how it has ended."""
         copied_args = [_copied(argument) for argument in args]
         copied_kwargs = {name: _copied(argument) for name, argument in kwargs.items()}
-        return self.enclose(partial(self.task.perform, copied_args, copied_kwargs))
+        return self.enclose(partial(self.task._celeriac.perform, copied_args, copied_kwargs))
 
     def enclose(self, body: Callable[[], Any]) -> Any:
         """Call the body, or return a coroutine that awaits it, and record how it has ended."""
@@ -184,7 +184,7 @@ class DurableRun:
             _close_generators(error)
             ending = self._finish(None, error)
         else:
-            is_awaited = self.task.runs_on_loop and running_loop() is not None
+            is_awaited = self.task._celeriac.runs_on_loop and running_loop() is not None
             if type(value) is CoroutineType or is_awaited:
                 return self._enclose_async(value)
             ending = self._finish(value, None)
@@ -230,7 +230,7 @@ class DurableRun:
 
     def _begin_body(self) -> None:
         self.transactions = TransactionCheck(cast("Any", self.task.app))
-        if self.task.custom_call is None:
+        if self.task._celeriac.custom_call is None:
             self.branches.begin_body()
 
     async def _wait_for_steps(self, driver: Driver) -> None:

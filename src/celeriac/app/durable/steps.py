@@ -152,7 +152,7 @@ class LoopCall(_Work):
 
     async def _attempt(self) -> None:
         run = self.run
-        clock = run.task.app.times
+        clock = run.task.app._celeriac.times
         saved_at = clock.monotonic()
         self._iterator = None
         try:

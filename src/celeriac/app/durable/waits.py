@@ -40,7 +40,7 @@ class WaitCall(DurableCall):
 
     def _deadline_of(self, until: When | None) -> float | None:
         if isinstance(until, datetime):
-            return aware(self.run.task.app.times.placed({"eta": until})["eta"]).timestamp()
+            return aware(self.run.task.app._celeriac.times.placed({"eta": until})["eta"]).timestamp()
         try:
             wait_s = None if until is None else seconds_of(until)
             if (wait_s is None and self.kind == "sleep") or (wait_s or 0) > _WAIT_S_MAX:

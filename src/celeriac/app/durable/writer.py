@@ -63,7 +63,7 @@ class JournalWriter:
         self._task = task
         self._fresh_s = fresh_s
         self._token = stored.journal.token
-        self._began_at = stored.app.times.monotonic()
+        self._began_at = stored.app._celeriac.times.monotonic()
         self._synced_at = time.monotonic()
         self._seen_at = self._synced_at
         self._lock = threading.Lock()
@@ -197,7 +197,7 @@ class JournalWriter:
     def release(self, reason: str) -> NoReturn:
         """End the run and requeue its message. Acknowledging is unsafe: a run that took over may have no lease."""
         # The delay keeps two copies of a message from displacing each other for ever.
-        self.release_after_s = max(_RELEASE_S_MIN, 2 * (self.stored.app.times.monotonic() - self._began_at))
+        self.release_after_s = max(_RELEASE_S_MIN, 2 * (self.stored.app._celeriac.times.monotonic() - self._began_at))
         self.abort(Reject(reason, requeue=True))
         raise Suspended
 

@@ -69,7 +69,7 @@ def _run(invocation: Invocation, app: Celeriac, params: dict[str, Any]) -> int:
     with cwd_in_path():
         load_tasks(app)
         params["scheduler"] = scheduler_class(params["scheduler"] or app.conf["beat_scheduler"])
-        with app.monitor_warnings():
+        with app._celeriac.monitor_warnings():
             release_terminal()
             app.Beat(quiet=invocation.quiet, **params).run()
     return 0

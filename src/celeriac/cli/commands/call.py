@@ -107,7 +107,7 @@ def _send(
     """
     if invocation.app_path or invocation.app is not None:
         with cwd_in_path():
-            tasks = app.load_tasks()
+            tasks = app._celeriac.load_tasks()
         if name in tasks:
             return _call_known(tasks[name], args, kwargs, options)
         _warn_unknown_task(invocation, name, list(tasks))

@@ -96,7 +96,7 @@ def _reply_text(answer: Any) -> Any:
 
 
 def _effect_of_revocation(app: Celeriac) -> str:
-    if app.operations.servers.broker_facts().cancels:
+    if app._celeriac.operations.servers.broker_facts().cancels:
         return "The revocation is stored, so the task will not start."
     return "The revocation is not stored, so the task may still run."
 
@@ -121,7 +121,7 @@ def _revoke(
         raise CommandError(f"{exc}.", "Correct --signal.", EXIT_USAGE) from exc
     except NotImplementedError as exc:
         raise CommandError(f"{exc}.", NO_REMOTE_CONTROL_HINT, EXIT_CONFIG) from exc
-    if not replies and not app.operations.servers.broker_facts().cancels:
+    if not replies and not app._celeriac.operations.servers.broker_facts().cancels:
         hint = "Set state_backend, or try again when a worker runs."
         raise CommandError(f"No nodes replied. {_effect_of_revocation(app)}", hint, EXIT_UNAVAILABLE)
     if not (replies or terminate or remote.wants_json):

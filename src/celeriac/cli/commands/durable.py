@@ -48,7 +48,7 @@ def durable(invocation: Invocation, /, limit: int, wants_json: bool, **params: A
     """List the unfinished durable tasks and what they wait for, the oldest first."""
     with closing(load_app(invocation)) as app, cwd_in_path():
         try:
-            page = app.operations.durable.list(limit=limit or None, **params)
+            page = app._celeriac.operations.durable.list(limit=limit or None, **params)
         except NotImplementedError as exc:
             raise CommandError(str(exc), exit_code=EXIT_CONFIG) from exc
     if wants_json:

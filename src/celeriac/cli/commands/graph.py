@@ -61,7 +61,7 @@ def bootsteps(invocation: Invocation, /, blueprints: Sequence[str]) -> None:
     app = load_app(invocation)
     drawn = _Graph()
     with cwd_in_path():
-        app.load_tasks()
+        app._celeriac.load_tasks()
         shown = [name for name in _BLUEPRINTS if name in (blueprints or _BLUEPRINTS)]
         for name in shown:
             steps = resolve_steps(app.steps[name], f'app.steps["{name}"]')

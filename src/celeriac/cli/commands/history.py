@@ -55,14 +55,14 @@ def history(invocation: Invocation, /, task_id: str | None, limit: int, wants_js
         if task_id is None:
             before_at = conditions.pop("before_at")
             if conditions["queue"]:
-                conditions["queue"] = app.router().name_of(conditions["queue"])
+                conditions["queue"] = app._celeriac.router().name_of(conditions["queue"])
             pages = read_pages(
-                lambda size, at: app.history.search(limit=size, before_at=at, **conditions), limit, before_at
+                lambda size, at: app._celeriac.history.search(limit=size, before_at=at, **conditions), limit, before_at
             )
             page = RunPage([run for each in pages for run in each.runs], pages[-1].next_before_at)
         else:
-            page = RunPage(app.history.runs(task_id))
-        has_history = bool(page.runs) or app.history.has_runs()
+            page = RunPage(app._celeriac.history.runs(task_id))
+        has_history = bool(page.runs) or app._celeriac.history.has_runs()
     if wants_json:
         runs = [{name: msgspec.to_builtins(getattr(run, name)) for name in run.__struct_fields__} for run in page.runs]
         click.echo(as_data.dump({"runs": runs, "next_before_at": page.next_before_at, "has_history": has_history}))

@@ -82,7 +82,7 @@ inspect = remote_group("inspect", _DOC, _EPILOG, _run)
 
 
 def _warn_of_unlisted_tasks(app: Celeriac) -> None:
-    facts = app.operations.servers.broker_facts()
+    facts = app._celeriac.operations.servers.broker_facts()
     if not facts.admin_sees_all:
         click.echo(
             f"The {facts.name} broker cannot list the delayed tasks that it holds, so they are missing.", err=True
@@ -95,7 +95,7 @@ def _stack(app: Celeriac, task_id: str, remote: RemoteOptions) -> int:
     check_reachable(app, remote)
     timeout_s = None if remote.timeout_s == DEFAULT_TIMEOUT_S else remote.timeout_s
     try:
-        found = app.operations.tasks.stack(task_id, timeout_s=timeout_s)
+        found = app._celeriac.operations.tasks.stack(task_id, timeout_s=timeout_s)
     except NotFound as exc:
         raise CommandError(f"{exc.message}.", "`celeriac -A APP inspect active` lists the running tasks.") from exc
     except NotImplementedError as exc:

@@ -45,7 +45,7 @@ _json_option = click.option("--json", "wants_json", is_flag=True, help="Print JS
 def _limits(invocation: Invocation) -> Iterator[LimitOperations]:
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)
-        yield app.operations.limits
+        yield app._celeriac.operations.limits
 
 
 def _key(values: Sequence[str]) -> object:

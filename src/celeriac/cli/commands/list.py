@@ -23,7 +23,7 @@ On Redis, these are the bindings stored on the server. Other brokers cannot be a
 @click.pass_obj
 def list(invocation: Invocation, /) -> int:  # noqa: A001 - a command has the name of its module
     """List the queue, exchange and routing key of each binding."""
-    with closing(load_app(invocation).operations) as operations:
+    with closing(load_app(invocation)._celeriac.operations) as operations:
         bindings = operations.queues.stored_bindings()
     if bindings is None:
         bindings = operations.queues.declared_bindings()

@@ -39,8 +39,8 @@ def notify(invocation: Invocation, /, task_id: str, name: str, value: Any, key: 
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # to know which are durable
-        before = app.operations.tasks.journal(task_id)
-        is_accepted = app.operations.tasks.notify(task_id, name, value, key=key)
+        before = app._celeriac.operations.tasks.journal(task_id)
+        is_accepted = app._celeriac.operations.tasks.notify(task_id, name, value, key=key)
     if wants_json:
         click.echo(as_data.dump({"id": task_id, "name": name, "accepted": is_accepted}))
     elif is_accepted:

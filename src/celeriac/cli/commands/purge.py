@@ -63,7 +63,7 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
     if params["dry_run"] or params["confirm"]:
         raise click.UsageError("--dry-run and --confirm need --everything. To count messages, use `celeriac queues`.")
     chosen = {name: params[name] for name in ("queues", "exclude_queues") if params[name]}
-    names = app.worker_config(**chosen).queues  # those that a worker with these options would consume from
+    names = app._celeriac.worker_config(**chosen).queues  # those that a worker with these options would consume from
     queues = open_operations(app).queues
     waiting = {depth.queue: depth.waiting for depth in queues.list()}
     if may_have_waiting_tasks(app):
@@ -76,14 +76,14 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
     _report_skipped({name: number for name, number in waiting.items() if number and name not in names}, params)
     if remains := _contents(app, names):
         click.echo(f"These remain: {remains}.", err=True)
-        if app.operations.servers.broker_facts().is_movable:
+        if app._celeriac.operations.servers.broker_facts().is_movable:
             click.echo("To empty a copy of a store, use --everything.", err=True)
     return 0
 
 
 def _contents(app: Celeriac, names: Sequence[str] = ()) -> str:
     """Describe what can still run in these queues, or in all. Empty if there is nothing."""
-    queues = app.operations.queues.list(names, exact=True)
+    queues = app._celeriac.operations.queues.list(names, exact=True)
     counts = {
         "waiting task": sum(each.waiting for each in queues),
         "claimed task": sum(each.running for each in queues),
@@ -95,7 +95,7 @@ def _contents(app: Celeriac, names: Sequence[str] = ()) -> str:
         if store.local_file is None:
             counts["stored schedule"] = len(store.entries.read())
     parts = [counted(count, noun) for noun, count in counts.items() if count]
-    if not app.operations.servers.broker_facts().admin_sees_all:
+    if not app._celeriac.operations.servers.broker_facts().admin_sees_all:
         parts.append("any claimed or delayed tasks that this broker does not show")
     return ", ".join(parts)
 

@@ -88,7 +88,7 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
     if _report_missing_database(app, wants_json):
         return 0
     stats = open_operations(app).queues.stats(names or (), interval_s=interval_s)
-    _show_paused_tasks(app.operations)
+    _show_paused_tasks(app._celeriac.operations)
     if wants_json:
         click.echo(as_data.dump([as_data.queue_to_dict(each) for each in stats]))
         return 0
@@ -104,7 +104,7 @@ def queues(ctx: click.Context, /, names: Sequence[str] | None, interval_s: float
 
 def _report_missing_database(app: Celeriac, wants_json: bool) -> bool:
     """Print a notice and return True if the database does not exist. Opening it would create an empty one."""
-    file = app.operations.servers.missing_database()
+    file = app._celeriac.operations.servers.missing_database()
     if file is None:
         return False
     click.echo(f"There is no database {file} yet: nothing was ever sent to it.", err=True)

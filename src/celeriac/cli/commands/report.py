@@ -65,7 +65,7 @@ def _software() -> Iterator[str]:
 def _app(invocation: Invocation, app: Celeriac) -> Iterator[str]:
     yield f"name: {app.main or 'default'}{f' (-A {invocation.app_path})' if invocation.app_path else ''}"
     try:
-        names = sorted(name for name in app.load_tasks() if not name.startswith(("celery.", "celeriac.")))
+        names = sorted(name for name in app._celeriac.load_tasks() if not name.startswith(("celery.", "celeriac.")))
     except Exception as exc:  # noqa: BLE001 - see below
         # The report must work even when the bug being reported breaks the import.
         yield f"tasks: importing them raised {type(exc).__name__}: {exc}"
@@ -90,11 +90,11 @@ def _broker(app: Celeriac) -> Iterator[str]:
     file = database_file(address, app.conf.resolve_path())
     if file:
         yield f"file: {file}"
-    yield from _facts(app.operations.servers.broker_facts())
+    yield from _facts(app._celeriac.operations.servers.broker_facts())
 
 
 def _backend(app: Celeriac) -> Iterator[str]:
-    facts = app.operations.servers.backend_facts()
+    facts = app._celeriac.operations.servers.backend_facts()
     if facts is None:
         yield "disabled"
         return
@@ -102,7 +102,7 @@ def _backend(app: Celeriac) -> Iterator[str]:
 
 
 def _queues(app: Celeriac) -> Iterator[str]:
-    if app.operations.servers.missing_database():
+    if app._celeriac.operations.servers.missing_database():
         yield "the database does not exist yet"
         return
     depths = open_operations(app).queues.list()

@@ -74,7 +74,7 @@ def result(invocation: Invocation, /, **params: Any) -> int:
 
 def _require_stored_results(app: Celeriac) -> None:
     """Raise `CommandError` if the backend delivers results only to the sending process."""
-    facts = app.operations.servers.backend_facts()
+    facts = app._celeriac.operations.servers.backend_facts()
     if facts is not None and facts.addressed:
         raise CommandError(
             f"With result_backend={facts.name}:// a result is delivered only to the process that sent the task.",
@@ -126,7 +126,7 @@ def _explain_dead_letter(app: Celeriac, answer: ResultSnapshot) -> None:
     """Print why a task has no result: it is a dead letter, or something keeps it from running."""
     if answer.state in READY_STATES:
         return
-    servers = app.operations.servers
+    servers = app._celeriac.operations.servers
     dead_letter = None
     if answer.state == PENDING and servers.broker_facts().shared and servers.can_administer():
         dead_letter = open_operations(app).dead_letters.find(answer.id)

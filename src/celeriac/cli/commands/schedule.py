@@ -96,7 +96,7 @@ def _schedules(invocation: Invocation) -> Iterator[Schedules]:
     try:
         with cwd_in_path():
             load_tasks(app)
-            yield app.schedules
+            yield app._celeriac.schedules
     except EntryNotFound as exc:
         raise CommandError(str(exc), f"List them with: {suggest_command('schedule list')}", EXIT_FAILED) from exc
     except InvalidEntry as exc:
@@ -124,7 +124,7 @@ def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
             click.echo(as_data.dump([_as_dict(load_app(invocation), info) for info in infos]))
         elif infos:
             _show(invocation, infos)
-            for warning in load_app(invocation).operations.health.of_schedules(infos)[:1]:
+            for warning in load_app(invocation)._celeriac.operations.health.of_schedules(infos)[:1]:
                 notice(invocation, warning.text)
         else:
             click.echo("There are no periodic tasks.")
@@ -273,7 +273,7 @@ def _as_dict(app: Celeriac, info: EntryInfo) -> dict[str, Any]:
             "schedule": describe_schedule(entry.schedule),
             "timezone": entry.timezone and str(entry.timezone),
         }
-        hidden = app.operations.tasks.hidden_arguments(entry.task)
+        hidden = app._celeriac.operations.tasks.hidden_arguments(entry.task)
         args, kwargs = hidden.in_values(entry.args, entry.kwargs) if hidden else (entry.args, entry.kwargs)
         data |= with_reprs(_plain({"args": args, "kwargs": kwargs, "options": entry.options}))
         data |= {name: getattr(entry, name) for name in ("enabled", "missed", "deadline_s", "overlap", "jitter_s")}

@@ -49,7 +49,7 @@ def schema(invocation: Invocation, /, action: str, queues: Sequence[str] | None,
 
 
 def _show_requirements(invocation: Invocation, action: str, queues: Sequence[str], wants_json: bool) -> None:
-    requirements = load_app(invocation).operations.servers.requirements(queues)
+    requirements = load_app(invocation)._celeriac.operations.servers.requirements(queues)
     if requirements is None:
         raise CommandError(
             "Queues and rights are listed only for RabbitMQ, Kafka and SQS.",
@@ -68,7 +68,7 @@ def _show_requirements(invocation: Invocation, action: str, queues: Sequence[str
 
 
 def _migrate(invocation: Invocation, action: str) -> None:
-    servers = load_app(invocation).operations.servers
+    servers = load_app(invocation)._celeriac.operations.servers
     changes = servers.migrate_schema(upgrade=action != "create", dry_run=action == "sql")
     if not changes:
         raise CommandError(

@@ -71,7 +71,7 @@ def namespace(app: Celeriac, with_tasks: bool = True) -> dict[str, Any]:
     """Build the shell's namespace. If tasks share a short name, the first by full name gets it."""
     names: dict[str, Any] = {}
     if with_tasks:
-        tasks: Mapping[str, Any] = app.load_tasks()
+        tasks: Mapping[str, Any] = app._celeriac.load_tasks()
         for name in sorted(tasks, reverse=True):
             short = name.rpartition(".")[2]
             if short.isidentifier():

@@ -71,11 +71,11 @@ def status(invocation: Invocation, /, **params: Any) -> int:
     if params["dismiss"] or params["wants_warnings"]:
         check_reachable(app, remote)
     for name in params["dismiss"]:
-        app.operations.workers.dismiss(name)
+        app._celeriac.operations.workers.dismiss(name)
         click.echo(f"Dismissed {name}.", err=remote.wants_json)
     if params["wants_warnings"]:
         with cwd_in_path():
-            warnings = app.operations.health.warnings(timeout_s=remote.timeout_s)
+            warnings = app._celeriac.operations.health.warnings(timeout_s=remote.timeout_s)
         text = "\n".join(each.text for each in warnings) or "No warnings."
         click.echo(as_data.dump(msgspec.to_builtins(warnings)) if remote.wants_json else text)
         return EXIT_FAILED if warnings else 0
@@ -114,10 +114,10 @@ def _warn(invocation: Invocation, app: Celeriac, remote: RemoteOptions) -> None:
     """Print the warnings, except for a probe of single nodes, which must stay fast."""
     if invocation.quiet or remote.destination is not None:
         return
-    servers = app.operations.servers
+    servers = app._celeriac.operations.servers
     with suppress(CeleriacError), cwd_in_path():  # the exit code is about the nodes alone
         if servers.broker_facts().shared and servers.missing_database() is None:
-            for warning in app.operations.health.warnings(timeout_s=remote.timeout_s):
+            for warning in app._celeriac.operations.health.warnings(timeout_s=remote.timeout_s):
                 click.echo(f"Warning: {warning.text}", err=True)
 
 

@@ -36,7 +36,7 @@ def task(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
-        found = app.operations.tasks.describe(task_id)
+        found = app._celeriac.operations.tasks.describe(task_id)
     if wants_json:
         click.echo(as_data.dump(task_to_dict(found)))
     else:

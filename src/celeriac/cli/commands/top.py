@@ -57,7 +57,7 @@ def top(
     """Show the wait, run time, CPU time and memory of each task, or of TASK for each value of an argument."""
     shown = slice(limit or None)
     with closing(load_app(invocation)) as app, cwd_in_path():
-        stats = app.operations.stats
+        stats = app._celeriac.operations.stats
         if task is not None:
             found = stats.get(task, period, sort=sort or "p95")
             _show_task(invocation, replace(found, values=found.values[shown]), period, wants_json)

@@ -48,7 +48,7 @@ def why(invocation: Invocation, /, task_id: str, wants_json: bool) -> int:
     """
     with closing(load_app(invocation)) as app, cwd_in_path():
         load_tasks(app)  # for their limits
-        operations = app.operations
+        operations = app._celeriac.operations
         reason = operations.tasks.why(task_id)
         is_kept = (
             reason.kind == "finished" and operations.servers.keeps_failures() and operations.failures.find(task_id)

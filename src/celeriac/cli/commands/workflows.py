@@ -64,7 +64,7 @@ def workflows(invocation: Invocation, /, task_id: str | None, wants_json: bool, 
 
 def _list_workflows(invocation: Invocation, params: dict[str, Any], *, wants_json: bool) -> None:
     with closing(load_app(invocation)) as app, cwd_in_path():
-        read = partial(app.operations.workflows.list, params["state"])
+        read = partial(app._celeriac.operations.workflows.list, params["state"])
         pages = read_pages(lambda size, at: read(limit=size, before_at=at), params["limit"], params["before_at"])
     listed = [each for page in pages for each in page.workflows]
     found = WorkflowPage(listed, pages[-1].next_before_at, pages[0].has_history)
@@ -78,13 +78,13 @@ def _list_workflows(invocation: Invocation, params: dict[str, Any], *, wants_jso
 
 def _dismiss_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:
     with closing(load_app(invocation)) as app, cwd_in_path():
-        app.operations.workflows.dismiss(task_id)
+        app._celeriac.operations.workflows.dismiss(task_id)
         click.echo(as_data.dump({"dismissed": task_id}) if wants_json else f"Dismissed {task_id}.")
 
 
 def _show_workflow(invocation: Invocation, task_id: str, *, wants_json: bool) -> None:
     with closing(load_app(invocation)) as app, cwd_in_path():
-        found = app.operations.workflows.graph(task_id)
+        found = app._celeriac.operations.workflows.graph(task_id)
     if wants_json:
         click.echo(as_data.dump(msgspec.to_builtins(found)))
     if not found.has_history:

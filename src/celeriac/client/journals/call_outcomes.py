@@ -56,7 +56,11 @@ def deliver_outcome(app: AppLike, caller: Caller, value: Any, *, is_error: bool,
         payload = codec.encode_error(error)
         is_error = True
     store = _store_of(app)
-    _put(store, _key(caller.call_id, caller.member), MemberOutcome(app.times.wall(), caller.attempt, payload, is_error))
+    _put(
+        store,
+        _key(caller.call_id, caller.member),
+        MemberOutcome(app._celeriac.times.wall(), caller.attempt, payload, is_error),
+    )
     if caller.size == 1 or _are_all_present(store, caller):
         stored = find_stored(app, caller.task_id, caller.task)
         stored.change(partial(rules.with_call_ended, key=caller.key, call_id=caller.call_id))
@@ -130,7 +134,8 @@ def recover_call(stored: StoredJournal, key: str) -> None:
     for member, outcome in enumerate(read_outcomes(app, sent_call)):
         if outcome is None and _has_revoked_task(app, sent_call.task_ids[member]):
             payload = stored.encode_error(TaskRevokedError("revoked"))
-            outcome = MemberOutcome(app.times.wall(), sent_call.attempts.get(member, 0), payload, is_error=True)  # noqa: PLW2901
+            attempt = sent_call.attempts.get(member, 0)
+            outcome = MemberOutcome(app._celeriac.times.wall(), attempt, payload, is_error=True)  # noqa: PLW2901
             _put(_store_of(app), _key(sent_call.id, member), outcome)
         if outcome is None:
             return
@@ -138,14 +143,16 @@ def recover_call(stored: StoredJournal, key: str) -> None:
 
 
 def _has_revoked_task(app: AppLike, task_ids: Sequence[str]) -> bool:
-    facts = app.result_consumer.facts()
+    facts = app._celeriac.result_consumer.facts()
     if facts is None or facts.addressed:
         return False
-    return any(record is not None and record.state == REVOKED for record in app.result_consumer.read_many(task_ids))
+    return any(
+        record is not None and record.state == REVOKED for record in app._celeriac.result_consumer.read_many(task_ids)
+    )
 
 
 def _store_of(app: AppLike) -> AtomicKvStore:
-    return app.state_store.open("a durable task")
+    return app._celeriac.state_store.open("a durable task")
 
 
 def _key(call_id: str, member: int) -> str:

@@ -35,10 +35,10 @@ def notify(app: AppLike, recipient: Recipient, name: str, value: Any, *, key: st
     stored = find_stored(app, recipient.task_id, recipient.task)
     try:
         rules.check_name(name)
-        event = Event(_event_id(name, key), name, app.times.wall(), stored.encode(value))
+        event = Event(_event_id(name, key), name, app._celeriac.times.wall(), stored.encode(value))
         if is_in_dry_run():
             return rules.with_event(stored.journal, event) is not None
-        if app.producer.is_in_transaction():
+        if app._celeriac.producer.is_in_transaction():
             return _send_as_message(stored, recipient, event)
         return _add(stored, recipient, event)
     except (ValueError, EncodeError) as error:
@@ -77,10 +77,10 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
     app = stored.app
     event_text = base64.b64encode(msgspec.msgpack.encode((recipient, event))).decode("ascii")
     options: dict[str, Any] = {"queue": stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)}
-    if app.producer.facts().lanes == "ordered":  # or two children could add a task's events in either order
+    if app._celeriac.producer.facts().lanes == "ordered":  # or two children could add a task's events in either order
         options["order_key"] = {"durable_task": recipient.task_id}
     call = make_call(app, resolve_options_by_name(app, NOTIFY_TASK), (), {"event": event_text}, options, None)
-    app.producer.send(call.message, call.retries, call.on_published)
+    app._celeriac.producer.send(call.message, call.retries, call.on_published)
     return True
 
 
@@ -88,7 +88,9 @@ def _queue_of(app: AppLike, task: str | None) -> str:
     """Return the queue that a task is routed to. The workers of that queue support durable tasks."""
     registered_task = None if task is None else app.tasks.get(task)
     options = (
-        resolve_options_by_name(app, task or NOTIFY_TASK) if registered_task is None else registered_task.resolved()
+        resolve_options_by_name(app, task or NOTIFY_TASK)
+        if registered_task is None
+        else registered_task._celeriac.resolved()
     )
     return options.send.router.address_of(options.send.options).queue
 

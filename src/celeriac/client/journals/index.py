@@ -92,7 +92,7 @@ def unfinished_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[byt
 
 
 def _required_index(app: AppLike) -> SortedStore:
-    backend = app.state_store.backend("the list of durable tasks")
+    backend = app._celeriac.state_store.backend("the list of durable tasks")
     if backend.sorted is None:
         raise NotImplementedError(
             f"durable tasks cannot be listed, because the {backend.facts.name} state store has no sorted keys; "
@@ -102,7 +102,7 @@ def _required_index(app: AppLike) -> SortedStore:
 
 
 def _index(stored: StoredJournal) -> SortedStore | None:
-    return stored.app.state_store.backend("a durable task").sorted
+    return stored.app._celeriac.state_store.backend("a durable task").sorted
 
 
 def index_key(stored: StoredJournal) -> bytes:

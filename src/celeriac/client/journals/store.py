@@ -99,7 +99,7 @@ class StoredJournal:
 
     @cached_property
     def _store(self) -> AtomicKvStore:
-        return self.app.state_store.open("a durable task")
+        return self.app._celeriac.state_store.open("a durable task")
 
     @cached_property
     def _settings(self) -> _JournalSettings:
@@ -180,7 +180,7 @@ class StoredJournal:
 
     def _paged(self, journal: Journal) -> Journal:
         """Renew old pages, and move the journal's steps to a new page if they have become large."""
-        now = self.app.times.wall()
+        now = self.app._celeriac.times.wall()
         if journal.pages and now - journal.pages_at > rules.JOURNAL_S:
             with suppress(JournalLost):  # the next run reports it
                 self._renew_pages(journal.pages, _PAGE_S)
@@ -307,7 +307,7 @@ def _further_journals(first_journal: StoredJournal) -> list[StoredJournal]:
 def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[StoredJournal]:
     """Yield the readable journals that exist for these ids, without their pages. Raises BackendUnavailable."""
     try:
-        store = app.state_store.open("a durable task")
+        store = app._celeriac.state_store.open("a durable task")
     except BackendUnavailable:
         raise
     except ImproperlyConfigured:  # no task is durable
@@ -337,10 +337,10 @@ def wake_if_due(stored: StoredJournal) -> None:
     """
     app = stored.app
     journal = stored.journal
-    if journal.wait is None or journal.end or rules.delay_s(journal, journal.wait, app.times.wall()):
+    if journal.wait is None or journal.end or rules.delay_s(journal, journal.wait, app._celeriac.times.wall()):
         return
     wakeup = new_copy(journal.wait.messages[0])
-    app.producer.send_now(wakeup, resolve_options_by_name(app, wakeup.task).retries)
+    app._celeriac.producer.send_now(wakeup, resolve_options_by_name(app, wakeup.task).retries)
 
 
 def revoke_journal(stored: StoredJournal, revocation: Revocation) -> None:

@@ -154,7 +154,7 @@ def _texts_of(app: AppLike, task: str, *, is_wanted: bool) -> _Texts:
 
 def _may_have_hidden_parameter(app: AppLike, name: str, hidden: HiddenArguments) -> bool:
     """Return whether a task is given a secret, which its steps may return in any form."""
-    task = app.load_tasks().get(name)
+    task = app._celeriac.load_tasks().get(name)
     return task is None or any(map(hidden.has_name, signature_of(task.run).parameters))
 
 
@@ -176,7 +176,7 @@ def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
     entries = {key: _recorded_entry(key, step, texts) for key, step in stored.steps.items() if step.kind != "done"}
     entries |= {key: _open_entry(journal, key, progress, texts) for key, progress in journal.open_steps.items()}
     wait = journal.wait
-    is_waiting = wait is not None and rules.delay_s(journal, wait, app.times.wall()) > 0
+    is_waiting = wait is not None and rules.delay_s(journal, wait, app._celeriac.times.wall()) > 0
     return JournalView(
         steps=sorted(entries.values(), key=lambda entry: entry.started_at),
         wait=entries.get(wait.key) if wait is not None and is_waiting else None,

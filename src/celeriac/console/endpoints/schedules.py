@@ -19,7 +19,7 @@ _NEXT_RUNS = 3
 @query("schedules")
 def schedules(cluster: Cluster, after: Name | None = None, limit: Limit = 50) -> dict[str, Any]:
     """Return a page of the periodic tasks with their next runs. `after` is the ``next`` of the previous page."""
-    infos = cluster.app.schedules.list()
+    infos = cluster.app._celeriac.schedules.list()
     rest = [info for info in infos if after is None or str(info.name) > after]
     return {
         "schedules": [_describe_entry(cluster, info) for info in rest[:limit]],
@@ -32,19 +32,19 @@ def schedules(cluster: Cluster, after: Name | None = None, limit: Limit = 50) ->
 @action("schedules/pause")
 def pause(cluster: Cluster, name: Name) -> None:
     """Stop sending a periodic task."""
-    cluster.app.schedules.pause(name)
+    cluster.app._celeriac.schedules.pause(name)
 
 
 @action("schedules/resume")
 def resume(cluster: Cluster, name: Name) -> None:
     """Resume a periodic task."""
-    cluster.app.schedules.resume(name)
+    cluster.app._celeriac.schedules.resume(name)
 
 
 @action("schedules/trigger")
 def trigger(cluster: Cluster, name: Name) -> dict[str, Any]:
     """Send a periodic task now, and return its id."""
-    return {"id": cluster.app.schedules.trigger(name).id}
+    return {"id": cluster.app._celeriac.schedules.trigger(name).id}
 
 
 def _describe_entry(cluster: Cluster, info: EntryInfo) -> dict[str, Any]:
@@ -53,7 +53,9 @@ def _describe_entry(cluster: Cluster, info: EntryInfo) -> dict[str, Any]:
         return data
     if info.entry.enabled:
         with suppress(CeleriacError):  # it was removed or changed meanwhile
-            data["next_runs_at"] = [at.timestamp() for at in cluster.app.schedules.next(info.name, _NEXT_RUNS)]
+            data["next_runs_at"] = [
+                at.timestamp() for at in cluster.app._celeriac.schedules.next(info.name, _NEXT_RUNS)
+            ]
     reprs = saferepr(tuple(info.entry.args)), saferepr(dict(info.entry.kwargs))
     hidden = cluster.operations.tasks.hidden_arguments(info.entry.task)
     arguments = dict(zip(("args", "kwargs"), hidden.in_reprs(*reprs) if hidden else reprs, strict=True))

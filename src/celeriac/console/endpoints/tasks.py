@@ -32,7 +32,7 @@ def runs(
     limit: Limit = 50,
 ) -> dict[str, Any]:
     """Return a page of the task history."""
-    page = cluster.app.history.search(
+    page = cluster.app._celeriac.history.search(
         name=name,
         state=state,
         queue=queue,
@@ -47,7 +47,7 @@ def runs(
         "runs": [_run_to_dict(run, LISTED_CHARS_MAX) for run in page.runs],
         "next_before_at": page.next_before_at,
         "kept_ids": _kept_ids(cluster, [run.id for run in page.runs if run.state == "FAILURE"]),
-        "has_history": bool(page.runs) or cluster.app.history.has_runs(),
+        "has_history": bool(page.runs) or cluster.app._celeriac.history.has_runs(),
     }
 
 

@@ -53,7 +53,7 @@ class CeleriacBackend(_backends.BaseTaskBackend):  # type: ignore[misc,name-defi
     @property
     def supports_get_result(self) -> bool:
         """Whether the app's result backend stores results."""
-        return bool(get_current_app().result_consumer.keeps_keys())
+        return bool(get_current_app()._celeriac.result_consumer.keeps_keys())
 
     def validate_task(self, task: Any) -> None:
         """Check a task and register it with every app. Django calls this when the task is defined."""
@@ -148,7 +148,11 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
     fields |= {"args": args, "kwargs": kwargs}
     fields |= {"started_at": now, "last_attempted_at": now, "worker_ids": [request.hostname]}
     try:
-        if self.app.result_consumer.keeps_keys() and (old := _load(self.app, request.id)) and old["worker_ids"]:
+        if (
+            self.app._celeriac.result_consumer.keeps_keys()
+            and (old := _load(self.app, request.id))
+            and old["worker_ids"]
+        ):
             fields |= {"started_at": old["started_at"], "worker_ids": [*old["worker_ids"], request.hostname]}
         _save(self.app, request.id, fields)
     except BackendError as exc:
@@ -170,18 +174,18 @@ def _run(self: Task[Any, Any], /, *args: Any, **kwargs: Any) -> Any:
 
 
 def _save(app: AppLike, task_id: str, fields: Mapping[str, Any]) -> None:
-    if app.result_consumer.keeps_keys():
+    if app._celeriac.result_consumer.keeps_keys():
         ttl_s = app.conf.seconds("result_expires")
         delay_s = max((fields["run_after"] or 0) - timezone.now().timestamp(), 0)
-        store = app.result_consumer.keys()
-        hidden = app.tasks[fields["path"]].policy.hidden
+        store = app._celeriac.result_consumer.keys()
+        hidden = app.tasks[fields["path"]]._celeriac.policy.hidden
         serializer = app_serializer(app.conf, "encrypted") if hidden and hidden.is_all else JSON
         with _with_messages(app):
             store.set(f"django-task:{task_id}", serializer.dumps(fields), ttl_s and ttl_s + delay_s)
 
 
 def _load(app: AppLike, task_id: str) -> Any:
-    store = app.result_consumer.keys()
+    store = app._celeriac.result_consumer.keys()
     with _with_messages(app):
         (value,) = store.get_many([f"django-task:{task_id}"])
     if value is None:
@@ -191,7 +195,7 @@ def _load(app: AppLike, task_id: str) -> Any:
 
 def _with_messages(app: AppLike) -> AbstractContextManager[None]:
     """Return a block in which the result backend uses the transaction that messages are published in, if it can."""
-    transactions = app.producer.transactions()
+    transactions = app._celeriac.producer.transactions()
     return nullcontext() if transactions is None else transactions.joined()
 
 

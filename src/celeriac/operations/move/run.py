@@ -11,7 +11,7 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from celeriac.beat.store import BeatApp
+from celeriac.client.protocols import AppLike
 from celeriac.control.move_marks import MOVE_PREFIX, MoveMark, read_mark, write_mark
 from celeriac.control.worker_registry import LOST_S, WorkerRegistry
 from celeriac.model.errors import CeleriacError
@@ -54,7 +54,7 @@ class StoreMove:
         MoveRefused: Another move involves one of the stores.
     """
 
-    def __init__(self, app: BeatApp, source: str, destination: str, stack: ExitStack) -> None:
+    def __init__(self, app: AppLike, source: str, destination: str, stack: ExitStack) -> None:
         self._app = app
         self.source = Stores(app.conf, source, stack, must_exist=True)
         self.destination = Stores(app.conf, destination, stack, must_exist=False)
@@ -235,7 +235,7 @@ def _users_of(store: StateBackend) -> set[str]:
     return users
 
 
-def unmark(app: BeatApp, url: str) -> MoveMark | None:
+def unmark(app: AppLike, url: str) -> MoveMark | None:
     """Let workers use a store that a move has marked, and return that mark."""
     with ExitStack() as stack:
         stores = Stores(app.conf, url, stack, must_exist=True)

@@ -9,8 +9,8 @@ from typing import cast
 
 from celeriac.adapters.registry import find_kombu_tables
 from celeriac.adapters.table import backend_row, broker_row
-from celeriac.beat.store import BeatApp
 from celeriac.client.control import make_control_channel
+from celeriac.client.protocols import AppLike
 from celeriac.control.client import request_replies
 from celeriac.control.messages import Request
 from celeriac.model.errors import ImproperlyConfigured
@@ -44,17 +44,17 @@ def name_of(store: Broker | Backend) -> str:
     return re.sub(r"^sqlite:///(?!/)", "sqlite:////", name)  # users may copy it, and three slashes mean a relative path
 
 
-def app_stores(app: BeatApp) -> dict[Role, Broker | Backend]:
+def app_stores(app: AppLike) -> dict[Role, Broker | Backend]:
     """Return the unopened stores that the app is configured with, by role."""
     stores: dict[Role, Broker | Backend] = {"broker": make_broker(app.conf)}
     if (backend := make_backend(app.conf)) is not None:
         stores["result store"] = backend
     with suppress(ImproperlyConfigured):  # an app need not have one
-        stores["state store"] = app.make_state_store("this command")
+        stores["state store"] = app._celeriac.make_state_store("this command")
     return stores
 
 
-def answering_workers(app: BeatApp, broker: Broker) -> set[str]:
+def answering_workers(app: AppLike, broker: Broker) -> set[str]:
     """Return the names of the workers that answer a ping on an open broker."""
     if broker.bus is None:
         return set()

@@ -76,7 +76,7 @@ class WorkController(MissingAttributeHints):
     notifier: TaskNotifier
     """Set by `create_steps`."""
 
-    instead: ClassVar[Mapping[str, str]] = {
+    _alternatives: ClassVar[Mapping[str, str]] = {
         "statedb": "keep your own state in a file or a database",
         "process_task": "send the task, or call task.apply() to run it in this process",
         "reload": "use the remote command pool_restart, or send SIGHUP",
@@ -187,7 +187,7 @@ class WorkerConsumer(MissingAttributeHints):
     The node reconnects to the broker by itself, so consumer steps are not restarted after an outage.
     """
 
-    instead: ClassVar[Mapping[str, str]] = {
+    _alternatives: ClassVar[Mapping[str, str]] = {
         "connection": "use app.connection_for_read(), or a ConsumerStep to consume messages",
         "task_consumer": "use add_task_queue() and cancel_task_queue()",
         **dict.fromkeys(("strategies", "update_strategies", "on_task_message"), "use task_received or Task.Request"),

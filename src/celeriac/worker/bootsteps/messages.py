@@ -205,7 +205,7 @@ class _QueueReader(threading.Thread):
         shared = {queue.name for queue in self._queues} & set(config.queues)
         if shared:
             raise ValueError(f"the worker takes tasks from the queue {min(shared)!r}; use another queue for messages")
-        self._broker: Broker = parent.app.make_broker()
+        self._broker: Broker = parent.app._celeriac.make_broker()
         self._unsettled: set[Receipt] = set()
         self._uncommitted: deque[Settlement] = deque()
         self._is_idle = threading.Event()
@@ -229,7 +229,7 @@ class _QueueReader(threading.Thread):
     def _declare(self) -> None:
         self._broker.open()
         for queue in self._queues:
-            self._app.declare_queue(queue, self._broker)
+            self._app._celeriac.declare_queue(queue, self._broker)
         self._is_declared = True
 
     def run(self) -> None:

@@ -72,7 +72,7 @@ def require_atomic_broker(broker: Broker, tasks: Mapping[str, Runnable]) -> None
     if broker.transactions is not None and broker.facts.name in {"postgresql", "mysql"}:
         return
     for name, task in tasks.items():
-        if task.policy.is_atomic:
+        if task._celeriac.policy.is_atomic:
             raise ImproperlyConfigured(
                 f"option atomic of task {name} needs the broker in the PostgreSQL or MySQL database that the task writes "
                 f"to, and the broker is {broker.facts.name}; set broker_url to that database, or to django://"

@@ -226,7 +226,9 @@ async def perform_async(
 
     # Use the blob store and the state store on a thread, so that other tasks on the loop are not blocked.
     task = tasks.get(message.task)
-    may_block = message.content_type == BLOB or (task is not None and (task.durable or task.debounce is not None))
+    may_block = message.content_type == BLOB or (
+        task is not None and (task._celeriac.is_durable or task._celeriac.policy.debounce is not None)
+    )
     builder = await run_in_thread(begin, message) if may_block else begin(message)
     if isinstance(builder, JobResult):
         return builder
@@ -348,7 +350,7 @@ class JobSlot(ExecutionSlot):
         task = self._tasks.get(message.task)
         if task is None:
             return None
-        policy = task.policy
+        policy = task._celeriac.policy
         if self._plain_policies.get(message.task) is not policy:
             if not is_plain_task(policy):
                 return None
@@ -360,7 +362,7 @@ class JobSlot(ExecutionSlot):
         builder = _builder_of(task, source, self, message, job.ignore_result)
         if has_run_receivers():
             builder.signals = RunSignals(builder.run, source.fields)
-        if builder.signals is not None or task.own_hooks:
+        if builder.signals is not None or task._celeriac.own_hooks:
             builder.run.hooks = RunHooks(self.run_coroutine.run_hook)
         if not builder.ignored:
             _report_start(builder, history=0)
@@ -371,7 +373,13 @@ class JobSlot(ExecutionSlot):
         task = self._tasks.get(name)
         policy = self._plain_policies.get(name)
         env = self.env
-        if task is None or policy is None or policy is not task.policy or task.own_hooks or has_run_receivers():
+        if (
+            task is None
+            or policy is None
+            or policy is not task._celeriac.policy
+            or task._celeriac.own_hooks
+            or has_run_receivers()
+        ):
             return self.perform
         if policy.track_started or env.results.track_started:
             return self.perform
@@ -511,7 +519,7 @@ def _begin(
 
 def _new_builder(task: Runnable, fields: RequestFields, slot: ExecutionSlot, history: int) -> OutcomeBuilder:
     """Create the run of a decoded message, and the builder of its outcome. An encrypted run keeps no log lines."""
-    policy = task.policy
+    policy = task._celeriac.policy
     if policy.hidden is not None:  # its sender may not have hidden them
         fields = policy.hidden.in_fields(fields)
     redelivered = history > 0
@@ -569,7 +577,7 @@ def _prepare_run(
     sends_signals = policy.batch is None or policy.batch.sends_signals
     if sends_signals and has_run_receivers():
         builder.signals = RunSignals(builder.run, fields)
-    if builder.signals is not None or builder.run.task.own_hooks:
+    if builder.signals is not None or builder.run.task._celeriac.own_hooks:
         builder.run.hooks = RunHooks(slot.run_coroutine.run_hook)
     if fields.is_linked:
         refused = _open_workflow(tasks, message, builder, slot, final_state)
@@ -588,7 +596,7 @@ def _is_superseded(builder: OutcomeBuilder, history: int) -> bool:
         return False
     fields = builder.fields
     is_repeat = bool(fields.retries or history) or UNFIT_PROPERTY in fields.properties
-    return is_repeat and builder.run.task.is_superseded(fields)
+    return is_repeat and builder.run.task._celeriac.is_superseded(fields)
 
 
 def _report_start(builder: OutcomeBuilder, history: int) -> None:
@@ -636,7 +644,7 @@ def _open_journal(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, job: D
     fields = builder.fields
     token = enter_run(run)
     try:
-        opened = run.task.open_journal(fields, job)
+        opened = run.task._celeriac.open_journal(fields, job)
         if isinstance(opened, Duplicate):
             return answer_duplicate(tasks, builder, opened)
     except (BackendUnavailable, BrokerUnavailable, ImproperlyConfigured) as error:
@@ -669,7 +677,7 @@ def _consult_store(
         return final
     run.atomic = AtomicRun(builder.env, run, Receipt(job.key, job.attempt), fields.is_linked or not builder.ignored)
     try:
-        run.atomic.completion = None if final is None else run.task.find_completion(run.atomic.call)
+        run.atomic.completion = None if final is None else run.task._celeriac.find_completion(run.atomic.call)
     except (OperationalError, ImproperlyConfigured) as error:
         log_tasks.message_postponed(fields.id, fields.task, error)
         return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
@@ -714,7 +722,7 @@ def _with_body(tasks: Mapping[str, Runnable], message: Message) -> Message:
     """Restore the message body from the blob store, which any task of the app can provide."""
     task = next(iter(tasks.values()), None)
     try:
-        return message if task is None else task.large_bodies().restore_message(message)
+        return message if task is None else task._celeriac.large_bodies().restore_message(message)
     except BackendUnavailable:  # also a bad certificate or password, which may be renewed
         raise
     except (ImproperlyConfigured, BackendRejected) as error:
@@ -733,7 +741,7 @@ def _postpone(
     For a run that is only being concluded, the node knows whether it is acknowledged.
     """
     task = tasks.get(message.task)
-    if final_state is None and task is not None and task.policy.acks_late is False:
+    if final_state is None and task is not None and task._celeriac.policy.acks_late is False:
         return _unreadable(tasks, message, env, DecodeError(f"its arguments cannot be loaded: {error}"), final_state)
     log_tasks.message_postponed(message.id, message.task, error)
     return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
@@ -836,7 +844,7 @@ def _unreadable(
     task = tasks.get(message.task)
     state = states.FAILURE if final_state is None else final_state.state
     cause = error if final_state is None else exception_of(final_state)
-    records = _bare_records(message, env, cause, state, None if task is None else task.policy)
+    records = _bare_records(message, env, cause, state, None if task is None else task._celeriac.policy)
     log_tasks.message_unreadable(message.id, message.task, error)
     verdict = Bury(f"cannot be decoded: {reason_of(error)}", error=summarize_error(error))
     return JobResult(state, verdict, records=records, summary=OutcomeSummary(discard_reason="undecodable"))

@@ -77,7 +77,7 @@ def _batch_stacks(
     run: Run | None, performing: dict[int, list[FrameType]], threads: list[list[FrameType]]
 ) -> list[Stack]:
     """Return the stacks of the batch that is processing the item of a run, if any. The run itself only waits."""
-    buffer = None if run is None else vars(run.task).get("_batch_buffer")
+    buffer = None if run is None else run.task._celeriac.batch_buffer
     call = None if buffer is None else buffer.call_for(run)
     if id(call) in performing:
         return [_stack("The task's batch", performing[id(call)])]

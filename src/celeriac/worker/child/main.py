@@ -298,7 +298,9 @@ def _serve_prefork(
 
 def _coroutines_of(tasks: Mapping[str, Runnable]) -> frozenset[str]:
     """Return the names of the tasks that run as coroutines."""
-    return frozenset(name for name, task in tasks.items() if task.runs_on_loop or task.policy.batch is not None)
+    return frozenset(
+        name for name, task in tasks.items() if task._celeriac.runs_on_loop or task._celeriac.policy.batch is not None
+    )
 
 
 def _is_coroutine(names: frozenset[str], job: JobFrame) -> bool:

@@ -219,7 +219,9 @@ class OutcomeBuilder(Struct, eq=False):
         if replaced.headers:
             token = enter_run(self.run)
             try:
-                retry_backend_call(partial((self.env.counter or self.run.task).register_chords, replaced.headers))
+                retry_backend_call(
+                    partial((self.env.counter or self.run.task._celeriac).register_chords, replaced.headers)
+                )
             except BackendUnavailable as error:
                 log_tasks.chord_update_failed(self.fields, error)
                 if self.policy.acks_late is not False:
@@ -303,7 +305,7 @@ class OutcomeBuilder(Struct, eq=False):
         """Write a record from this process, as the current run, and return whether that succeeded."""
         token = set_current_run(self.run)
         try:
-            self.run.task.write_record(record)
+            self.run.task._celeriac.write_record(record)
         except CeleriacError:  # the node writes it instead, and retries and logs failures
             return False
         finally:
@@ -428,7 +430,7 @@ class OutcomeBuilder(Struct, eq=False):
     ) -> tuple[tuple[Record, ...], tuple[Message, ...]]:
         """Move large payloads to the blob store. If that fails, keep them inline so that the task is not run again."""
         try:
-            large = self.run.task.large_bodies()
+            large = self.run.task._celeriac.large_bodies()
             return tuple(map(large.offload_record, records)), tuple(large.offload_messages(messages))
         except (BackendError, ImproperlyConfigured) as error:
             log_tasks.blob_offload_failed(self.fields, error)

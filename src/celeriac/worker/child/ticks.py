@@ -70,14 +70,14 @@ class TickGuard:
             return final_state
         if COPY_BYTES in message.properties:  # a continuation; the journal decides, and `release` renews its mark
             return final_state
-        can_wait = self._task.policy.acks_late is not False
+        can_wait = self._task._celeriac.policy.acks_late is not False
         try:
-            kv = self._task.open_state_store("periodic tasks")
+            kv = self._task._celeriac.open_state_store("periodic tasks")
             is_first = kv.add_if_absent(mark.started_key, mark.copy.encode(), mark.keep_s)
             if not (is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)):
                 log_tasks.tick_left_out(message, "a scheduler or a gateway has sent this run twice")
                 return JobResult(states.IGNORED, Ack(), summary=OutcomeSummary(discard_reason="duplicate"))
-            may_run = self._take_lock(kv, is_durable=self._task.policy.is_durable)
+            may_run = self._take_lock(kv, is_durable=self._task._celeriac.policy.is_durable)
         except (BackendError, ImproperlyConfigured) as error:
             return final_state if final_state is not None else self._without_store(error, can_wait=can_wait)
         if may_run or final_state is not None:
@@ -112,12 +112,17 @@ class TickGuard:
 
     def release(self, result: JobResult | None) -> None:
         """Let the next run start, unless this one is a durable task that has not ended."""
-        if self._lock is not None and self._task is not None and self._task.policy.is_durable and result is not None:
+        if (
+            self._lock is not None
+            and self._task is not None
+            and self._task._celeriac.policy.is_durable
+            and result is not None
+        ):
             key = self._lock.key + _SUSPENDED
             own = self._message.id.encode()
             is_waiting = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
             with suppress(BackendError, ImproperlyConfigured):  # runs may then overlap, or the mark expires
-                kv = self._task.open_state_store("periodic tasks")
+                kv = self._task._celeriac.open_state_store("periodic tasks")
                 if result.state in (states.SUSPENDED, states.RETRY) or (
                     is_waiting and isinstance(result.verdict, Release)
                 ):

@@ -304,7 +304,9 @@ class CommandHandlers:
         wanted = set(arguments["task_id"])
         here = [held for held in snapshot.running if held.head.id in wanted]
         for held in here:
-            can_store_anew = self._broker.failures is not None and self._tasks[held.head.task].policy.keep_failures
+            can_store_anew = (
+                self._broker.failures is not None and self._tasks[held.head.task]._celeriac.policy.keep_failures
+            )
             if held.acked and not can_store_anew:
                 return {
                     "error": f"task {held.head.id} cannot be kept, because it was acknowledged before it ran and its "
@@ -393,7 +395,7 @@ class CommandHandlers:
         return {"ok": f"autoscale now max={most} min={least}"}
 
     def _add_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
-        queue = self._worker_app.router().name_of(arguments["queue"])
+        queue = self._worker_app._celeriac.router().name_of(arguments["queue"])
         if not queue or len(queue) > _QUEUE_CHARS_MAX or not queue.isprintable():
             raise BadArguments(f"add_consumer: queue={queue[:80]!r} is not a valid queue name")
         bound = any(
@@ -421,7 +423,7 @@ class CommandHandlers:
         return Queue(queue, Exchange(queue), queue) if topology is None else topology.queue_declaration(queue)
 
     def _cancel_consumer(self, arguments: Arguments, _snapshot: NodeSnapshot) -> dict[str, str]:
-        queue = self._worker_app.router().name_of(arguments["queue"])
+        queue = self._worker_app._celeriac.router().name_of(arguments["queue"])
         if queue not in self.queues:  # no error, because the command usually goes to all workers
             return {"ok": f"was not consuming from {queue}"}
         self._take_from(tuple(name for name in self.queues if name != queue))
@@ -472,13 +474,13 @@ class CommandHandlers:
         self, untold: Sequence[str], revoked: Collection[str], terminate: bool, snapshot: NodeSnapshot
     ) -> set[str]:
         """Tell the journals of the `untold` tasks, and of the `revoked` ones that run here. Return those that have begun."""
-        durable = {name: task for name, task in self._tasks.items() if task.policy.is_durable}
+        durable = {name: task for name, task in self._tasks.items() if task._celeriac.policy.is_durable}
         heads = (held.head for held in snapshot.running)
         running = {head.id: head.task for head in heads if head.id in revoked and head.task in durable}
         if not durable or not (untold or running):
             return set()
         try:
-            return next(iter(durable.values())).revoke_journals(untold, running, terminate=terminate)
+            return next(iter(durable.values()))._celeriac.revoke_journals(untold, running, terminate=terminate)
         except CeleriacError as error:
             log_server_error("journals_not_revoked", f"could not tell durable tasks of their revocation: {error}")
             return set()

@@ -106,7 +106,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
     attempt: Callable[[Callable[[], Any]], Any] = partial(retry_until_available, config.startup_outage_max_s)
     broker = make_broker_for(app, tasks)
     CLIENT_BROKERS.pop(id(broker), None)  # the worker of a test session outlives the sandboxes of its tests
-    backend = app.make_backend()
+    backend = app._celeriac.make_backend()
     if not (broker.facts.shared or config.is_solo):
         raise ImproperlyConfigured(f"{UNREACHABLE}. {UNREACHABLE_HINT}")
     with ExitStack() as user_code, ExitStack() as stores:
@@ -114,7 +114,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         if backend is not None:
             stores.callback(backend.close)
         stores.callback(broker.close)
-        broker.advertise_work_at_close(app.needs_worker)
+        broker.advertise_work_at_close(app._celeriac.needs_worker)
         attempt(lambda: open_stores(broker, backend))
         refuse_moved_stores(app, broker, backend)
         pool: HostedPool = attempt(lambda: host.make_pool(broker))
@@ -218,8 +218,8 @@ def _assemble(
     ):
         stores.callback(observer.close)
         observers.append(observer)
-    permits = PermitService(app.make_state_store, config.lease_s, context.clock, post)
-    overlaps = OverlapRenewer(context.state, app.make_state_store)
+    permits = PermitService(app._celeriac.make_state_store, config.lease_s, context.clock, post)
+    overlaps = OverlapRenewer(context.state, app._celeriac.make_state_store)
     renewer = _make_renewer(context, host, trimmer)
     services = NodeServices(consumer, refusals, renewer, permits, overlaps, control, pauses)
     node = Node(context, services, observers, host.on_pools_ready)
@@ -237,7 +237,7 @@ def _assemble(
         threading.Thread(target=watch, name="pauses", daemon=True).start()
     scaling.start(worker, stopping)
     if config.announces_warnings:
-        stores.enter_context(app.monitor_warnings())
+        stores.enter_context(app._celeriac.monitor_warnings())
     if config.autoreload and worker.reloader is not None:
         threading.Thread(target=worker.reloader.watch, args=(stopping,), name="autoreload", daemon=True).start()
     user_code.callback(components.stop)
@@ -256,7 +256,7 @@ def _make_consumer(context: NodeContext, refusals: RefusedOutcomes, trimmer: Fai
 
 def _make_pause_watch(worker: WorkController, context: NodeContext, stores: ExitStack) -> PauseWatch | None:
     try:
-        store = worker.app.make_state_store("paused tasks")
+        store = worker.app._celeriac.make_state_store("paused tasks")
     except ImproperlyConfigured:
         return None
     stores.callback(store.close)
@@ -309,7 +309,7 @@ def _make_counter(worker: WorkController, context: NodeContext, stores: ExitStac
 
     @cache
     def make_store() -> StateBackend:
-        store = worker.app.make_state_store("the counts of queues")
+        store = worker.app._celeriac.make_state_store("the counts of queues")
         stores.callback(store.close)
         return store
 

@@ -57,7 +57,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     spawner = SupervisorSpawner(fd, parent_pid, lambda call_fd: worker.hub.call_soon(answer_call, worker.node, call_fd))
     host = NodeHost(
         partial(make_pool, config, spawner, selectors.DefaultSelector()),
-        {name: task.policy for name, task in tasks.items()},
+        {name: task._celeriac.policy for name, task in tasks.items()},
         partial(_end_worker, parent_pid),
         partial(os._exit, EXIT_GIVEN_UP),
         on_pools_ready=spawner.pools_ready,

@@ -329,12 +329,14 @@ class PermitService:
 def require_state_store(app: WorkerApp, tasks: Mapping[str, Runnable]) -> None:
     """Raise ImproperlyConfigured if a task needs a state store and there is none, or limits conflict. Does not connect."""
     try:
-        check_same_definitions((name, task.policy.limits) for name, task in tasks.items())  # with their annotations
+        check_same_definitions(
+            (name, task._celeriac.policy.limits) for name, task in tasks.items()
+        )  # with their annotations
     except ValueError as exc:
         raise ImproperlyConfigured(str(exc)) from None
     for name, task in tasks.items():
-        if option := _option_with_state(task.policy):
-            app.make_state_store(f"option {option} of task {name}")
+        if option := _option_with_state(task._celeriac.policy):
+            app._celeriac.make_state_store(f"option {option} of task {name}")
             return
 
 

@@ -63,10 +63,10 @@ def retry_until_available(timeout_s: float | None, act: Callable[[], T]) -> T:
 def make_broker_for(app: WorkerApp, tasks: Mapping[str, Runnable]) -> Broker:
     """Return the unopened broker. Raises ImproperlyConfigured if it or the state store cannot serve a task's options."""
     require_state_store(app, tasks)
-    broker = app.make_broker()
+    broker = app._celeriac.make_broker()
     for name, task in tasks.items():
-        if task.policy.lane is not None:
-            require_lanes(broker.facts, name, is_ordered=task.policy.lane.is_ordered)
+        if task._celeriac.policy.lane is not None:
+            require_lanes(broker.facts, name, is_ordered=task._celeriac.policy.lane.is_ordered)
     require_atomic_broker(broker, tasks)
     return broker
 
@@ -82,7 +82,7 @@ def refuse_moved_stores(app: WorkerApp, broker: Broker, backend: Backend | None)
     """Raise ImproperlyConfigured if ``celeriac migrate`` has moved one of the worker's stores, or is filling it."""
     refuse_marked(broker, backend)
     try:
-        state = app.make_state_store("the worker")
+        state = app._celeriac.make_state_store("the worker")
     except ImproperlyConfigured:
         return
     if state.facts.store_id not in {store.facts.store_id for store in (broker, backend) if store is not None}:
@@ -141,9 +141,12 @@ def log_store_notices(app: WorkerApp, broker: Broker, backend: Backend | None, t
         reported.add(backend.facts.store_id)
         with suppress(OperationalError):
             _log_notices("result store", backend)
-    if not any(task.policy.is_durable for task in tasks.values()):
+    if not any(task._celeriac.policy.is_durable for task in tasks.values()):
         return
-    with suppress(OperationalError, ImproperlyConfigured), closing(app.make_state_store("durable tasks")) as store:
+    with (
+        suppress(OperationalError, ImproperlyConfigured),
+        closing(app._celeriac.make_state_store("durable tasks")) as store,
+    ):
         if store.facts.store_id not in reported:
             store.open()
             _log_notices("state store", store)
@@ -152,7 +155,7 @@ def log_store_notices(app: WorkerApp, broker: Broker, backend: Backend | None, t
 def _log_unkept_failures(broker: Broker, tasks: Mapping[str, Runnable]) -> None:
     """Warn of a state store that cannot keep failures. Without any state store, the broker has a notice of its own."""
     is_unsuitable = broker.needs_state and broker.facts.cancels and broker.failures is None
-    policies = (task.policy for name, task in tasks.items() if not name.startswith(("celery.", "celeriac.")))
+    policies = (task._celeriac.policy for name, task in tasks.items() if not name.startswith(("celery.", "celeriac.")))
     if is_unsuitable and any(policy.keep_failures and not policy.is_durable for policy in policies):
         text = "failed tasks cannot be retried, because %s, or turn off task_keep_failures"
         log.warning(text, why_no_failures(broker), extra={"action": "store_notice"})

@@ -343,7 +343,7 @@ def start_recorder(config: WorkerConfig, app: WorkerApp, tasks: Mapping[str, Run
     if config.history is None:
         return None
     try:
-        store = app.make_state_store("worker_task_history")
+        store = app._celeriac.make_state_store("worker_task_history")
         as_history_store(store)
     except ImproperlyConfigured as exc:
         if not config.history.is_default:

@@ -92,6 +92,6 @@ class PresenceWriter(NodeObserver):
 def make_presence(app: WorkerApp, describe: Callable[[], WorkerRecord]) -> PresenceWriter | None:
     """Return the writer, or None if there is no state store. `describe` returns the worker's present record."""
     try:
-        return PresenceWriter(describe, app.make_state_store("the list of workers"))
+        return PresenceWriter(describe, app._celeriac.make_state_store("the list of workers"))
     except ImproperlyConfigured:
         return None

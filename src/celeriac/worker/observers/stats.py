@@ -199,7 +199,7 @@ class StatsRecorder(NodeObserver):
             total = total_of(by_value.values())
             totals.rows[name] = total
             rest = by_value.pop(None, Summary())
-            stats_by = self._tasks[name].policy.stats_by
+            stats_by = self._tasks[name]._celeriac.policy.stats_by
             if stats_by:
                 total.split_by = key_label(stats_by)
                 values = SummaryTable({value: each for value, each in by_value.items() if value is not None}, rest)
@@ -215,7 +215,7 @@ def make_stats_recorder(config: WorkerConfig, app: WorkerApp, tasks: Mapping[str
     if config.task_stats is False:
         return None
     try:
-        store = app.make_state_store("worker_task_stats")
+        store = app._celeriac.make_state_store("worker_task_stats")
     except ImproperlyConfigured as exc:
         if config.task_stats:
             log.warning("No task statistics are recorded: %s", exc, extra={"action": "stats_unavailable"})

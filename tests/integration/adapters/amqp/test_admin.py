@@ -216,7 +216,7 @@ def test_depth_lists_every_queue_that_the_app_configures(rabbit_vhost: Vhost):
     )  # fmt: skip
     with app:
         app.send_task("t", queue="two")
-        broker = app.make_broker()
+        broker = app._celeriac.make_broker()
         assert isinstance(broker, AmqpBroker)
         broker.open()
         try:
@@ -338,7 +338,7 @@ def test_the_command_purge_warns_of_durable_tasks(rabbit_vhost: Vhost, capsys: p
 def test_classic_delay_queues_get_a_notice():
     with Celeriac(broker="amqp://broker.invalid//", set_as_current=False) as app:
         app.conf.broker_native_delayed_delivery_queue_type = "classic"
-        assert "while RabbitMQ is down are lost" in app.make_broker().notices()[-1]
+        assert "while RabbitMQ is down are lost" in app._celeriac.make_broker().notices()[-1]
 
 
 def test_a_broker_without_a_state_store_gives_a_notice_and_refuses_to_pause(opened: Open):
@@ -363,14 +363,14 @@ def test_a_broker_without_a_state_store_gives_a_notice_and_refuses_to_pause(open
 )
 def test_the_state_store_defaults_to_the_result_backend(settings: dict[str, str], keeps: bool):
     app = Celeriac("state", broker="amqp://localhost//", set_as_current=False, **settings)
-    assert app.make_broker().facts.cancels is keeps
+    assert app._celeriac.make_broker().facts.cancels is keeps
 
 
 @pytest.mark.parametrize("url", ["memory://", "rpc://", "nothing://such"])
 def test_a_store_that_cannot_keep_state_is_refused(url: str):
     app = Celeriac("state", broker="amqp://localhost//", backend="disabled", set_as_current=False, state_backend=url)
     with pytest.raises(BrokerMisconfigured, match="state_backend"):
-        app.make_broker()
+        app._celeriac.make_broker()
 
 
 def test_a_dead_letter_shows_only_the_original_headers(opened: Open, rabbit_vhost: Vhost):

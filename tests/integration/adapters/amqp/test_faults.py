@@ -143,7 +143,7 @@ def test_workers_drain_the_queue_during_an_alarm_and_publishes_fail_in_time(stag
     waiting = [jobs.trace.delay(0.2).id for _ in range(15)]
     eventually(stage.runs, 10)
     # Reconnect the publisher with a short timeout before the alarm starts.
-    jobs.app.producer.close()
+    jobs.app._celeriac.producer.close()
     jobs.app.conf.update(broker_connection_timeout=1)
     waiting.append(eventually(lambda: _sent(stage), 20).id)
     with ALARMS[alarm](inspector.server):

@@ -381,7 +381,7 @@ def test_nothing_is_used_that_rabbitmq_4_has_removed(rabbit_vhost: Vhost) -> Non
     app = Celeriac("t", broker=rabbit_vhost.url(), backend="rpc://", set_as_current=False)
     # Twenty-eight quorum queues take their time on a busy machine, and the type does not matter here.
     app.conf.update(broker_native_delayed_delivery_queue_type="classic", broker_connection_timeout=BOUND_S * scale())
-    broker: Any = app.make_broker()
+    broker: Any = app._celeriac.make_broker()
     broker.open()
     with app:
         app.send_task("t.now", queue="q")

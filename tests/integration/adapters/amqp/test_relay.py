@@ -160,7 +160,7 @@ def test_reserved_tasks_of_a_killed_node_are_not_lost_and_count_no_crash(stage: 
     eventually(lambda: is_relayed(stage))
     first.kill_all()
     eventually(lambda: stage.count("ready") == 1 + len(waited), 20)
-    broker = stage.jobs.app.make_broker()
+    broker = stage.jobs.app._celeriac.make_broker()
     broker.open()
     try:
         messages = {entry.message.id: entry.message for entry in broker.admin.peek("celery", 100)}

@@ -330,15 +330,17 @@ def test_a_custom_state_never_overtakes_the_started_state(rabbit_url: str) -> No
             raise Ignore
 
         result = own.delay()
-        (delivery,) = app.producer.broker().take(["celery"], 1, WAIT_S)
+        (delivery,) = app._celeriac.producer.broker().take(["celery"], 1, WAIT_S)
         with_the_node: list[Record] = []
         seat = ExecutionSlot(
-            ProcessEnv(RunEnvironment("celery@test"), app.worker_config().results, on_started=with_the_node.append)
+            ProcessEnv(
+                RunEnvironment("celery@test"), app._celeriac.worker_config().results, on_started=with_the_node.append
+            )
         )
-        perform(app.load_tasks(), delivery.message, seat)
+        perform(app._celeriac.load_tasks(), delivery.message, seat)
         seat.close()
         assert [record.state for record in with_the_node] == ["STARTED", "FAILURE"]
-        app.result_consumer.backend().write(with_the_node)
+        app._celeriac.result_consumer.backend().write(with_the_node)
         with pytest.raises(KeyError, match="by hand"):
             result.get(timeout=WAIT_S)
 
@@ -358,7 +360,7 @@ def test_groups_cannot_be_saved_and_the_error_names_the_setting(rabbit_url: str)
 def test_a_broker_that_cannot_carry_results_is_refused() -> None:
     app = Celeriac("t", broker="sqs://", backend="rpc://", set_as_current=False)
     with pytest.raises(BackendMisconfigured, match="result_backend"):
-        app.make_backend()
+        app._celeriac.make_backend()
 
 
 def test_result_persistent_sets_the_delivery_mode(rabbit_vhost: Vhost) -> None:
@@ -368,7 +370,7 @@ def test_result_persistent_sets_the_delivery_mode(rabbit_vhost: Vhost) -> None:
             "t", broker=rabbit_vhost.url(), backend="rpc://", result_persistent=persistent, set_as_current=False
         )
         with app:
-            app.result_consumer.backend().write([success("a", "somebody")])
+            app._celeriac.result_consumer.backend().write([success("a", "somebody")])
         (message,) = rabbit_vhost.take("somebody")
         assert message.properties["delivery_mode"] == (2 if persistent else 1)
         assert (message.properties["correlation_id"], message.properties.get("headers")) == ("a", {})

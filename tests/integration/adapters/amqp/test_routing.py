@@ -49,10 +49,10 @@ def app(rabbit_vhost: Vhost) -> Iterator[Celeriac]:
 @pytest.fixture
 def taker(app: Celeriac) -> Iterator[AmqpBroker]:
     """A consuming broker that has declared all queues."""
-    broker = app.make_broker()
+    broker = app._celeriac.make_broker()
     assert isinstance(broker, AmqpBroker)
     broker.open()
-    for queue in app.router().queues:
+    for queue in app._celeriac.router().queues:
         broker.take((queue,), 1, 0.0)
         broker.stop_consuming([queue])
     yield broker
@@ -129,10 +129,10 @@ def test_transient_tasks_are_marked_as_such(app: Celeriac, rabbit_vhost: Vhost):
 
 
 def test_a_worker_declares_its_queues_at_start(app: Celeriac, rabbit_vhost: Vhost):
-    broker = app.make_broker()
+    broker = app._celeriac.make_broker()
     broker.open()
-    log_broker_notices(broker, app.router().queues)
-    assert rabbit_vhost.names() == set(app.router().queues)
+    log_broker_notices(broker, app._celeriac.router().queues)
+    assert rabbit_vhost.names() == set(app._celeriac.router().queues)
     app.send_task("plain", queue="news")
     broker.close()
 
@@ -164,10 +164,10 @@ def posted() -> list[object]:
 @pytest.fixture
 def commands(app: Celeriac, posted: list[object]) -> CommandHandlers:
     return CommandHandlers(
-        app.worker_config(hostname="w1@h"),
+        app._celeriac.worker_config(hostname="w1@h"),
         app,
-        app.load_tasks(),
-        app.producer.broker(),
+        app._celeriac.load_tasks(),
+        app._celeriac.producer.broker(),
         None,
         ControlTargets(posted.append),
     )

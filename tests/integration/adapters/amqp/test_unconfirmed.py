@@ -159,7 +159,7 @@ def test_final_replies_follow_the_brokers_option(
 ):
     app = make_app(f"?confirm_publish={confirms}", result_backend="rpc://", result_persistent=is_persistent)
     app.send_task("t", confirm_publish=False)  # opens the broker, and declares the queue
-    with closing(app.make_backend()) as backend:
+    with closing(app._celeriac.make_backend()) as backend:
         backend.open()
         backend.write([Record("id", state, b"{}", reply_to=queue) for queue in ("of a caller that is gone", "celery")])
     app.close()

@@ -29,7 +29,7 @@ def app_at(url, **settings):
 def job(app):
     """What a task at that address returned, sent by a client and run by hand; the keys' names must be `keys`' own."""
     sent = app.send_task("add", (2, 3))
-    broker = app.make_broker()
+    broker = app._celeriac.make_broker()
     broker.open()
     try:
         (delivery,) = broker.take(["celery"], 1, 10)
@@ -46,7 +46,7 @@ def job(app):
 
 def said_by(url, **settings):
     """What opening a broker there raises."""
-    broker = app_at(url, **settings).make_broker()
+    broker = app_at(url, **settings)._celeriac.make_broker()
     with pytest.raises((BrokerMisconfigured, BrokerUnavailable)) as caught:
         broker.open()
     broker.close()
@@ -353,7 +353,7 @@ def test_no_confirmed_task_is_lost_when_the_master_dies_and_replicas_are_waited_
         is_over.set()
         sending.join(30)
 
-    broker = app.make_broker()
+    broker = app._celeriac.make_broker()
     broker.open()
     there = set()
     while got := broker.take(["celery"], 1000, 0):
@@ -478,7 +478,7 @@ def test_results_are_on_the_node_of_the_queues_by_default(cluster):
 def test_commits_are_not_atomic_when_results_have_another_hash_tag(cluster):
     app = app_at(cluster.url(global_keyprefix="{a}:"), result_backend=cluster.url(global_keyprefix="{b}:"))
 
-    assert not app.make_broker().facts.atomic_commit
+    assert not app._celeriac.make_broker().facts.atomic_commit
     app.close()
 
 
@@ -522,7 +522,7 @@ def test_a_server_that_denies_the_info_command_is_still_usable(make_redis):
 
 def test_a_wrong_backend_password_raises_backend_misconfigured(make_redis, redis_url):
     server = make_redis(password="secret")
-    backend = app_at(redis_url, result_backend=f"redis://127.0.0.1:{server.port}/0").make_backend()
+    backend = app_at(redis_url, result_backend=f"redis://127.0.0.1:{server.port}/0")._celeriac.make_backend()
 
     with pytest.raises(BackendMisconfigured):
         backend.open()

@@ -70,13 +70,15 @@ def app(redis_url):
 @pytest.fixture
 def perform_next(app):
     """Run the next message of the queue, without settling it."""
-    broker = app.make_broker()
+    broker = app._celeriac.make_broker()
     broker.open()
-    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app.worker_config().results))
+    seat = ExecutionSlot(ProcessEnv(RunEnvironment("n"), app._celeriac.worker_config().results))
 
     def run(final_state=None, times=1):
         (delivery,) = broker.take(["celery"], 1, 1.0)
-        return [perform(app.load_tasks(), delivery.message, seat, final_state=final_state) for _ in range(times)]
+        return [
+            perform(app._celeriac.load_tasks(), delivery.message, seat, final_state=final_state) for _ in range(times)
+        ]
 
     yield run
     seat.close()
@@ -388,7 +390,7 @@ def test_a_header_task_is_released_with_a_delay_while_the_chord_store_is_unavail
         raise BackendUnavailable("away")
 
     with monkeypatch.context() as patch:
-        patch.setattr(app.result_consumer.chord_store(), "add_result", away)
+        patch.setattr(app._celeriac.result_consumer.chord_store(), "add_result", away)
         (ended,) = perform_next()
     assert isinstance(ended.verdict, Release)
     assert ended.verdict.after_s > 0
@@ -439,7 +441,7 @@ def test_chord_keys_last_for_weeks_regardless_of_result_expires(app, outsider, p
 def test_failed_chords_leave_room_for_tasks_on_a_server_with_maxmemory(make_redis):
     server = make_redis({"maxmemory": "16mb"})
     with closing(Celeriac("full", broker=server.url(), set_as_current=False)) as app, server.client() as client:
-        store = app.result_consumer.chord_store()
+        store = app._celeriac.result_consumer.chord_store()
 
         def fail(name):
             store.register_chords([ChordHeader(name, 2)])

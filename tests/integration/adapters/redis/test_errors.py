@@ -312,7 +312,7 @@ def app(server):
 
 @pytest.fixture
 def broker(app):
-    made = app.make_broker()
+    made = app._celeriac.make_broker()
     made.open()
     yield made
     made.close()
@@ -320,7 +320,7 @@ def broker(app):
 
 @pytest.fixture
 def backend(app):
-    made = app.make_backend()
+    made = app._celeriac.make_backend()
     made.open()
     yield made
     made.close()
@@ -466,7 +466,7 @@ def test_sending_to_a_key_of_another_type_raises_wrongtype(server, app):
 def test_rights_that_are_missing_are_misconfigured(make_redis):
     server = make_redis(users={"admin": "on >secret ~* &* +@all", "app": "on >pass ~* &* +@all -@scripting"})
     app = Celeriac("errors", broker=f"redis://app:pass@127.0.0.1:{server.port}/0", set_as_current=False)
-    broker = app.make_broker()
+    broker = app._celeriac.make_broker()
 
     with pytest.raises(BrokerMisconfigured, match="NOPERM"):
         broker.open()

@@ -75,7 +75,9 @@ def speak(app: Celeriac) -> Iterator[Callable[..., EventEmitter]]:
     made: list[tuple[EventEmitter, Any]] = []
 
     def make(address: str | None = None, **options: Any) -> EventEmitter:
-        broker: Any = (app if address is None else Celeriac("x", broker=address, set_as_current=False)).make_broker()
+        broker: Any = (
+            app if address is None else Celeriac("x", broker=address, set_as_current=False)
+        )._celeriac.make_broker()
         broker.open()
         emitter = EventEmitter("w1@h", EventOptions(**options), broker.bus, LogicalClock(), SystemClock())
         made.append((emitter, broker))

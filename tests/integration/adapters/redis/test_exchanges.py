@@ -63,13 +63,13 @@ def serve(make_app: Callable[..., Celeriac]) -> Iterator[Callable[..., tuple[Red
 
     def make(**settings: Any) -> tuple[RedisBroker, str]:
         app = make_app(**settings)
-        broker = app.make_broker()
+        broker = app._celeriac.make_broker()
         assert isinstance(broker, RedisBroker)
         broker.open()
         opened.append(broker)
-        for queue in app.router().queues:
+        for queue in app._celeriac.router().queues:
             broker.topology.check_queue(queue)
-        return broker, app.router().name_of("news")
+        return broker, app._celeriac.router().name_of("news")
 
     yield make
     for broker in opened:
@@ -316,10 +316,10 @@ def test_a_broadcast_task_runs_on_every_worker_and_each_retries_its_own_copy(tas
 def test_the_key_prefix_applies_to_bindings(redis_url: str, outside: Any) -> None:
     url = f"{redis_url}?global_keyprefix=shop:"
     with Celeriac("prefixed", broker=url, set_as_current=False, task_queues=queues()) as app:
-        broker = app.make_broker()
+        broker = app._celeriac.make_broker()
         assert isinstance(broker, RedisBroker)
         broker.open()
-        own = app.router().name_of("news")
+        own = app._celeriac.router().name_of("news")
         for queue in ("orders", own):
             broker.topology.check_queue(queue)
         app.send_task("one", exchange="tasks", routing_key="orders.eu")

@@ -31,7 +31,7 @@ def is_clean(mailbox):
 
 @pytest.mark.parametrize("connected", [True, False])
 def test_a_wait_interrupted_at_any_line_leaks_nothing(app, redis_server, connected):
-    backend = app.result_consumer.backend()
+    backend = app._celeriac.result_consumer.backend()
     mailbox = backend._connection.mailbox
     result = app.AsyncResult("never")
     for line in itertools.count(1, 1 if connected else 3):
@@ -57,7 +57,7 @@ def small_heap():
 
 
 def test_a_result_set_wait_interrupted_at_any_line_leaks_nothing(app, small_heap):
-    backend = app.result_consumer.backend()
+    backend = app._celeriac.result_consumer.backend()
     results = [app.AsyncResult(f"never-{number}") for number in range(3)]
     line = 1
     while broken_at(line, lambda: celeriac.ResultSet(results, app=app).get(timeout=0.002)):
@@ -69,7 +69,7 @@ def test_a_result_set_wait_interrupted_at_any_line_leaks_nothing(app, small_heap
 
 
 def test_a_read_interrupted_at_any_line_does_not_block_other_threads(app):
-    backend = app.result_consumer.backend()
+    backend = app._celeriac.result_consumer.backend()
     line = 1
     while broken_at(line, lambda: app.AsyncResult("never").state):
         assert on_another_thread(lambda: backend.read(["other"])) == [None]

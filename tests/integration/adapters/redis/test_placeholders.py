@@ -45,7 +45,7 @@ def test_the_list_shows_work_unless_it_is_paused(app, open_broker, outside, kind
 
     def length_after_stop():
         consumer = open_broker()
-        consumer.advertise_work_at_close(app.needs_worker)
+        consumer.advertise_work_at_close(app._celeriac.needs_worker)
         consumer.lanes.skip_lanes(frozenset([call.lane or "other"]))
         assert not consumer.take(["q"], 9, 0)
         consumer.close()

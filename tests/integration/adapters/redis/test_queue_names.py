@@ -53,8 +53,10 @@ def posted():
 @pytest.fixture
 def commands(redis_url, posted):
     app = Celeriac("names", broker=redis_url, set_as_current=False)
-    config = app.worker_config(hostname="w1@h")
-    made = CommandHandlers(config, app, app.load_tasks(), app.producer.broker(), None, ControlTargets(posted.append))
+    config = app._celeriac.worker_config(hostname="w1@h")
+    made = CommandHandlers(
+        config, app, app._celeriac.load_tasks(), app._celeriac.producer.broker(), None, ControlTargets(posted.append)
+    )
     yield made
     app.close()
 

@@ -163,7 +163,7 @@ def test_one_settlement_stores_many_records_of_a_task_that_the_script_cannot_rea
     records += [encode_state(head, "SUCCESS", "done", 1.0), encode_state(head, "PROGRESS", "late")]
     with Celeriac(broker=redis_url, set_as_current=False) as app:
         app.conf.result_accept_content = [name]
-        app.producer.broker().settle([Settlement(None, Ack(), tuple(records))])
+        app._celeriac.producer.broker().settle([Settlement(None, Ack(), tuple(records))])
         assert app.AsyncResult("id-1").get(timeout=1) == "done"
 
 

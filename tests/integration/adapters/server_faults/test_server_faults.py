@@ -268,7 +268,7 @@ class Refusals(Fleet):
             self.assert_fails(flow, "cannot be sent", name)
         with never_rerun():
             assert self.runs("sibling") == 1
-        broker = self._stack.enter_context(closing(self.app.make_broker()))
+        broker = self._stack.enter_context(closing(self.app._celeriac.make_broker()))
         broker.open()
         eventually(lambda: len(broker.admin.dead("celery", 9)) == len(flows) - 1)  # one was acknowledged early
 

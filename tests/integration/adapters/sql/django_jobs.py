@@ -204,7 +204,9 @@ def rotated_token():
     connection.close()
     query(f"ALTER ROLE {old} NOLOGIN")
     query(f"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = '{old}'")
-    app.producer.broker().admin.peek("celery", 1)  # a read reconnects; a send on a lost connection may have been stored
+    app._celeriac.producer.broker().admin.peek(
+        "celery", 1
+    )  # a read reconnects; a send on a lost connection may have been stored
     assert note.delay("new token").get(WAIT_S) == "new token"
 
 
@@ -252,7 +254,7 @@ def first_unique_call():
     call_command("migrate")
     with transaction.atomic():
         once.delay("uncommitted")
-        app.state_store.close()  # as in another process
+        app._celeriac.state_store.close()  # as in another process
         app.operations.queues.pause_task("note")
     assert app.operations.queues.paused_tasks() == ["note"]
 

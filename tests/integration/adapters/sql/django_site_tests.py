@@ -19,8 +19,8 @@ from celeriac.exceptions import BrokerRejected, BrokerUnavailable
 from celeriac.testing import Sandbox, start_worker
 
 # As a module that is imported before the test database exists might do. The connections lead to the real database.
-app.producer.broker()
-app.state_store.open("the tests")
+app._celeriac.producer.broker()
+app._celeriac.state_store.open("the tests")
 
 
 def stored():
@@ -340,7 +340,7 @@ def check_databases():
     other_state.conf.state_backend = "django://other"
     for each in (elsewhere, other_state):
         task = each.task(name="once", unique_for=600)(lambda _text: None)
-        depth = lambda each=each: len(each.producer.broker().admin.peek("celery", 9))  # noqa: E731
+        depth = lambda each=each: len(each._celeriac.producer.broker().admin.peek("celery", 9))  # noqa: E731
         before = depth()
         with rolled_back():
             task.delay_on_commit(id(each))

@@ -24,7 +24,7 @@ def test_the_url_serves_as_broker_result_backend_and_state_store(request, tmp_pa
     sql(plain, "CREATE TABLE orders (id integer)")
     url = f"{plain.replace(':', f'+{driver}:', 1)}?{query}"
     app = make_app(url, f"db+{url}", state_backend=url)
-    assert app.state_store.open("a test").incr("n", 1, None) == 1
+    assert app._celeriac.state_store.open("a test").incr("n", 1, None) == 1
     result = app.send_task("add")
     app.backend.store_result(result.id, 3, "SUCCESS")
     for table in ("celeriac_message", "celery_taskmeta"):

@@ -67,7 +67,7 @@ def test_a_unique_or_debounced_send_takes_four_round_trips(postgres_server):
         unique = app.task(name="unique", unique_for=600)(lambda key: key)
         debounced = app.task(name="debounced", debounce=600)(lambda key: key)
         unique.delay("creates the tables")
-        probe = SqlProbe(app.producer.broker())
+        probe = SqlProbe(app._celeriac.producer.broker())
         ids = []
         for task in (unique, unique, debounced, debounced):
             probe.requests.clear()

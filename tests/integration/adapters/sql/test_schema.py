@@ -147,7 +147,7 @@ def test_a_broker_without_results_has_a_state_store_without_celerys_tables(postg
     url = postgres_server.new_database()
     make_app(url, "disabled").send_task("add")
     assert tables_in(url) == ALL_TABLES - CELERYS_TABLES
-    assert make_app(with_data_rights(url), "disabled").state_store.open("a test").incr("n", 1, None) == 1
+    assert make_app(with_data_rights(url), "disabled")._celeriac.state_store.open("a test").incr("n", 1, None) == 1
 
 
 def test_plain_tasks_need_only_celerys_tables(postgres_server, make_app, tmp_path):
@@ -311,7 +311,7 @@ def test_a_newer_release_upgrades_the_tables_and_older_ones_go_on_or_are_refused
         for call in (
             lambda app: app.send_task("add"),
             lambda app: app.backend.store_result("b", 1, "SUCCESS"),
-            lambda app: app.producer.broker().sweep(),
+            lambda app: app._celeriac.producer.broker().sweep(),
         ):
             with nullcontext() if is_compatible else pytest.raises(ImproperlyConfigured, match=r"version 2.* knows 1"):
                 call(app)

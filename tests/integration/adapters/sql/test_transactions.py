@@ -32,7 +32,7 @@ def unprepared(url):
 
 
 def queued(app):
-    return [each.message.id for each in app.producer.broker().admin.peek("celery", 100)]
+    return [each.message.id for each in app._celeriac.producer.broker().admin.peek("celery", 100)]
 
 
 @pytest.fixture(scope="module", params=variants("mariadb", "mysql", "pgbouncer", "psycopg2"))
@@ -44,7 +44,7 @@ def url(request, tmp_path_factory):
 def app(url, make_app):
     app = make_app(url)
     app.task(name="add")(lambda x, y: x + y)
-    app.producer.broker().admin.purge("celery")
+    app._celeriac.producer.broker().admin.purge("celery")
     return app
 
 
@@ -170,7 +170,7 @@ def test_every_awaited_send_joins_an_asynchronous_transaction(postgres_server, m
             assert queued(app) == []
             await transaction.commit()
             await transaction.close()
-            assert app.producer.broker().admin.purge("celery") == 5
+            assert app._celeriac.producer.broker().admin.purge("celery") == 5
 
     asyncio.run(test())
 

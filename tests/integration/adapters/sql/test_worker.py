@@ -83,7 +83,7 @@ def test_remote_control_and_events_work(site):
 
 
 def test_a_task_that_is_revoked_in_a_paused_queue_never_runs(site):
-    broker = site.app.producer.broker()
+    broker = site.app._celeriac.producer.broker()
     broker.admin.pause("celery", True)
     result = site.app.send_task("add", (1, 1))
     result.revoke()
@@ -160,6 +160,6 @@ def test_chaos_passes_and_leaves_nothing(request, database, tmp_path):
 
 
 def test_a_queue_beyond_the_bounded_count_is_counted_in_full(site):
-    broker = site.app.producer.broker()
+    broker = site.app._celeriac.producer.broker()
     broker.publish([Message(f"m{number}", "t", "long", b"{}", b"[]") for number in range(5001)])
     assert [depth.ready for depth in broker.admin.depth(["long"])] == [5001]

@@ -24,7 +24,7 @@ READERS = {name: Celeriac(broker=f"memory://{name}", set_as_current=False) for n
 
 
 def where_sent(task):
-    brokers = {name: reader.producer.broker() for name, reader in READERS.items()}
+    brokers = {name: reader._celeriac.producer.broker() for name, reader in READERS.items()}
     try:
         task.delay(1, 0)
     except ZeroDivisionError:
@@ -90,11 +90,11 @@ def test_old_names_are_followed_without_a_namespace(app, divide):
 def test_assignments_and_the_connection_are_kept_and_the_app_is_configured_once(app, divide):
     senders = []
     app.on_after_configure.connect(lambda sender, **_: senders.append(sender), weak=False)
-    broker = app.producer.broker()
+    broker = app._celeriac.producer.broker()
     app.conf.task_default_queue = "other"
     with override_settings(CELERY_TASK_DEFAULT_QUEUE="celery"):
         assert where_sent(divide) == [("usual", "other")]
-    assert app.producer.broker() is broker
+    assert app._celeriac.producer.broker() is broker
     assert senders == [app]
 
 

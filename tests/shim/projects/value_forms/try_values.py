@@ -69,8 +69,8 @@ def with_setting(name, value):
         app.loader.import_default_modules()
         result = app.task(job, shared=False, lazy=False).delay()
         app.backend.store_result("id", 1, "STARTED")
-        if hasattr(app, "worker_config"):
-            app.worker_config()
+        if hasattr(app, "_celeriac"):
+            app._celeriac.worker_config()
         kept_s = server.ttl("celery-task-meta-id")
         server.delete("celery-task-meta-id")
         return {

@@ -122,7 +122,7 @@ def test_a_consumer_holds_no_more_than_its_prefetch_count_and_can_requeue(app):
             producer.publish(number, "inbox")
     with start_worker(app, perform_ping_check=False):
         eventually(lambda: len(held) >= 2)
-        assert app.producer.broker().admin.depth(["inbox"])[0].ready == 1
+        assert app._celeriac.producer.broker().admin.depth(["inbox"])[0].ready == 1
         held[0].requeue()
         held[1].ack()
         eventually(lambda: len(held) == 4)

@@ -40,16 +40,16 @@ class ControlNode:
     def __init__(self, emitter: Emits | None = None) -> None:
         self.app = Celeriac("desk", broker=f"memory://desk-{next(_numbers)}", set_as_current=False)
         self.app.task(name="proj.add", max_retries=7)(lambda x: x)
-        config = self.app.worker_config(hostname="w1@h")
-        self.broker: Any = self.app.producer.broker()
+        config = self.app._celeriac.worker_config(hostname="w1@h")
+        self.broker: Any = self.app._celeriac.producer.broker()
         assert isinstance(self.broker, MemoryBroker)
         self.posted: list[Any] = []
         self.commands = CommandHandlers(
             config,
             self.app,
-            self.app.load_tasks(),
+            self.app._celeriac.load_tasks(),
             self.broker,
-            self.app.result_consumer.backend(),
+            self.app._celeriac.result_consumer.backend(),
             ControlTargets(self.posted.append, emitter),
         )
         self.ended = 0

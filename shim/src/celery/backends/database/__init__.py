@@ -46,7 +46,7 @@ class DatabaseBackend(ResultStore):
 
     def ResultSession(self) -> orm.Session:  # noqa: N802 - Celery's public name
         """Return a new session on the result database, whose tables then exist."""
-        database = self.app.result_consumer.backend().database
+        database = self.app._celeriac.result_consumer.backend().database
         engine = database.check_open()
         # The default schema of Celeriac's own tables does not hold the results.
         options = {} if database.schema == database.named_schema else {"schema_translate_map": None}
@@ -56,7 +56,7 @@ class DatabaseBackend(ResultStore):
     @functools.cached_property
     def task_cls(self) -> type[Any]:
         """The model of the table that `database_table_names` and `database_table_schemas` select."""
-        table = self.app.result_consumer.backend().results.tasks.table
+        table = self.app._celeriac.result_consumer.backend().results.tasks.table
         if table.fullname == Task.__tablename__:
             return Task
         model = type("Task", (), {"to_dict": Row.to_dict})

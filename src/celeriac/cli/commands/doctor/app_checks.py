@@ -83,7 +83,7 @@ class Loaded:
             self.tasks = theirs.tasks
         else:
             self.settings = self.app.conf.without_defaults()
-            self.tasks = self.app.load_tasks()
+            self.tasks = self.app._celeriac.load_tasks()
 
 
 def _import_failure(error: BaseException) -> Finding:
@@ -160,7 +160,7 @@ def _differing_defaults(conf: Mapping[str, Any], given: Mapping[str, Any]) -> It
 
 def check_servers(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeout_s: float) -> Iterator[Finding]:
     """Connect as a starting worker does, and ask the workers which queues they consume."""
-    if file := app.operations.servers.missing_database():
+    if file := app._celeriac.operations.servers.missing_database():
         yield Finding("note", "server", f"servers and queues were not checked: the database {file} does not exist yet")
         return
     for url, findings in (
@@ -187,7 +187,7 @@ def _warnings(notices: Iterable[str], url: Any) -> list[Finding]:
 
 
 def _check_backend(app: Celeriac) -> Iterator[Finding]:
-    notices = app.operations.servers.check_backend()
+    notices = app._celeriac.operations.servers.check_backend()
     url = backend_url(app.conf)
     if notices and not is_same_server(url, broker_url(app.conf)):
         yield from _warnings(notices, url)
@@ -196,7 +196,7 @@ def _check_backend(app: Celeriac) -> Iterator[Finding]:
 def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeout_s: float) -> Iterator[Finding]:
     queues: dict[str, Place | None] = {}
     yield from _find_queues(app, tasks, source, queues)
-    with closing(app.operations) as operations:
+    with closing(app._celeriac.operations) as operations:
         if not operations.servers.broker_facts().shared:
             return
         yield from _warnings(operations.servers.check_broker(), broker_url(app.conf))
@@ -226,7 +226,7 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
 
 def _check_foreign_state(app: Celeriac) -> Iterator[Finding]:
     try:
-        states = app.operations.servers.foreign_state()
+        states = app._celeriac.operations.servers.foreign_state()
     except (CeleriacError, NotImplementedError) as exc:
         yield Finding("note", "state", f"the state of other brokers was not checked: {exc}")
         return
@@ -244,7 +244,7 @@ def _find_queues(
     app: Celeriac, tasks: Mapping[str, Any], source: Source, queues: dict[str, Place | None]
 ) -> Iterator[Finding]:
     """Add the queues that tasks, calls and the schedule use to `queues`, and yield the routes that are invalid."""
-    router = app.router()
+    router = app._celeriac.router()
     uses: list[tuple[str, Mapping[str, Any], Place | None]] = [
         (name, {key: getattr(task, key) for key in ADDRESS if getattr(task, key, None)}, place_of_task(task))
         for name, task in tasks.items()

@@ -23,7 +23,7 @@ _PRIORITY_MAX = 9
 def check_options(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:
     """Report the options that a worker would warn of, and the harmless ones as notes. It does not connect."""
     with suppress(CeleriacError):  # a wrong URL, which the check of the settings reports
-        for what, advice in (*app.settings_outside_namespace(), *find_ineffective_options(app.conf)):
+        for what, advice in (*app._celeriac.settings_outside_namespace(), *find_ineffective_options(app.conf)):
             level: Level = "note" if is_harmless(what) else "warning"
             yield Finding(level, "setting", f"{what} has no effect: {advice}", source.place_of(what.split()[-1]))
     for task in tasks.values():
@@ -43,13 +43,15 @@ def check_values(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Ite
     for task in tasks.values():
         priority = inspect.getattr_static(task, "priority", None)  # its default would load the result backend
         with suppress(CeleriacError):  # a wrong URL or queue, which other checks report
-            if isinstance(priority, int) and priority > (highest := _highest_priority(app, task.usual_queue())):
+            if isinstance(priority, int) and priority > (
+                highest := _highest_priority(app, task._celeriac.usual_queue())
+            ):
                 text = f"task {task.name}: priority={priority} is out of range for its queue; use 0 to {highest}"
                 yield Finding("warning", "habit", text, place_of_task(task))
 
 
 def _highest_priority(app: Celeriac, queue: str | None) -> int:
-    of_broker = app.router().priority_max
+    of_broker = app._celeriac.router().priority_max
     if queue is None or of_broker <= _PRIORITY_MAX:
         return of_broker
     declared = make_entities(app.conf).queue(queue).arguments.get("x-max-priority")

@@ -20,28 +20,28 @@ _REPLAY_S_MAX = 300.0
 
 def check_release(app: Celeriac, *, sample: int, peek: bool, replay: bool) -> Iterator[Finding]:
     """Compare a sample of the stored calls, and on request of the open journals, with the app's tasks."""
-    with closing(app.operations) as operations:
+    with closing(app._celeriac.operations) as operations:
         try:
             if operations.servers.missing_database() or not operations.servers.broker_facts().shared:
                 return
             yield from _check_calls(app, sample, peek)
             if replay:
                 yield from _check_journals(app, sample)
-            elif any(task.durable for task in app.tasks.values()):
+            elif any(task._celeriac.is_durable for task in app.tasks.values()):
                 yield Finding("note", "release", "the steps of waiting durable tasks were not checked; add --replay")
         except (CeleriacError, NotImplementedError) as error:
             yield Finding("warning", "release", f"stored work was not checked in full: {error}")
 
 
 def _check_calls(app: Celeriac, sample: int, peek: bool) -> Iterator[Finding]:
-    report = app.operations.release.check(sample=sample, may_redeliver=peek)
+    report = app._celeriac.operations.release.check(sample=sample, may_redeliver=peek)
     yield from map(_finding_of, report.stranded)
     if report.total:
         read = f"read {min(report.read, report.total):,} of {counted(report.total, 'stored call')}"
         yield Finding("note", "release", f"{read}: a sample of up to {sample:,} for each queue and state (--sample)")
     if report.unread:
         text = f"{' and '.join(report.unread)} calls were not checked, because this broker does not show them"
-        if "waiting" in report.unread and app.operations.servers.broker_facts().peeks:
+        if "waiting" in report.unread and app._celeriac.operations.servers.broker_facts().peeks:
             text += "; --peek reads the waiting ones, which redelivers or reorders them"
         yield Finding("note", "release", text)
 

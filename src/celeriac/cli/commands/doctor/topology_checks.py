@@ -73,7 +73,7 @@ def check_outside_counts(app: Celeriac, tasks: Mapping[str, Any]) -> Iterator[Fi
     """Report where the broker's own count of a queue leaves out tasks. It does not connect."""
     try:
         scheme = broker_url(app.conf).partition("://")[0]
-        in_lanes = sorted(name for name, task in tasks.items() if _is_sent_to_lane(task.policy))
+        in_lanes = sorted(name for name, task in tasks.items() if _is_sent_to_lane(task._celeriac.policy))
     except (CeleriacError, AttributeError, TypeError, ValueError):  # the checks of the settings and the tasks report it
         return
     if scheme in _RABBITMQ_SCHEMES:

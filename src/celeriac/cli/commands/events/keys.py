@@ -81,7 +81,7 @@ class KeyCommands:
         self._question = ""
         try:
             if question == "c" and key == "y":
-                self._app.revoke(str(task.uuid))
+                self._app._celeriac.revoke(str(task.uuid))
                 self._notice = f"Revoked {task.uuid}."
             elif question == "l" and key in {"\n", "\r"} and self._typed:
                 self._notice = self._limit_rate(task)

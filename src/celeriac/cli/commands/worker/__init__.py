@@ -283,12 +283,12 @@ def _banner(
         database_is_new=is_new,
         purged=answer.purged,
         lacks_scheduler=answer.lacks_scheduler and not has_beat,
-        task_queues=queues_of(app.router(), [app.tasks[name] for name in tasks]),
+        task_queues=queues_of(app._celeriac.router(), [app.tasks[name] for name in tasks]),
     )
     color = invocation.color is not False and sys.stderr.isatty()
 
     def format_for(final: WorkerConfig) -> str:
-        with_pools = with_pools_of(final, (task.policy for task in app.tasks.values()))
+        with_pools = with_pools_of(final, (task._celeriac.policy for task in app.tasks.values()))
         return format_banner(with_preloads(with_pools, app.tasks), facts, color=color)
 
     return format_for

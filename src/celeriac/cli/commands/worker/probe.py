@@ -140,7 +140,7 @@ class Probe:
 
 def _probe_in_process(app: Celeriac, purge: Sequence[str] | None) -> ProbeResult:
     """Open the broker and the backend once, to report configuration errors before the worker starts."""
-    broker = app.make_broker()
+    broker = app._celeriac.make_broker()
     facts = broker.facts
     purged = None
     lacks_scheduler = False
@@ -165,17 +165,17 @@ def _purge(app: Celeriac, broker: Broker, queues: Sequence[str]) -> int:
     if broker.admin is None:
         raise CommandError("This broker does not support purging.", "Start the worker without --purge.")
     with closing(app):
-        return sum(app.operations.queues.purge(queue) for queue in queues)
+        return sum(app._celeriac.operations.queues.purge(queue) for queue in queues)
 
 
 def _lacks_scheduler(app: Celeriac) -> bool:
-    with suppress(CeleriacError), closing(app.state_store):  # a remark must not keep the worker from starting
-        return any(warning.kind == "no_scheduler" for warning in app.operations.health.of_schedules())
+    with suppress(CeleriacError), closing(app._celeriac.state_store):  # a remark must not keep the worker from starting
+        return any(warning.kind == "no_scheduler" for warning in app._celeriac.operations.health.of_schedules())
     return False
 
 
 def _check_backend(app: Celeriac) -> None:
-    backend = app.make_backend()
+    backend = app._celeriac.make_backend()
     if backend is not None:
         backend.open()
         backend.close()

@@ -39,7 +39,7 @@ def write(self, ending):
 @celery_app.task
 def check_transactions():
     manager = get_current_request().tm
-    check = TransactionCheck(celery_app)
+    check = TransactionCheck(celery_app._celeriac.integration)
     in_earlier = check.opened_since()
     manager.commit()
     manager.begin()

@@ -1,0 +1,342 @@
+"""The engine's side of an app, as `app._celeriac`. See `celeriac.app.task_internals` for the reason."""
+
+from __future__ import annotations
+
+import importlib
+import warnings
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from celeriac.adapters.table import backend_row
+from celeriac.app.integration import Integration
+from celeriac.app.loader import (
+    TaskDiscovery,
+    make_router,
+    setup_django,
+)
+from celeriac.app.queue_selection import QueueSelection
+from celeriac.app.registry import TaskRegistry
+from celeriac.canvas.signature import Signature
+from celeriac.client.blobs import make_blobs, make_body_offloader
+from celeriac.client.blocking import LoopAwareBatchBlock
+from celeriac.client.other_brokers import producer_for
+from celeriac.client.producer import MessageProducer
+from celeriac.client.resolved import ResolvedOptions
+from celeriac.client.results import ResultConsumer
+from celeriac.client.state import StateConnection
+from celeriac.core.route import Router
+from celeriac.model.blobs import BLOB
+from celeriac.model.canvas import Node
+from celeriac.model.clock import AppClock, SystemClock
+from celeriac.model.errors import BrokerMisconfigured, CeleriacWarning
+from celeriac.model.message import PeekedMessage, Record
+from celeriac.model.ports import Backend, Broker, StateBackend
+from celeriac.result.diagnosis import warn_if_stuck
+from celeriac.result.remote_tracebacks import attach_frames
+from celeriac.runtime.signals import import_modules
+from celeriac.settings.adapters import (
+    DEFAULT_URL,
+    BrokerAddress,
+    backend_url,
+    broker_url,
+    implicit_transactions,
+    is_own_broker,
+    is_same_server,
+    make_backend,
+    make_broker,
+    make_broker_at,
+    make_state_store,
+    result_formats,
+)
+from celeriac.settings.default_store import Doubt, django_settings, doubt_default_store, uses_default_store
+from celeriac.settings.near_misses import find_unread
+from celeriac.settings.sources import outside_namespace
+from celeriac.wire.records import ResultMeta, decode_record
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.beat import Schedules
+    from celeriac.history import TaskHistory
+    from celeriac.operations import Operations
+    from celeriac.worker.config import WorkerConfig
+
+
+class AppInternals:
+    """The connections and the methods of one app that only the engine uses.
+
+    Args:
+        app: The app.
+        is_broker_none: Whether it was created with ``broker=None``.
+    """
+
+    is_eager_like_celery = False
+    """Whether eager calls log their outcome, raise `Retry` if errors propagate, and raise an earlier step's error."""
+
+    def __init__(self, app: Celeriac, *, is_broker_none: bool) -> None:
+        self.app = app
+        self.is_fallback = False
+        """Whether the app was created for a program that has created none."""
+        self.integration: Integration | None = None
+        self.resolved_source: object = None
+        """The object from which the configuration was read."""
+        self.queue_selection = QueueSelection()
+        self._is_broker_none = is_broker_none
+        self._has_doubted_store = False
+        self._has_sent_import_modules = False
+        self.discoveries: list[TaskDiscovery] = []
+        self.periodic_tasks: dict[str, dict[str, Any]] = {}
+        self._schedules: Schedules | None = None
+        self._accepted: tuple[int, frozenset[str]] = (-1, frozenset())
+        self.options_by_name: dict[str, ResolvedOptions] = {}  # cache of `resolve_options_by_name`
+        self.times: AppClock = SystemClock()
+        """The clock that timestamps and schedules this app's calls."""
+        self.producer = MessageProducer(
+            self._make_open_broker, lambda: self.app.conf.derived(implicit_transactions), self._make_other_producer
+        )
+        self.result_consumer = ResultConsumer(self.make_backend, on_stall=partial(warn_if_stuck, self.app))
+        self.state_store = StateConnection(self.make_state_store)
+
+    # Settings
+
+    def version(self) -> int:
+        """Return a counter that grows when a setting changes or the process forks, invalidating cached options."""
+        return int(self.app.conf.version) + self.producer.generation
+
+    def router(self) -> Router:
+        """Return the router for the current settings."""
+        return self.app.conf.derived(make_router)
+
+    def worker_config(self, **options: Any) -> WorkerConfig:
+        """Return the configuration of one worker.
+
+        Args:
+            **options: Overrides of the settings; see `celeriac.app.worker_options.worker_config`.
+        """
+        from celeriac.app.worker_options import worker_config  # imported lazily: only workers need it
+
+        config = worker_config(self.app.conf, self.router(), **options)
+        if backend_row(backend_url(self.app.conf)).name in {"", "django-cache"} and self.result_consumer.user_backend():
+            return replace(config, results=replace(config.results, written_by_task=True))
+        return config
+
+    def doubt_default_store(self) -> Doubt | None:
+        """Return why this app probably uses the default SQLite file by mistake, or None."""
+        len(self.app.conf)  # reads the configuration
+        doubt = doubt_default_store(self.app.conf, self.resolved_source, is_fallback=self.is_fallback)
+        if doubt is not None or not uses_default_store(self.app.conf):
+            return doubt
+        if self._is_broker_none:
+            return Doubt("the app was created with broker=None, perhaps from a missing environment variable")
+        if "://" in str(self.app.main):
+            return Doubt("the app's first argument is its name; pass the URL as broker=")
+        if "broker_url" in vars(self.app):
+            return Doubt("app.broker_url is not read; assign app.conf.broker_url")
+        return None
+
+    def doubt_django_settings(self) -> str | None:
+        """Return which of Django's settings this app does not read because it has no configuration source, or None."""
+        len(self.app.conf)  # reads the configuration
+        settings = django_settings()
+        if settings is None or self.is_fallback or self.resolved_source is not None:
+            return None
+        unread = list(find_unread(dir(settings), self.app.conf.without_defaults()))
+        if not unread:
+            return None
+        fix = "call app.config_from_object('django.conf:settings', namespace='CELERY')"
+        return f"Django's settings have {', '.join(unread)}, which the app does not read; {fix}"
+
+    def settings_outside_namespace(self) -> list[tuple[str, str]]:
+        """Return the name and the advice for each setting that is not read, because it lacks the namespace's prefix."""
+        len(self.app.conf)  # reads the configuration
+        return outside_namespace(self.resolved_source, self.app.namespace, self.app.conf.without_defaults())
+
+    def _check_default_store(self) -> None:
+        """Raise BrokerMisconfigured, or warn once, if tasks are about to go to a file that probably nobody reads."""
+        doubt = None if self._has_doubted_store else self.doubt_default_store()
+        if doubt is not None and doubt.is_certain:
+            raise BrokerMisconfigured(doubt.text)
+        if doubt is not None:
+            self._has_doubted_store = True
+            text = f"tasks go to the file {self.app.conf.resolve_path('celeriac.db')}: {doubt.text}"
+            warnings.warn(
+                f"{text}. If the file is intended, set broker_url to {DEFAULT_URL}", CeleriacWarning, stacklevel=2
+            )
+
+    # Tasks and schedules
+
+    def load_tasks(self) -> TaskRegistry:
+        """Import the modules from `imports`, `include` and autodiscovery, and return all tasks by name.
+
+        The first call sends the signal `import_modules`, and raises what a receiver raises.
+        """
+        if not self._has_sent_import_modules:
+            self._has_sent_import_modules = True
+            setup_django()
+            len(self.app.conf)  # reads the configuration
+            import_modules.send_or_raise(self.app)
+        try:
+            for module in (*self.app.conf["imports"], *self.app.conf["include"]):
+                importlib.import_module(module)
+            for discovery in self.discoveries:
+                discovery.load()
+        except SystemExit as exc:  # it would end a worker without a word, perhaps with status 0
+            raise ImportError(f"a task module called exit({exc.code!r}) while it was imported") from exc
+        return self.app.tasks
+
+    def load_schedule(self) -> Mapping[str, Any]:
+        """Import the task modules, which may declare periodic tasks, and return `beat_schedule` with all of those."""
+        self.load_tasks()
+        self.merge_periodic_tasks()
+        entries: Mapping[str, Any] = self.app.conf["beat_schedule"]
+        return entries
+
+    def declare_periodic_task(self, name: str, fields: dict[str, Any]) -> None:
+        """Add an entry to `beat_schedule`. Raises InvalidEntry."""
+        from celeriac.schedules.entries import make_entry
+
+        make_entry(name, fields, self.app._tasks, self.app)  # noqa: SLF001 - `tasks` would finalize the app
+        self.periodic_tasks[name] = fields
+        if self.app.conf.is_loaded:  # reading the settings now could be too early, for example in Django
+            self.app.conf["beat_schedule"][name] = fields
+
+    def merge_periodic_tasks(self) -> None:
+        """Add the declared entries to `beat_schedule`, which may have been loaded or assigned after them."""
+        if self.periodic_tasks and not self.periodic_tasks.keys() <= self.app.conf["beat_schedule"].keys():
+            self.app.conf["beat_schedule"] = {**self.periodic_tasks, **self.app.conf["beat_schedule"]}
+
+    def signature_of_node(self, node: Node) -> Signature[Any]:
+        """Return the signature of a workflow node, for the code that passes a call to a hook."""
+        return Signature.of(node, self.app)
+
+    # Stores
+
+    def make_broker(self, for_writing: bool = False, url: str | None = None) -> Broker:
+        """Return a new, unopened broker for `url` or the current settings."""
+        return make_broker(self.app.conf, for_writing, url)
+
+    def make_backend(self) -> Backend | None:
+        """Return a new, unopened result backend for the current settings, or None if results are disabled."""
+        return make_backend(self.app.conf)
+
+    def make_state_store(self, needed_by: str) -> StateBackend:
+        """Return a new, unopened store for state that all processes share.
+
+        Args:
+            needed_by: The feature that needs the store, for the error message.
+
+        Raises:
+            ImproperlyConfigured: The settings name no suitable store.
+        """
+        return make_state_store(self.app.conf, needed_by)
+
+    def decode_result(self, record: Record) -> ResultMeta:
+        """Decode a stored result record, accepting only the formats in `result_accept_content`."""
+        if record.content_type == BLOB:
+            record = self.app.conf.derived(make_blobs).restore_record(record)
+        version, accept = self._accepted
+        if version != self.app.conf.version:
+            accept = result_formats(self.app.conf).accepted
+            self._accepted = (self.app.conf.version, accept)
+        meta = decode_record(record, accept)
+        if meta.traceback and self.app.conf["task_remote_tracebacks"]:
+            attach_frames(meta)
+        return meta
+
+    def declare_queue(self, queue: Any, broker: Broker | None = None) -> None:
+        """Declare a queue and its bindings for messages that are not tasks. Workers take no tasks from it.
+
+        Args:
+            queue: A `Queue` or a queue name.
+            broker: An open broker to use instead of this process's shared one.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            BrokerRejected: The broker refuses the queue.
+        """
+        from celeriac.client.messages import declare_queue  # imported lazily: rarely needed
+
+        declare_queue(self.app.conf, broker or self.producer.broker(), queue)
+
+    def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
+        """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
+        return self.operations.queues.needs_worker(views)
+
+    def _make_open_broker(self) -> Broker:
+        self._check_default_store()
+        self._set_send_hooks(self.producer)
+        return make_broker(self.app.conf, for_writing=True)
+
+    def _make_other_producer(self, address: BrokerAddress) -> MessageProducer | None:
+        if is_own_broker(self.app.conf, address):
+            return None
+        producer = MessageProducer(partial(make_broker_at, self.app.conf, address))
+        self._set_send_hooks(producer)
+        if not is_same_server(address.url, broker_url(self.app.conf)):
+            producer.on_sending = None  # no reply can come from there, and the app's own broker may be down
+        return producer
+
+    def _set_send_hooks(self, producer: MessageProducer) -> None:
+        producer.on_sent = None
+        producer.offload_bodies = make_body_offloader(self.app.conf)
+        producer.on_sending = self.result_consumer.before_sends()
+        if self.app.conf["task_send_sent_event"]:
+            from celeriac.app.events import make_sent_event_publisher  # imported lazily: rarely needed
+
+            producer.on_sent = make_sent_event_publisher(self.app, producer)
+
+    def close_connections(self) -> None:
+        """Close the connections of this process. They are reopened on the next use."""
+        self.producer.close()
+        self.result_consumer.close()
+        self.state_store.close()
+        if "operations" in vars(self):
+            self.operations.close()
+        if self._schedules is not None:
+            self._schedules.close()
+            self._schedules = None
+
+    # What the app offers under names that Celery lacks. A subclass may use those names for something else.
+
+    def batch(self, transaction: object = None) -> LoopAwareBatchBlock:
+        """See `Celeriac.batch`."""
+        return LoopAwareBatchBlock(self.producer, transaction)
+
+    def revoke(
+        self, task_id: str | Sequence[str], terminate: bool = False, signal: str | None = None, connection: Any = None
+    ) -> None:
+        """See `Celeriac.revoke`."""
+        producer = producer_for(self.app, {"connection": connection})
+        self.operations.tasks.revoke(task_id, terminate=terminate, signal=signal, producer=producer)
+
+    @cached_property
+    def operations(self) -> Operations:
+        """See `Celeriac.operations`."""
+        from celeriac.operations import Operations  # imported lazily: rarely needed
+
+        return Operations(self.app, self.make_broker)
+
+    def monitor_warnings(self) -> AbstractContextManager[object]:
+        """See `Celeriac.monitor_warnings`."""
+        from celeriac.operations.warning_monitor import WarningMonitor  # imported lazily: rarely needed
+
+        return WarningMonitor(self.app, self.make_broker)
+
+    @property
+    def history(self) -> TaskHistory:
+        """See `Celeriac.history`."""
+        from celeriac.history import TaskHistory  # imported lazily: rarely needed
+
+        return TaskHistory(self.state_store.backend, self.load_tasks)
+
+    @property
+    def schedules(self) -> Schedules:
+        """See `Celeriac.schedules`."""
+        if self._schedules is None:
+            from celeriac.beat import Schedules  # imported lazily: rarely needed
+
+            self._schedules = Schedules(self.app)
+        return self._schedules

@@ -1,0 +1,578 @@
+"""The engine's side of a task, as `task._celeriac`.
+
+Applications subclass `Task` and choose their own names, such as `models` or `_policy`. So the engine keeps its state and
+its methods here, and adds only documented names to `Task`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
+from celeriac.app.resources import checked_preload, refuse_dependencies
+from celeriac.app.retry import raise_original
+from celeriac.canvas.errbacks import takes_errors
+from celeriac.client.blobs import make_blobs
+from celeriac.client.calls import can_roll_back, make_follow_ups
+from celeriac.client.debounce import is_repeat_superseded
+from celeriac.client.options import (
+    FROM_SETTINGS,
+    HOOKS,
+    TaskOptions,
+    check_task,
+    error_classes,
+    explicit_option,
+    make_task_policy,
+    missing_attribute_message,
+    resolve_options,
+    usual_queue,
+)
+from celeriac.client.overrides import with_declared_options
+from celeriac.client.resolved import ResolvedOptions
+from celeriac.client.seeds import read_id_secret
+from celeriac.core.options import TASK_OPTIONS
+from celeriac.core.prepare import ArgumentCheck
+from celeriac.core.retry import backoff_s, retries_automatically
+from celeriac.core.unfit import as_unfit
+from celeriac.model.atomic import AtomicCall
+from celeriac.model.blobs import BodyOffloader
+from celeriac.model.call import RequestFields
+from celeriac.model.canvas import Leaf
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.context import (
+    Run,
+    awaited_in,
+    context_of_call,
+    enter_run,
+    get_current_run,
+    leave_run,
+)
+from celeriac.model.durable import Duplicate, DurableControl, DurableJob
+from celeriac.model.errors import Retry
+from celeriac.model.ids import new_id
+from celeriac.model.message import Message, Record
+from celeriac.model.policy import Batching, TaskPolicy
+from celeriac.model.ports import AtomicKvStore
+from celeriac.model.run import JobResult
+from celeriac.model.tolerance import warn_no_effect
+from celeriac.result import AsyncResult as Result
+from celeriac.wire.arguments import TaskModels, may_name_models
+
+if TYPE_CHECKING:
+    from celeriac.app.base import Celeriac
+    from celeriac.app.task import TaskBase
+
+
+class TaskInternals:
+    """The state and the methods of one task that only the engine uses.
+
+    Args:
+        task: The task, which need not be bound yet.
+        base: The class whose methods count as not overridden.
+    """
+
+    check_arguments: ArgumentCheck
+    _body: Callable[..., Any]
+
+    def __init__(self, task: TaskBase[Any, Any, Any], base: type[TaskBase[Any, Any, Any]]) -> None:
+        self.task = task
+        self.is_bound = False
+        self.is_durable = False
+        self.is_atomic = False
+        self.batching: Batching | None = None
+        self.batch_buffer: Any = None
+        """The `BatchBuffer` of a batch task, from its first item in this process on."""
+        self.checks_arguments = False
+        self.own_hooks: frozenset[str] = frozenset()
+        """The names of the hooks that the task or its class overrides.
+
+        They are detected when the task is bound and when a hook is set on the instance. A hook added to the class later
+        is not called, unless it replaces another override.
+        """
+        self.custom_call: CustomCall | None = None
+        """Runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
+        self.preload_function: Callable[[], object] | None = None
+        """The option `preload` as it takes effect."""
+        self.retried_errors: tuple[type[BaseException], ...] = ()
+        """The classes in `autoretry_for`."""
+        self._dont_autoretry_for: tuple[type[BaseException], ...] = ()
+        self._base = base
+        self._calls_itself = False
+        """Whether the task's class overrides `__call__`."""
+        self._resolved: ResolvedOptions | None = None
+        self._policy: tuple[int, TaskPolicy] | None = None
+        self._annotations: Any = None
+        """The `task_annotations` value that `annotate` last applied."""
+        self._models: TaskModels | None = None
+        self._read_models: Callable[[], TaskModels] | None = None
+        """Reads the models from the annotations on first use; None afterwards."""
+        self._find_kind()  # a task need not be bound to be called
+
+    # Binding to an app
+
+    def bind(self, app: Celeriac) -> None:
+        """Bind the task to `app`. Raises TypeError or ValueError for an invalid option."""
+        body = self.task.run
+        call = None if type(self.task).__call__ is self._base.__call__ else self.task.__call__
+        self.task.app = app
+        self.is_bound = True
+        self.custom_call = None
+        self._find_kind()
+        self._calls_itself = call is not None
+        self._body = call or body
+        if call is not None and self.batching is not None:
+            if inspect.iscoroutinefunction(body) != self.runs_on_loop:
+                raise ValueError(
+                    f"task {self.task.name}: define its batch function and its __call__ both with or without async"
+                )
+            self._body = body  # `call` encloses the batch, not each item
+        elif call is not None and inspect.iscoroutinefunction(body) and not self.runs_on_loop:
+            self._body = self.custom_call = CustomCall(self.task)
+        elif call is not None and inspect.iscoroutinefunction(body):
+            warn_of_awaited_wrapper(self.task)
+        function = getattr(body, "__func__", body)
+        if call is None:  # which may inject the values
+            refuse_dependencies(
+                self.task.name, inspect.unwrap(function) if getattr(self.task, "pydantic", False) else function
+            )
+        # A method's first parameter is the task, not an argument of the call.
+        self.check_arguments = ArgumentCheck(function, self.task.name, skip_first=function is not body)
+        self._models = None
+        self._read_models = None
+        if not getattr(self.task, "pydantic", False) and may_name_models(function):
+            self._read_models = lambda: TaskModels(
+                function, self.task.name, function is not body, lambda: self.policy.hidden
+            )
+            self._body = self._first_body(self._body)
+        self.read_options()
+        self.task.on_bound(app)
+
+    def bind_on_use(self) -> None:
+        """Raise AttributeError for a task that is used without being bound. The compatibility package replaces this."""
+        raise AttributeError(missing_attribute_message(self.task, "app"))
+
+    def read_options(self) -> None:
+        """Check the task's options, and forget what was derived from earlier ones."""
+        self._resolved = None
+        self._policy = None
+        check_task(self.task)
+        self._find_kind()
+        checks = self.task.app.strict_typing if self.task.typing is None else self.task.typing
+        self.checks_arguments = checks and not self._calls_itself
+        self.retried_errors = error_classes(self.task, "autoretry_for")
+        self._dont_autoretry_for = error_classes(self.task, "dont_autoretry_for")
+        self.task.throws = error_classes(self.task, "throws")
+        self._find_hooks()
+        self._find_preload()
+
+    def _find_kind(self) -> None:
+        batching = explicit_option(self.task, "batching")
+        self.batching = batching if isinstance(batching, Batching) else None
+        self.is_durable = explicit_option(self.task, "durable") is True
+        self.is_atomic = explicit_option(self.task, "atomic") is True
+
+    def _find_preload(self) -> None:
+        given = getattr(self.task, "preload", None) if hasattr(self.task, "_has_preload_option") else None
+        self.preload_function = checked_preload(self.task.name, given)
+
+    def _find_hooks(self) -> None:
+        own = {
+            name for name in HOOKS if getattr(getattr(self.task, name), "__func__", None) is not vars(TaskOptions)[name]
+        }
+        self.own_hooks = frozenset(own)
+
+    def annotate(self) -> None:
+        """See `Task.annotate`."""
+        if not self.is_bound:
+            self.bind_on_use()
+        given = self.task.app.conf["task_annotations"]
+        if given is self._annotations:
+            return
+        earlier = self._annotations
+        self._annotations = given
+        if given or earlier:
+            from celeriac.app.annotations import annotate  # imported lazily: rarely needed
+
+            try:
+                annotate(self.task, given or ())
+                self.read_options()
+            except Exception:
+                self._annotations = object()  # so that the next use raises too, or undoes them
+                raise
+
+    def changed(self, name: str) -> None:
+        """Invalidate the cached values that depend on this attribute."""
+        if name == "run" and self.is_bound and not self._calls_itself:
+            has_models = self._read_models is not None or self._models is not None
+            self._body = self._first_body(self.task.run) if has_models else self.task.run
+        elif name == "preload" and self.is_bound:
+            self._find_preload()
+        elif name in TASK_OPTIONS or name == "apply_async":
+            self._resolved = None
+            self._policy = None
+            self._find_kind()
+        elif name in HOOKS:
+            self._find_hooks()
+
+    # Options
+
+    def resolved(self) -> ResolvedOptions:
+        """Return the task's effective options. Raises TypeError or ValueError for an invalid option."""
+        resolved = self._resolved
+        app = self.task.app
+        if resolved is None or resolved.version != app.conf.version + app._celeriac.producer.generation:
+            self.annotate()
+            resolved = resolve_options(self.task, app)
+            self._resolved = resolved
+        return resolved
+
+    @property
+    def policy(self) -> TaskPolicy:
+        """The worker's policy for this task.
+
+        It does not resolve the sending options, so a child process that only runs tasks loads neither broker nor
+        backend.
+        """
+        version = self.task.app.conf.version
+        known = self._policy
+        if known is not None:
+            known_version, policy = known
+            if known_version == version:
+                return policy
+        self.annotate()
+        policy = make_task_policy(self.task, self.task.app)
+        self._policy = (version, policy)
+        return policy
+
+    @property
+    def runs_on_loop(self) -> bool:
+        """Whether the task is called on an event loop. A `__call__` of its class decides that, or else its body."""
+        call = type(self.task).__call__
+        return inspect.iscoroutinefunction(self.task.run if call is self._base.__call__ else call)
+
+    def usual_queue(self) -> str | None:
+        """Return the queue of a call without arguments and options, or None if the routes cannot tell."""
+        return usual_queue(self.task)
+
+    def from_settings(self, name: str) -> Any:
+        """Return an attribute that the task has not set. Raises AttributeError unless it has a default."""
+        if name == "connection" and self.is_atomic:
+            from celeriac.app.atomic import connection_of  # imported lazily: rarely needed
+
+            return connection_of(self.task)
+        if name not in FROM_SETTINGS:
+            if isinstance(getattr(type(self.task), name, None), property):
+                return object.__getattribute__(self.task, name)  # the property failed; raise its own error
+            raise AttributeError(missing_attribute_message(self.task, name))
+        resolved = self.resolved()
+        if name in self.task.__dict__:  # task_annotations has just set it on this task
+            return self.task.__dict__[name]
+        return resolved.from_settings[name]
+
+    # Arguments
+
+    def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if `apply_async` would refuse these arguments. An override of it may add others."""
+        if self.checks_arguments and type(self.task).apply_async is self._base.apply_async:
+            self.check_arguments(args, kwargs)
+
+    def require_known_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if a supplied argument may shift those that are keys or models, so that others are taken."""
+        check = self.check_arguments
+        missing = check.missing(args, kwargs) if args and len(args) not in check.counts else None
+        if not missing or not self.may_change_arguments:
+            return
+        models = self.models()
+        policy = self.policy
+        rules = (policy.lane, policy.unique, policy.debounce)
+        has_keys = any(rule and rule.by for rule in rules) or (policy.limits and policy.limits.key_groups)
+        if has_keys or (models is not None and models.may_be_shifted(args, missing, self.resolved().serializer)):
+            raise TypeError(
+                f"{self.task.name}: the call leaves out {missing}, so it is unclear which parameters its positional arguments "
+                "are for; keys and models are found by name, so pass the arguments by keyword"
+            )
+
+    @property
+    def may_change_arguments(self) -> bool:
+        """Whether a call that does not fit the function's signature may run nevertheless."""
+        is_enclosed = self._calls_itself or hasattr(self.task.run, "__wrapped__") or "before_start" in self.own_hooks
+        return is_enclosed and not self.checks_arguments
+
+    def models(self) -> TaskModels | None:
+        """Return the converters for the models in the task's annotations, or None if there are none."""
+        read = self._read_models
+        if read is not None:
+            found = read()
+            self._models = found if found.has_parameters or found.result is not None else None
+            self._read_models = None
+        return self._models
+
+    def call_through(self, wrapper: Callable[..., Any]) -> None:
+        """Make the worker call `wrapper`, which calls the task, as it does a class's own `__call__`."""
+        self._calls_itself = True
+        self._body = self._first_body(wrapper)
+
+    def _first_body(self, body: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a wrapper for the first run, which checks for model annotations and then installs the final body."""
+
+        def run(*args: Any, **kwargs: Any) -> Any:
+            models = self.models()
+            self._body = body if models is None else models.wrap(body)
+            return self._body(*args, **kwargs)
+
+        return run
+
+    # Sending
+
+    def apply_eagerly(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[Any]:
+        """Pass a call to `apply`, with the options that an override of it receives in Celery."""
+        from celeriac.canvas.eager import arguments_as_sent
+
+        args, kwargs = arguments_as_sent(self.task, args, kwargs, options)
+        options = with_declared_options(self.resolved(), options)
+        options["task_id"] = options["task_id"] or new_id()
+        return self.task.apply(args, kwargs, **options)
+
+    def send_through_app(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[Any]:
+        """Pass a call to the app's override of `send_task`."""
+        resolved = self.resolved()
+        if resolved.models is not None:
+            args, kwargs = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
+        options = with_declared_options(resolved, options)
+        options.update(result_cls=self.task.AsyncResult, task_type=self.task)
+        result = self.task.app.send_task(self.task.name, args, kwargs, **options)
+        is_stored = type(result) is Result and not result._sent  # noqa: SLF001 - our own class
+        if is_stored and resolved.policy.compares_calls and options["task_id"] is None:
+            warn_no_effect(
+                f"{self.task.name}: unique_for and debounce have no effect, because send_task() stores the call"
+            )
+        return result
+
+    def on_commit(self, send: Callable[[], object], *, is_elsewhere: bool = False) -> None:
+        """Call `send` when the current transaction commits. `is_elsewhere` means that it sends to another broker."""
+        if self.task.app._celeriac.integration is None:
+            from celeriac.app.django_commit import send_on_commit  # imported lazily: it imports Django
+
+            transactions = None if is_elsewhere else self.task.app._celeriac.producer.transactions()
+            if transactions is not None and transactions.is_default and can_roll_back(self.task, transactions):
+                send()
+            else:
+                send_on_commit(send)
+        elif self.resolved().always_eager:
+            send()  # the task runs in the caller's transaction, because none can begin while that one commits
+        else:
+            self.task.app._celeriac.integration.on_commit(send)
+
+    # Running the body
+
+    def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run the body with automatic retries applied. A coroutine function's coroutine is returned unawaited."""
+        integration = self.task.app._celeriac.integration
+        if not self.retried_errors and integration is None and not self.is_atomic:
+            return self._body(*args, **kwargs)
+        try:
+            # The integration encloses a batch, not each item.
+            if (integration is None and not self.is_atomic) or self.policy.batch is not None:
+                value = self._body(*args, **kwargs)
+            else:
+                value = self._enclosed(partial(self._body, *args, **kwargs))
+        except self.retried_errors as exc:
+            run = get_current_run()
+            if run is not None and run.atomic is not None and run.atomic.release_after_s:
+                raise  # it may have committed, so it must not use up its retries and fail
+            again = self.retry_automatically(exc)
+            if again is exc:
+                raise
+            raise again from exc
+        return self._awaited(value) if type(value) is CoroutineType else value
+
+    def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run the body as a plain function."""
+        run = get_current_run()
+        if run is not None and run.task is self.task and self._calls_itself and not run.context.get("_entered"):
+            # An overriding __call__ delegated to this one, so this is still the run that the worker started.
+            run.context.update(_entered=True)
+            return self.task.run(*args, **kwargs)
+        run = Run(self.task, context_of_call(self.task, args, kwargs))
+        if self.is_durable:
+            return self._call_durable(run, partial(self.task.run, *args, **kwargs))
+        token = enter_run(run)
+        try:
+            app: Celeriac | None = getattr(self.task, "app", None)  # a task need not be registered to be called
+            if app is None or (app._celeriac.integration is None and not self.is_atomic):
+                value = self.task.run(*args, **kwargs)
+            else:
+                value = self._enclosed(partial(self.task.run, *args, **kwargs))
+            return value
+        except self.retried_errors as exc:
+            again = self.retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
+            if again is exc:
+                raise
+            raise again from exc
+        finally:
+            run.is_over = True
+            leave_run(token)
+
+    def _call_durable(self, run: Run, body: Callable[[], Any]) -> Any:
+        """Call the body of a durable task with a journal in memory."""
+        run.durable = self.open_eager_journal(run)
+        token = enter_run(run)
+        value = None
+        try:
+            value = run.durable.enclose(body)
+            return awaited_in(run, value) if type(value) is CoroutineType else value  # its steps have to find the run
+        finally:
+            run.is_over = type(value) is not CoroutineType
+            leave_run(token)
+
+    def _enclosed(self, body: Callable[[], Any]) -> Any:
+        """Call `body` inside the app's integration, and that inside the transaction of an atomic task."""
+        if self.task.app._celeriac.integration is not None:
+            body = partial(self.task.app._celeriac.integration.perform, self.task, body)
+        if not self.is_atomic:
+            return body()
+        from celeriac.app.atomic import perform_atomic  # imported lazily: rarely needed
+
+        return perform_atomic(self.task, body)
+
+    async def _awaited(self, coroutine: CoroutineType[Any, Any, Any]) -> Any:
+        try:
+            return await coroutine
+        except self.retried_errors as exc:
+            again = self.retry_automatically(exc)
+            if again is exc:
+                raise
+            raise again from exc
+
+    def retry_automatically(self, error: BaseException) -> BaseException:
+        """Return the Retry to raise for `error`, or `error` itself. Raises like `retry` when no retries are left."""
+        if not retries_automatically(error, self.retried_errors, self._dont_autoretry_for):
+            return error
+        run = get_current_run()
+        if run is not None and run.durable is not None and run.durable.has_raised(error):
+            return error
+        if run is not None and as_unfit(run, error) is not None:
+            return error
+        if self.batching is not None and self.task.request.called_directly:  # each item decides, by its own count
+            return error
+        import random  # imported lazily: rarely needed
+
+        options = dict(self.task.retry_kwargs or {})
+        request = self.task.request
+        if self.task.retry_backoff and "eta" not in options:
+            chance = random.random() if self.task.retry_jitter else None
+            options["countdown"] = backoff_s(
+                float(self.task.retry_backoff), request.retries, self.task.retry_backoff_max, chance
+            )
+        asked = request.get("_max_retries")
+        if asked is not None:
+            options["max_retries"] = asked
+        try:
+            return self.task.retry(exc=error, **options)  # an override or a mock expects only these arguments
+        except Retry as again:
+            return again.with_traceback(None)
+
+    def end_direct_call(self, exc: BaseException | None, current: BaseException | None) -> NoReturn:
+        """Raise what `retry` raises in a plain call. The compatibility package replaces this."""
+        raise_original(exc, current)
+
+    def ensure_preloaded(self) -> None:
+        """Call the task's `preload` unless this process has done so, as every run does. Raises its exception."""
+        if self.preload_function is not None:
+            import celeriac.execution.preloads as loading  # lazily, as clients need none; this form is faster
+
+            loading.preloads.load(self.preload_function)
+
+    async def aensure_preloaded(self) -> None:
+        """Like `ensure_preloaded`, without blocking the event loop."""
+        if self.preload_function is not None:
+            import celeriac.execution.preloads as loading  # as above
+
+            await loading.preloads.aload(self.preload_function)
+
+    # The worker's access to the app's stores
+
+    def write_record(self, record: Record) -> None:
+        """Write a record to the app's result backend."""
+        self.task.app._celeriac.result_consumer.backend().write([record])
+
+    def open_state_store(self, needed_by: str) -> AtomicKvStore:
+        """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+        return self.task.app._celeriac.state_store.open(needed_by)
+
+    def is_superseded(self, fields: RequestFields) -> bool:
+        """Return whether a debounced call that has run before must give way to a later one. Asks the state store."""
+        return is_repeat_superseded(self.task, fields.id, fields.args, fields.kwargs)
+
+    def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
+        """Claim the journal of a durable task for the current run, or return how to settle its message instead."""
+        from celeriac.app.durable.admission import begin_run  # imported lazily: rarely needed
+
+        return begin_run(self.task, fields, job)
+
+    def open_eager_journal(self, run: Run, earlier: Run | None = None) -> DurableControl:
+        """Return the journal of an eager run or a plain call. Raises RuntimeError inside a task of a worker."""
+        from celeriac.app.durable.admission import begin_eager_run  # imported lazily: rarely needed
+
+        return begin_eager_run(self.task, run, earlier)
+
+    def revoke_journals(self, task_ids: Sequence[str], running: Mapping[str, str], *, terminate: bool) -> set[str]:
+        """See `RunnableInternals.revoke_journals`."""
+        from celeriac.client.journals.store import (  # imported lazily: rarely needed
+            revoke_durable_tasks,
+            revoke_running,
+        )
+
+        for task_id, name in running.items():
+            revoke_running(self.task.app, name, task_id, terminate=terminate)
+        return revoke_durable_tasks(self.task.app, task_ids, terminate=terminate)
+
+    def find_completion(self, call: AtomicCall) -> Record | None:
+        """Return the record with which an atomic call has committed, or else keep its earlier runs from committing."""
+        from celeriac.app.atomic import find_completion  # imported lazily: rarely needed
+
+        return find_completion(self.task.app, call)
+
+    def large_bodies(self) -> BodyOffloader:
+        """Return the app's blob storage, with which the worker offloads and restores large bodies."""
+        return self.task.app.conf.derived(make_blobs)
+
+    # Workflows
+
+    def takes_errors(self, errback: Leaf) -> bool:
+        """Return True if this task, as an error callback, is called directly instead of being sent.
+
+        A direct call passes the request, the exception and the traceback before the stored arguments. A callback that
+        is sent as a task receives the id of the failed task instead.
+        """
+        return takes_errors(self.task.run, errback)
+
+    def has_chord_store(self) -> bool:
+        """Return True if the app's result backend supports chords."""
+        return self.task.app._celeriac.result_consumer.has_chord_store()
+
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        """Record the header size of each chord, before its tasks are sent."""
+        self.task.app._celeriac.result_consumer.chord_store().register_chords(headers)
+
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        """Record one finished header task. Return all header results if it completed the chord, else None."""
+        return self.task.app._celeriac.result_consumer.chord_store().add_result(part)
+
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
+        """Record finished header tasks of one chord, without completing it."""
+        return self.task.app._celeriac.result_consumer.chord_store().add_results(parts)
+
+    def id_secret(self, run: Run) -> str:
+        """Return the secret for the ids of the tasks that follow from a run. May raise BackendError."""
+        return read_id_secret(self.task.app, run)
+
+    def follow_ups(
+        self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
+    ) -> Sequence[Message]:
+        """Build the messages for a call that follows from the current task. Raises the same errors as sending it."""
+        return make_follow_ups(self.task.app, name, args, kwargs, options)
