@@ -19,13 +19,18 @@ DIFFERENCES = {
     # Chunks are a group here, and in Celery a task that sends one.
     "chunks.apply": [[3, 7], [11]],
     "chunks.flatten_links": ["celery.group"],
-    "chunks.items": [["args", "immutable", "kwargs", "options", "subtask_type", "task"], ["celery.group", "group", False]],
+    "chunks.items": [
+        ["args", "immutable", "kwargs", "options", "subtask_type", "task"],
+        ["celery.group", "group", False],
+    ],
     "chunks.link_error": [True, True],
     "chunks.reprcall": "celery.group(5",
 }
 """Our values where the migration guide lists a difference."""
 
-pytestmark = pytest.mark.skipif(celery_python() is None, reason="no environment with Celery (.ci/celery-venv makes one)")
+pytestmark = pytest.mark.skipif(
+    celery_python() is None, reason="no environment with Celery (.ci/celery-venv makes one)"
+)
 
 
 @pytest.fixture

@@ -320,7 +320,8 @@ def first_missing(dotted_name: str) -> tuple[Any, str] | None:
     root, *names = path.split(".")
     if root != "celery":
         return None
-    owner = found = importlib.import_module(root)
+    found: Any = importlib.import_module(root)
+    owner = found
     for name in names:
         if not issubclass(type(found), (type, ModuleType)):
             return None

@@ -79,9 +79,11 @@ class RequestStack:
         """Make `request` the task's current request."""
         enter_run(Run(self._task, request))
 
-    def pop(self) -> None:
-        """Undo the last `push`."""
+    def pop(self) -> Context | None:
+        """Undo the last `push`, and return its request."""
+        request = self.top
         _leave_run()
+        return request
 
 
 class _TaskStack:
@@ -96,9 +98,11 @@ class _TaskStack:
         """Make `task` the current task, with the request that it has now."""
         enter_run(Run(task, task.request))
 
-    def pop(self) -> None:
-        """Undo the last `push`."""
+    def pop(self) -> Any:
+        """Undo the last `push`, and return its task."""
+        task = self.top
         _leave_run()
+        return task
 
 
 _task_stack = _TaskStack()

@@ -65,7 +65,7 @@ def convert_option(name: str, value: Any) -> Any:
 
 def convert_task_options(task: Any) -> None:
     """Give a task its own, converted value of each option that has another form."""
-    attributes = {}
+    attributes: dict[str, Any] = {}
     for owner in (*reversed(type(task).__mro__), task):
         attributes.update(vars(owner))
     for name, convert in _BY_TASK_OPTION.items():
@@ -255,3 +255,27 @@ _BY_TASK_OPTION = _OF_CALLS_AND_TASKS | _table(
     (_unless_empty, "expires queue serializer"),
     (_whole, "resultrepr_maxsize"),
 )
+
+
+_WORKER_ALIASES = {
+    "pool_cls": "pool",
+    "state_db": "statedb",
+    "task_soft_time_limit": "soft_time_limit",
+    "task_time_limit": "time_limit",
+}
+_NEEDLESS_WORKER_OPTIONS = frozenset(
+    {"O", "optimization", "pool_putlocks", "quiet", "timer_precision", "use_eventloop", "without_gossip"}
+)
+"""They tune a mechanism that Celeriac lacks, or ask for what it does anyway."""
+
+
+def native_worker_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the arguments of Celery's ``Worker(...)`` as Celeriac's worker takes them."""
+    native = {name: value for name, value in options.items() if name not in _NEEDLESS_WORKER_OPTIONS}
+    for alias, name in _WORKER_ALIASES.items():
+        value = native.pop(alias, None)
+        if value is not None and native.get(name) is None:
+            native[name] = value
+    if native.pop("without_mingle", False):
+        native["mingle"] = False
+    return native

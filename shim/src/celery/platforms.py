@@ -63,7 +63,7 @@ def ignore_errno(*errnos: str | int, types: tuple[type[BaseException], ...] = (E
     try:
         yield
     except types as exc:
-        if getattr(exc, "errno", None) not in map(get_errno_name, errnos):
+        if getattr(exc, "errno", None) not in set(map(get_errno_name, errnos)):
             raise
 
 

@@ -672,6 +672,8 @@ class Celeriac(MissingAttributeHints):
         result = publish_call(
             self, resolved, args=args or (), kwargs=kwargs or {}, options=options, task=self.tasks.get(name)
         )
+        if self._celeriac.has_own_results:
+            return as_own_result(result, result_cls or self.AsyncResult)
         if result_cls is None or getattr(result_cls, "__func__", None) is TaskBase.AsyncResult:
             return result
         return as_own_result(result, result_cls)

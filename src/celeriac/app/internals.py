@@ -80,6 +80,8 @@ class AppInternals:
         self.app = app
         self.is_fallback = False
         """Whether the app was created for a program that has created none."""
+        self.has_own_results = False
+        """Whether a program has replaced `app.AsyncResult` of the compatibility package."""
         self.integration: Integration | None = None
         self.resolved_source: object = None
         """The object from which the configuration was read."""

@@ -183,7 +183,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if self.app.send_task != self.app._default_send_task:  # noqa: SLF001 - our own class
             return internals.send_through_app(args, kwargs, {"producer": producer, "shadow": shadow, **options})
         result = publish_call(self.app, resolved, args, kwargs, options, self)
-        if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT:
+        if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT and not self.app._celeriac.has_own_results:
             return result
         return as_own_result(result, self.AsyncResult)
 
@@ -330,6 +330,8 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         If a subclass overrides this method, `delay` and `apply_async` return what it returns.
         """
+        if self.app._celeriac.has_own_results:
+            return self.app.AsyncResult(task_id, backend=self.backend, task_name=self.name, **kwargs)
         return Result(task_id, app=self.app, task_name=self.name, **kwargs)
 
     @property

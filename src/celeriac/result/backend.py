@@ -23,6 +23,7 @@ from celeriac.model.ports import Backend
 from celeriac.model.shield import shielded
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.model.urls import mask_url
+from celeriac.result.async_result import AsyncResult
 from celeriac.result.groups import GroupResult
 from celeriac.result.outcomes import as_dict
 from celeriac.settings.adapters import backend_url
@@ -217,7 +218,7 @@ class ResultStore(MissingAttributeHints):
         return dict(self.get_many([task_id], timeout, **options))[task_id]
 
     def _meta(self, task_id: str) -> ResultMeta:
-        return self.app.AsyncResult(task_id)._meta()  # noqa: SLF001 - the one way from an id to its record
+        return AsyncResult(task_id, app=self.app)._meta()  # noqa: SLF001 - the one way from an id to its record
 
     # writing
 
@@ -324,7 +325,7 @@ class ResultStore(MissingAttributeHints):
 
     def forget(self, task_id: str) -> None:
         """Delete the stored result of a task. Its state becomes PENDING again."""
-        self.app.AsyncResult(task_id).forget()
+        AsyncResult(task_id, app=self.app).forget()
 
     # groups
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
+from typing import cast
 
-from celeriac.model.context import TASK_SCOPED, get_worker_run
+from celeriac.client.protocols import TaskLike
+from celeriac.model.context import TASK_SCOPED, Run, get_worker_run
 
-_may_join: ContextVar[bool] = ContextVar("celeriac_may_join", default=False)
+_may_join: ContextVar[bool | None] = ContextVar("celeriac_may_join", default=None)
 TASK_SCOPED.append(_may_join)
 
 E_WOULD_BLOCK = (
@@ -41,8 +43,20 @@ def denied_join_result() -> Iterator[None]:
 
 def assert_will_not_block() -> None:
     """Raise RuntimeError if the caller is inside a task and is not allowed to wait for results."""
-    if not _may_join.get() and get_worker_run() is not None:
+    may_join = _may_join.get()
+    run = get_worker_run()
+    if may_join or run is None:
+        return
+    if may_join is False or not _is_applied_like_celery(run):
         raise RuntimeError(E_WOULD_BLOCK)
+
+
+def _is_applied_like_celery(run: Run) -> bool:
+    """Return whether this is ``apply()`` outside a worker, where the compatibility package lets a task wait."""
+    while run.parent is not None:
+        run = run.parent
+    is_local = run.context.is_eager or run.context.called_directly
+    return is_local and cast("TaskLike", run.task).app._celeriac.is_eager_like_celery
 
 
 def waiting() -> AbstractContextManager[None]:

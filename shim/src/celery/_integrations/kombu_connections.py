@@ -18,7 +18,7 @@ from celeriac.app.connection import Connection
 from celeriac.client.messages import Producer
 from celeriac.client.other_brokers import address_of
 from celeriac.model.errors import BrokerUnavailable, OperationalError
-from celeriac.model.ports import Broker
+from celeriac.model.ports import Broker, BrokerAdmin
 from celeriac.model.urls import mask_url
 from celeriac.settings.adapters import BrokerAddress, broker_url, make_broker_at
 
@@ -188,11 +188,17 @@ class AdapterConnection(Connection):
 
     def queue_declare(self, queue: str, passive: bool = False, **_: Any) -> QueueInfo:
         """Return the number of messages that are ready in a queue. Consumers are not counted."""
-        return QueueInfo(queue, sum(depth.ready for depth in self.broker.admin.depth([queue])), 0)
+        return QueueInfo(queue, sum(depth.ready for depth in self._admin().depth([queue])), 0)
 
     def queue_purge(self, queue: str, **_: Any) -> int:
         """Delete the waiting messages of a queue and return their number."""
-        return self.broker.admin.purge(queue)
+        return self._admin().purge(queue)
+
+    def _admin(self) -> BrokerAdmin:
+        admin = self.broker.admin
+        if admin is None:
+            raise NotImplementedError(f"the {self.transport_cls} broker does not support queue administration")
+        return admin
 
 
 class ProducerPool:

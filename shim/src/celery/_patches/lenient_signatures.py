@@ -95,7 +95,7 @@ class _Signature:
 
 @extends(chain)
 class _Chain:
-    def __new__(cls, *tasks: Any, **options: Any) -> Any:
+    def __new__(cls: Any, *tasks: Any, **options: Any) -> Any:
         """Create a chain. As in Celery, one with a mock among its steps is a mock."""
         made = NodeMapping.__new__(cls)
         if not tasks or options or cls is not chain:

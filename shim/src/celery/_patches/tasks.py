@@ -18,6 +18,7 @@ from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context, queue_of_request
 from celeriac.model.introspection import passes_arguments_on
 from celeriac.model.message import strip_broker_headers
+from celeriac.result import denied_join_result
 from celery._attributes import derived, extends
 from celery._state import RequestStack
 from celery._values import convert_task_options
@@ -33,6 +34,7 @@ _CALL_OPTIONS = (
 _bind = Task.bind
 _on_replace = Task.on_replace
 _read_options = TaskInternals.read_options
+_apply_eagerly = TaskInternals.apply_eagerly
 
 
 @extends(Context)
@@ -101,6 +103,10 @@ class _TaskInternals:
         _read_options(self)
         if passes_arguments_on(self.task.run):  # Celery checks against the wrapper, which may supply arguments
             self.checks_arguments = False
+
+    def apply_eagerly(self: Any, *args: Any) -> Any:
+        with denied_join_result():  # unlike `apply`, this stands for a run in a worker
+            return _apply_eagerly(self, *args)
 
     def bind_on_use(self: Any) -> None:
         # As in Celery, a task with a name can be used without having been registered.

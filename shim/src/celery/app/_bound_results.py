@@ -13,6 +13,9 @@ class _Bound(type):
     Sending a task creates results of the base class, which can be pickled. They count as instances of the bound class.
     """
 
+    _stands_for: Any
+    _bound_app: Celeriac
+
     def __call__(cls, *args: Any, **options: Any) -> Any:
         if "_stands_for" not in vars(cls):
             return super().__call__(*args, **options)

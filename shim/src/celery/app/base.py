@@ -22,16 +22,20 @@ from msgspec.structs import replace
 
 import celeriac
 from celeriac._state import Forwarded
-from celeriac.adapters.table import backend_row
 from celeriac.app.integration import Integration
 from celeriac.app.internals import AppInternals
 from celeriac.app.task import TaskBase
 from celeriac.app.task_options import check_task_options
-from celeriac.settings.adapters import backend_url, make_backend
+from celeriac.model.errors import ImproperlyConfigured
+from celeriac.result.backend import STORE_CLASSES, DisabledBackend, ResultStore
+from celeriac.settings import Settings
+from celeriac.settings.adapters import make_backend, result_formats
 from celeriac.settings.sources import read_source, resolve
 from celeriac.system.machine import SYSTEM_NAME
 from celery._attributes import derived, positional
-from celery._overrides.results import celery_class, stores_through_class
+from celery._overrides.origin import has_foreign
+from celery._overrides.results import celery_class, store_name, stores_through_class
+from celery._values import native_worker_options
 from celery.app._bound_results import bound_class
 from celery.loaders import get_loader_cls
 from celery.local import PromiseProxy
@@ -52,6 +56,7 @@ DEFAULTS = {
 _DEFAULT_AMQP = "celery.app.amqp:AMQP"
 _DEFAULT_LOADER = "celery.loaders.app:AppLoader"
 _DEFAULT_LOG = "celery.app.log:Logging"
+_STORE_MODULES = {"redis": "celery.backends.redis", "rpc": "celery.backends._rpc", "sql": "celery.backends.database"}
 
 _shared: dict[tuple[int, Any], tuple[Callable[..., Any], dict[str, Any]]] = {}
 """The functions and options given to ``@app.task``. As in Celery, an app that is finalized later gets these tasks too."""
@@ -73,7 +78,18 @@ class PendingConfiguration:
     """Celery's class for settings that are not read yet. Nothing is an instance: `conf.changes` is always a dict."""
 
 
+def _import_store_class(conf: Settings) -> None:
+    """Import the module that gives `app.backend` the methods of Celery's class for the store."""
+    importlib.import_module(_STORE_MODULES.get(store_name(conf), "celery.backends.base"))
+
+
+def _make_configured_backend(conf: Settings) -> Any:
+    """Return a new, unopened adapter. It calls `RedisBackend` if that has a replaced method for storing."""
+    return make_backend(conf, cls=celery_class(conf) if stores_through_class(conf) else None)
+
+
 class _Internals(AppInternals):
+    app: Celery
     is_eager_like_celery = True
 
     def load_tasks(self) -> Any:
@@ -82,14 +98,32 @@ class _Internals(AppInternals):
         return self.app.tasks
 
     def make_backend(self) -> Any:
-        """Return a new, unopened result backend. It is a `RedisBackend` if that has a replaced method for storing."""
-        if not stores_through_class(self.app.conf):
-            return super().make_backend()
-        return make_backend(self.app.conf, cls=celery_class(self.app.conf))
+        """Return a new, unopened result backend. An override of `_get_backend` takes precedence over the settings."""
+        app = self.app
+        if not self._chooses_backend():
+            return _make_configured_backend(app.conf)
+        choose = app._get_backend  # noqa: SLF001 - Celery's hook
+        backend = choose()
+        if isinstance(backend, DisabledBackend):
+            return None
+        if type(backend) in (ResultStore, *STORE_CLASSES.values()):
+            if backend.app is not app:
+                raise ImproperlyConfigured("_get_backend() returns the backend of another app; set result_backend")
+            app._backend = backend  # noqa: SLF001 - the override may have changed this object
+            return _make_configured_backend(app.conf)
+        options = {"app": app, "result_formats": result_formats(app.conf), "make_user_backend": choose}
+        return backend.as_adapter("custom://", options)
+
+    def _chooses_backend(self) -> bool:
+        return has_foreign(type(self.app), ["_get_backend"])
 
     def worker_config(self, **options: Any) -> Any:
         """Return the configuration of one worker. A replaced method for storing runs in the process of the task."""
-        config = super().worker_config(**options)
+        config = super().worker_config(**native_worker_options(options))
+        if self._chooses_backend():
+            is_disabled = not self.result_consumer.keeps_results()
+            has_class = self.result_consumer.user_backend() is not None
+            return replace(config, results=replace(config.results, is_disabled=is_disabled, written_by_task=has_class))
         if stores_through_class(self.app.conf):
             return replace(config, results=replace(config.results, written_by_task=True))
         return config
@@ -151,6 +185,7 @@ class Celery(celeriac.Celeriac):
         self.set_as_current = set_as_current
         super().__init__(main, backend=backend or self.backend_cls, set_as_current=set_as_current, **options)
         self.add_defaults(DEFAULTS)
+        self._celeriac.has_own_results = type(self).AsyncResult is not Celery.AsyncResult
         registry = tasks if hasattr(tasks, "register") else resolve(self.registry_cls)(tasks or {})
         registry.update(self._tasks)
         self._tasks = registry
@@ -196,6 +231,10 @@ class Celery(celeriac.Celeriac):
     def create_task_cls(self) -> Any:
         """Return a new subclass of `task_cls` that belongs to this app."""
         return self.subclass_with_self(self.task_cls or celeriac.Task, "Task", "_app", abstract=True)
+
+    def gen_task_name(self, name: str, module: str | None) -> str:
+        """Return the default name of a task. A function without a module counts as one of the main program."""
+        return super().gen_task_name(name, module or "__main__")
 
     def type_checker(self, fun: Callable[..., Any], bound: bool = False) -> Any:
         """Return a static method that raises TypeError for arguments that `fun` does not take."""
@@ -290,7 +329,9 @@ class Celery(celeriac.Celeriac):
     @cached_property
     def loader(self) -> Any:
         """The object that reads the default configuration and imports the task modules."""
-        return get_loader_cls(self.loader_cls)(app=self)
+        loader = get_loader_cls(self.loader_cls)(app=self)
+        self.add_defaults(lambda: {"override_backends": loader.override_backends} if loader.override_backends else {})
+        return loader
 
     @cached_property
     def log(self) -> Any:
@@ -299,8 +340,10 @@ class Celery(celeriac.Celeriac):
 
     def _load_configuration(self, silent: bool = False) -> Mapping[str, Any]:
         settings = super()._load_configuration(silent)
-        if self._config_source is None and self.loader_cls != _DEFAULT_LOADER:
-            settings = read_source(self.loader.read_configuration() or {}, self.namespace)
+        if self.loader_cls != _DEFAULT_LOADER:
+            loader = self.loader  # creating it adds its `override_backends`
+            if self._config_source is None:
+                settings = read_source(loader.read_configuration() or {}, self.namespace)
         return self.prepare_config(settings)
 
     def _read_source_again(self) -> Mapping[str, Any]:
@@ -324,9 +367,22 @@ class Celery(celeriac.Celeriac):
 
     # Results
 
-    @cached_property
+    @property
     def AsyncResult(self) -> Any:  # noqa: N802 - Celery's public name
-        """The class of results, with this app as the default."""
+        """The class of results, with this app as the default. Calls return a class that is put in its place."""
+        return vars(self).get("AsyncResult", self._bound_async_result)
+
+    @AsyncResult.setter
+    def AsyncResult(self, cls: Any) -> None:  # noqa: N802 - Celery's public name
+        vars(self)["AsyncResult"] = cls
+        self._celeriac.has_own_results = cls is not self._bound_async_result
+
+    @AsyncResult.deleter
+    def AsyncResult(self) -> None:  # noqa: N802 - Celery's public name
+        self.AsyncResult = self._bound_async_result
+
+    @cached_property
+    def _bound_async_result(self) -> Any:
         return bound_class(celeriac.AsyncResult, self)
 
     @cached_property
@@ -342,13 +398,16 @@ class Celery(celeriac.Celeriac):
     @property
     def backend(self) -> Any:
         """The result store. On Redis, it is a `celery.backends.redis.RedisBackend`."""
-        if "celery.backends.redis" not in sys.modules:
-            is_redis = backend_row(backend_url(self.conf)).name == "redis"
-            importlib.import_module("celery.backends.redis" if is_redis else "celery.backends.base")
+        self.conf.derived(_import_store_class)
         return super().backend
 
     def _get_backend(self) -> Any:
-        return self.backend
+        """Return a new result backend for the settings. An override may return a backend of another class."""
+        _import_store_class(self.conf)
+        adapter = _make_configured_backend(self.conf)
+        if adapter is None:
+            return DisabledBackend(self)
+        return adapter.user_backend() or STORE_CLASSES.get(store_name(self.conf), ResultStore)(self)
 
     # Broker connections
 

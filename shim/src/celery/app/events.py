@@ -10,7 +10,7 @@ __all__ = ["Events"]
 class Events(events.Events):
     """The event interface of an app."""
 
-    State = State
+    State: Any = State
 
     def __init__(self, app: Celeriac) -> None:
         super().__init__(app)

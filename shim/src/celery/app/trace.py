@@ -173,11 +173,12 @@ def _run_traced(run: Run, perform: Callable[[], JobResult]) -> JobResult:
 
     def perform_and_keep() -> JobResult:
         try:
-            ended.append(perform())
+            job = perform()
         except BaseException as error:
             ended.append(error)
             raise
-        return ended[0]
+        ended.append(job)
+        return job
 
     headers = dict(context.headers or {})
     request = {**headers, **{name: context.get(name) for name in _REQUEST_FIELDS}, "headers": headers}
@@ -189,9 +190,11 @@ def _run_traced(run: Run, perform: Callable[[], JobResult]) -> JobResult:
             logger.exception("The tracer of task %s[%s] failed", task.name, context.id)
     finally:
         _worker_run.reset(token)
-    if ended and isinstance(ended[0], BaseException):
+    if not ended:
+        return perform()
+    if isinstance(ended[0], BaseException):
         raise ended[0]
-    return ended[0] if ended else perform()
+    return ended[0]
 
 
 RUN_WRAPPERS[:] = [_run_traced]

@@ -60,6 +60,7 @@ class CeleryBackendAdapter(KeyValueBackend):
         super().__init__(url, options)
         self._cls = cls
         self._app = options["app"]
+        self._make_user_backend = options.get("make_user_backend", self._instantiate)
         self._thread = threading.local()
         self.facts = BackendFacts(
             cls.__name__,
@@ -74,10 +75,13 @@ class CeleryBackendAdapter(KeyValueBackend):
     def user_backend(self) -> Any:
         """This thread's instance of the backend, which is `app.backend`."""
         if not hasattr(self._thread, "backend"):
-            scheme, separator, _ = self.url.partition("://")
-            url = self.url.partition("+")[2] if "+" in scheme else self.url
-            self._thread.backend = self._cls(app=self._app, url=url if separator else None)
+            self._thread.backend = self._make_user_backend()
         return self._thread.backend
+
+    def _instantiate(self) -> Any:
+        scheme, separator, _ = self.url.partition("://")
+        url = self.url.partition("+")[2] if "+" in scheme else self.url
+        return self._cls(app=self._app, url=url if separator else None)
 
     def _connect(self) -> None:
         self._thread = threading.local()

@@ -14,7 +14,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta, timezone
 from traceback import format_exc
 from types import MappingProxyType, SimpleNamespace
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 
 from celeriac import exceptions, states
 from celeriac._state import get_current_task
@@ -61,7 +61,7 @@ class _ResultStore:
     accept = derived(lambda self: result_formats(self.app.conf).accepted)
     expires = derived(lambda self: self.prepare_expires(None))
 
-    def prepare_expires(self, value: Any, type: Any = None) -> Any:  # noqa: A002 - Celery's name
+    def prepare_expires(self: Any, value: Any, type: Any = None) -> Any:  # noqa: A002 - Celery's name
         """Return a lifetime in seconds, by default `result_expires`, converted with `type`."""
         value = self.app.conf["result_expires"] if value is None else value
         value = value.total_seconds() if isinstance(value, timedelta) else value
@@ -112,7 +112,7 @@ class _ResultStore:
         return request and [tuple_if_handle(child) for child in getattr(request, "children", ())]
 
     def _get_result_meta(
-        self, result: Any, state: str, traceback: str | None, request: Any, format_date: bool = True, **_: Any
+        self: Any, result: Any, state: str, traceback: str | None, request: Any, format_date: bool = True, **_: Any
     ) -> dict[str, Any]:
         now = datetime.now(timezone.utc)
         meta = {"status": state, "result": result, "traceback": traceback}
@@ -128,12 +128,12 @@ class _ResultStore:
         """Return a value in the form in which it is stored."""
         return tuple_if_handle(result)
 
-    def prepare_persistent(self, enabled: bool | None = None) -> bool:
+    def prepare_persistent(self: Any, enabled: bool | None = None) -> bool:
         """Return `enabled`, or else the setting `result_persistent`, or else `persistent`."""
         return next(one for one in (enabled, self.app.conf["result_persistent"], self.persistent) if one is not None)
 
     def store_result(
-        self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
+        self: Any, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
     ) -> Any:
         """Store the state of a task, and return `result` in the form in which it is stored."""
         write_state(self.app, task_id, state, result, request, traceback)
@@ -155,23 +155,24 @@ class _ResultStore:
         """Store the state RETRY, with `exc` as its cause. This does not send the task again."""
         return self.store_result(task_id, exc, state, traceback, request) if store_result else None
 
-    def fail_from_current_stack(self, task_id: str, exc: BaseException | None = None) -> ExceptionInfo:
+    def fail_from_current_stack(self: Any, task_id: str, exc: BaseException | None = None) -> ExceptionInfo:
         """Store `exc`, by default the exception that is being handled, with the traceback of the latter."""
-        info = ExceptionInfo(exc or sys.exc_info()[1], format_exc())
+        error: Any = exc or sys.exc_info()[1]
+        info = ExceptionInfo(error, format_exc())
         self.mark_as_failure(task_id, info.exception, info.traceback)
         return info
 
-    def chord_error_from_stack(self, callback: Any, exc: BaseException | None = None) -> ExceptionInfo:
+    def chord_error_from_stack(self: Any, callback: Any, exc: BaseException | None = None) -> ExceptionInfo:
         """Fail the body of a chord that the caller has counted, and send its error callbacks with its id."""
         info = self.fail_from_current_stack(callback.id, exc)
         for errback in as_signatures(callback.options.get("link_error")):
             maybe_signature(errback, self.app).apply_async((callback.id,))
         return info
 
-    def _get_task_meta_for(self, task_id: str) -> Any:
+    def _get_task_meta_for(self: Any, task_id: str) -> Any:
         return ResultStore.get_task_meta(self, task_id)
 
-    def task_result_exists(self, task_id: str) -> bool:
+    def task_result_exists(self: Any, task_id: str) -> bool:
         """Return whether a state of the task is stored."""
         return self.app.AsyncResult(task_id).exists()
 
@@ -179,7 +180,7 @@ class _ResultStore:
         """Return False, because a backend keeps no results in memory."""
         return False
 
-    def get_group_meta(self, group_id: str, cache: bool = True) -> dict[str, Any] | None:
+    def get_group_meta(self: Any, group_id: str, cache: bool = True) -> dict[str, Any] | None:
         """Return the record of a saved group, or None."""
         group = self.restore_group(group_id)
         return None if group is None else {"result": group}
@@ -215,6 +216,11 @@ class _ResultStore:
 class BaseBackend(ResultStore, ABC):
     """A result backend. Implement `_store_result`, `_get_task_meta_for` and `_forget`, and the same for groups."""
 
+    if TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            """Stand for what `_ResultStore` adds and what subclasses implement."""
+
     _alternatives: ClassVar[Mapping[str, str]] = {}
     supports_autoexpire = supports_native_join = False
     _cache: Mapping[str, Any] = MappingProxyType({})
@@ -231,9 +237,9 @@ class BaseBackend(ResultStore, ABC):
         **_: Any,
     ) -> None:
         super().__init__(app)
-        self.url = url
-        self.serializer = serializer or self.serializer
-        self.accept = accept or self.accept
+        self.url: Any = url
+        self.serializer: str = serializer or self.serializer
+        self.accept: Any = accept or self.accept
         self.expires = self.prepare_expires(expires, expires_type)
 
     @classmethod

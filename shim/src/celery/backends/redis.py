@@ -10,6 +10,7 @@ from celeriac.adapters.base.records import record_of
 from celeriac.app.base import Celeriac
 from celeriac.core.workflow.chords import HeaderEntry, results_of
 from celeriac.execution.chords import UNPACK_HOOKS, UnpackEntry
+from celeriac.model.errors import BackendUnavailable
 from celeriac.model.states import EXCEPTION_STATES
 from celeriac.result.backend import STORE_CLASSES, ResultStore
 from celeriac.result.outcomes import as_dict
@@ -86,7 +87,7 @@ class RedisBackend(KeyValueStoreBackend):
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
         """Return whether `exc` is an error of the connection."""
-        return isinstance(exc, self.connection_errors) or super().exception_safe_to_retry(exc)
+        return isinstance(exc, (*self.connection_errors, BackendUnavailable))
 
     def ensure(self, fun: Callable[..., Any], args: Sequence[Any], **policy: Any) -> Any:
         """Return ``fun(*args)``, retried after connection errors as `retry_policy` and `policy` say."""
@@ -156,7 +157,7 @@ def _replaced_unpacking() -> UnpackEntry | None:
     cls = celery_class(app.conf) if backend is None else type(backend)
     if cls is None or not issubclass(cls, RedisBackend) or not has_foreign(cls, ["_unpack_chord_result"]):
         return None
-    instance = backend or BuiltInRedisBackend(app)
+    instance: Any = backend or BuiltInRedisBackend(app)
 
     def unpack(entry: HeaderEntry) -> Any:
         value = instance.prepare_exception(entry.value) if isinstance(entry.value, BaseException) else entry.value

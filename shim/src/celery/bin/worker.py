@@ -19,7 +19,7 @@ __all__ = ["WORKERS_POOL", "worker"]
 WORKERS_POOL = click.Choice(get_available_pool_names())
 """The names of the pools. The option ``--pool`` does not depend on it, and also takes the path of a class."""
 
-_prepare = worker.callback
+_prepare: Any = worker.callback
 
 
 @click.pass_context

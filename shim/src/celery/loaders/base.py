@@ -28,7 +28,7 @@ class BaseLoader:
     builtin_modules: frozenset[str] = frozenset()
     """Further modules for `import_default_modules`."""
     override_backends: dict[str, Any] = {}  # noqa: RUF012 - as in Celery
-    """Aliases for `celery.app.backends.by_name`. The app reads the setting of this name instead."""
+    """Result backend classes by scheme. The setting of this name takes precedence."""
     configured = False
     _conf: Any = None
 

@@ -45,7 +45,9 @@ def firstmethod(method: str, on_call: Callable[..., Any] | None = None) -> Calla
 
     def ask(objects: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
         for one in objects:
-            asked = getattr(maybe_evaluate(one), method)
+            asked = getattr(maybe_evaluate(one), method, None)
+            if asked is None:
+                continue
             answer = asked(*args, **kwargs) if on_call is None else on_call(asked, *args, **kwargs)
             if answer is not None:
                 return answer

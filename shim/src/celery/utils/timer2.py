@@ -25,7 +25,7 @@ class Timer(threading.Thread):
         self.mutex = threading.RLock()
         self.not_empty = threading.Condition(self.mutex)
 
-    def _add(self, method: str, *args: Any, **kwargs: Any) -> Entry:
+    def _add(self, method: str, *args: Any, **kwargs: Any) -> Any:
         with self.not_empty:
             self.ensure_started()
             self.not_empty.notify()
@@ -66,7 +66,7 @@ class Timer(threading.Thread):
         if self.is_alive() and self is not threading.current_thread():
             self.join()
 
-    def cancel(self, tref: Entry) -> None:
+    def cancel(self, tref: Any) -> None:
         """Cancel an entry."""
         tref.cancel()
 

@@ -24,6 +24,11 @@ class Stubborn(KeyError):
         super().__init__(first)
 
 
+@app.task
+def nested(depth=1):
+    return nested.apply([depth - 1]).get() if depth else "inner"
+
+
 def within(context, action=lambda value: value):
     with context as value:
         return action(value)

@@ -242,8 +242,8 @@ EXPRESSIONS = {
     """,
     "_state": r"""
         app_or_default(app) is app, app_or_default() is get_current_app(), _register_app(app)
-        (t := app.task(caught, name="stacked"), _task_stack.push(t), _task_stack.top.name, current_task.name, _task_stack.pop(), _task_stack.top)[2:]
-        (s := app.tasks["stacked"].request_stack, s.top, s.push(celery.app.task.Context(id="i")), s.top.id, app.tasks["stacked"].request.id, s.pop(), s.top)[1:]
+        (t := app.task(caught, name="stacked"), _task_stack.push(t), _task_stack.top.name, current_task.name, _task_stack.pop().name, _task_stack.top)[2:]
+        (s := app.tasks["stacked"].request_stack, s.push(celery.app.task.Context(id="i")), s.top.id, app.tasks["stacked"].request.id, s.pop().id, s.top)[2:]
     """,
     "app.amqp": r"""
         (q := Queues({"a": {}, "b": {}}), q.select(["a"]), list(q.consume_from), app.amqp.default_queue.name)[2:]
@@ -251,6 +251,10 @@ EXPRESSIONS = {
     """,
     "app.control": r"""
         flatten_reply([{"a": 1}, {"b": 2}])
+    """,
+    "app.task": r"""
+        nested.apply().get(), nested()
+        (a := celery.Celery(broker="memory://", task_always_eager=True, set_as_current=False), t := a.tasks[nested.name], t.apply().result, type(t.delay().result))[2:]
     """,
     "app.trace": r"""
         trace_task(app.task(warned), "i", (int,), {}, eager=True, app=app).retval

@@ -23,6 +23,7 @@ from celery.result import EagerResult, ResultBase
 from jobs import add, app, echo, fail, hold, inside, spawn
 
 WAIT_S = 30
+IS_CELERY = celery.SERIES != "celeriac"
 SENT = []
 NODE = "node@test"
 REPLY = {"reply": True, "destination": [NODE], "timeout": WAIT_S}
@@ -198,7 +199,7 @@ def run_row(subject, method, code, key):
     statements, _, expression = code.rpartition("; ")
     exec(statements, names)
     value = eval(expression, names)
-    assert call.called or f"self.{method}(" in code, "the row does not call its method"
+    assert IS_CELERY or call.called or f"self.{method}(" in code, "the row does not call its method"
     return json.loads(json.dumps(value, default=comparable))
 
 

@@ -5,17 +5,16 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from datetime import timezone
 from typing import Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 
 from celeriac.result.backend import STORE_CLASSES, ResultStore
-from celery.utils.time import maybe_iso8601, to_utc
 from celery.backends import base  # noqa: F401 - it extends `ResultStore`
 from celery.backends.database.models import Row, Task, TaskSet
 from celery.backends.database.session import SessionManager
+from celery.utils.time import maybe_iso8601, to_utc
 
 __all__ = ["DatabaseBackend", "SessionManager", "Task", "TaskSet", "retry", "session_cleanup"]
 

@@ -10,8 +10,8 @@ from typing import Any
 from kombu.utils.functional import retry_over_time
 
 from celeriac import states
-from celeriac.app.base import Celeriac
 from celeriac.exceptions import TimeoutError  # noqa: A004 - Celery's public name
+from celery.app.base import Celery
 
 __all__ = ["Manager", "ManagerMixin", "Sentinel"]
 
@@ -23,7 +23,7 @@ class Sentinel(Exception):
 class ManagerMixin:
     """Methods that wait for the workers of `app`. Intervals and timeouts are in seconds."""
 
-    app: Celeriac
+    app: Celery
 
     def wait_for(
         self,
@@ -143,5 +143,5 @@ class ManagerMixin:
 class Manager(ManagerMixin):
     """The helpers of `ManagerMixin` for one app."""
 
-    def __init__(self, app: Celeriac, **_: Any) -> None:
+    def __init__(self, app: Celery, **_: Any) -> None:
         self.app = app

@@ -1,0 +1,17 @@
+"""Automatic retries for a task that was created without them."""
+
+from typing import Any
+
+from celeriac.exceptions import Ignore, Retry
+from celery.utils.time import get_exponential_backoff_interval
+
+__all__ = ["Ignore", "Retry", "add_autoretry_behaviour", "get_exponential_backoff_interval"]
+
+_OPTIONS = ("autoretry_for", "dont_autoretry_for", "retry_backoff", "retry_backoff_max", "retry_jitter", "retry_kwargs")
+
+
+def add_autoretry_behaviour(task: Any, **options: Any) -> None:
+    """Apply `autoretry_for` and its related options, or else the task's attributes. Other options are ignored."""
+    for name in options.keys() & _OPTIONS:
+        setattr(task, name, options[name])
+    task.bind(task.app)

@@ -1,0 +1,153 @@
+"""Less common ways in which programs choose their broker, their result backend and their worker."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from shim.conftest import PROJECTS, Project
+
+HEAD = """
+import os
+from pathlib import Path
+from celery import Celery
+from celery.backends.base import DisabledBackend, KeyValueStoreBackend
+from celery.loaders.app import AppLoader
+
+class Files(KeyValueStoreBackend):
+    def get(self, key):
+        return Path(key.decode()).read_text() if os.path.exists(key) else None
+    def set(self, key, value):
+        Path("new").write_text(value)
+        os.replace("new", key)
+
+def choosing(get_backend, **options):
+    return type("App", (Celery,), {"_get_backend": get_backend})(**options)
+"""
+TAIL = """
+@app.task(name="work")
+def work():
+    Path("ran").touch()
+    return "done"
+"""
+CLIENT = """
+import glob, os, time
+from shop import DisabledBackend, app, work
+result = work.delay()
+while not os.path.exists("ran"):
+    time.sleep(0.01)
+print("disabled" if isinstance(app.backend, DisabledBackend) else result.get(40), len(glob.glob("celery-task-meta-*")))
+"""
+
+
+@pytest.fixture
+def shop(tmp_path):
+    def make(source):
+        project = Project(PROJECTS / "first_steps", tmp_path)
+        del project.environment["CELERY_RESULT_BACKEND"]
+        (project.folder / "shop.py").write_text(HEAD + source + TAIL)
+        return project
+
+    return make
+
+
+BACKENDS = {
+    "inherited": ("app = choosing(lambda app: Celery._get_backend(app), backend='sqlite:///store.db')", "done 0"),
+    "own": ("app = choosing(lambda app: Files(app))", "done 1"),
+    "instead": ("app = choosing(lambda app: Files(app), backend='sqlite:///store.db')", "done 1"),
+    "disabled": ("app = choosing(lambda app: DisabledBackend(app), backend='shop:Files')", "disabled 0"),
+    "loader": ("app = Celery(backend='redis://'); app.loader.override_backends = {'redis': 'shop:Files'}", "done 1"),
+    "loader-class": (
+        "class Own(AppLoader): override_backends = {'own': Files}\napp = Celery(loader=Own, backend='own://', config_source={})",
+        "done 1",
+    ),
+}
+
+
+@pytest.mark.parametrize(("source", "printed"), BACKENDS.values(), ids=BACKENDS)
+def test_the_client_and_the_worker_use_the_backend_that_the_app_or_its_loader_chooses(shop, source, printed):
+    assert shop(source).run_with_worker("shop", "python", "-c", CLIENT).strip() == printed
+
+
+def test_the_queue_and_the_results_can_be_in_the_sqlite_file_of_the_application(shop):
+    project = shop("app = Celery(broker='sqla+sqlite:///site.db', backend='db+sqlite:///site.db')")
+    del project.environment["CELERY_BROKER_URL"]
+    with closing(sqlite3.connect(project.folder / "site.db")) as site:
+        site.executescript("CREATE TABLE message (text); INSERT INTO message VALUES ('own')")
+        assert project.run_with_worker("shop", "python", "-c", CLIENT) == "done 0\n"
+        assert site.execute("SELECT * FROM message").fetchall() == [("own",)]
+        assert site.execute("PRAGMA journal_mode").fetchone() == ("delete",)
+
+
+def test_tasks_in_a_sqlite_store_still_run_under_celerys_url(shop):
+    """0.1.0rc1 created such a file for that URL."""
+    project = shop("app = Celery(backend='shop:Files')")
+    project.run("python", "-c", "import shop; shop.work.apply_async(task_id='earlier')")
+    project.environment["CELERY_BROKER_URL"] = "sqla+sqlite:///store.db"
+    client = "import shop; print(shop.app.AsyncResult('earlier').get(40))"
+    assert project.run_with_worker("shop", "python", "-c", client) == "done\n"
+
+
+WORKER = """
+from shop import app
+worker = app.Worker(optimization="fair", without_mingle=True, without_gossip=True, pool_cls="solo", task_time_limit=7)
+print(worker.optimization, worker.config.is_solo, worker.time_limit)
+"""
+
+
+def test_a_worker_takes_celerys_arguments(shop):
+    assert shop("app = Celery()").run("python", "-c", WORKER) == "fair True 7\n"
+
+
+LEGACY_AND_TEST_TOOLS = """
+import threading
+from celery.contrib.testing.manager import Manager
+from celery.contrib.testing.worker import setup_app_for_worker, start_worker
+from celery.task import control
+from celery.task.sets import TaskSet
+from shop import app, work
+
+tasks = TaskSet([work.s(), work.s()])
+tasks.apply_async()
+assert control.discard_all() == tasks.total == len(tasks.tasks) == 2
+setup_app_for_worker(app, "ERROR", None)
+release = threading.Event()
+hold = app.task(lambda: release.wait(40), name="hold")
+manager = Manager(app)
+with start_worker(app, perform_ping_check=False):
+    options = {"reply": True, "timeout": 40}
+    assert control.ping(timeout=40) == control.broadcast("ping", **options) == [control.inspect(timeout=40).ping()]
+    for (reply,) in control.rate_limit("work", "9/s", **options), control.time_limit("work", 9, **options):
+        assert [list(answer) for answer in reply.values()] == [["ok"]]
+    result = hold.delay()
+    manager.assert_received([result.id])
+    assert manager.missing_results([result]) == [result.id]
+    release.set()
+    manager.wait_until_idle()
+    assert result.get(40)
+    control.revoke("unwanted")
+    assert type(work.apply_async(task_id="unwanted").get(40, propagate=False)).__name__ == "TaskRevokedError"
+"""
+
+
+def test_the_legacy_control_functions_and_the_test_manager_reach_a_worker(shop):
+    shop("app = Celery(backend='sqlite:///store.db')").run("python", "-c", LEGACY_AND_TEST_TOOLS)
+
+
+DJANGO_FIXUP = """
+import os
+os.environ["DJANGO_SETTINGS_MODULE"] = "celery.states"  # any module serves as settings
+from celery import Celery
+from celery.fixups.django import DjangoWorkerFixup
+from django.apps import apps
+from django.core.cache import caches
+
+app = Celery(fixups=["celery.fixups.django:fixup"])
+app.loader.import_default_modules()
+caches["default"].close = lambda: print("closed", apps.ready)
+DjangoWorkerFixup(app).close_cache()
+"""
+
+
+def test_the_django_fixup_can_be_named(shop):
+    assert shop("app = Celery()").run("python", "-c", DJANGO_FIXUP) == "closed True\n"
