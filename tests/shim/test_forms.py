@@ -151,3 +151,57 @@ DjangoWorkerFixup(app).close_cache()
 
 def test_the_django_fixup_can_be_named(shop):
     assert shop("app = Celery()").run("python", "-c", DJANGO_FIXUP) == "closed True\n"
+
+
+LOADER_HOOKS = """
+class Loader(AppLoader):
+    def on_worker_process_init(self):
+        Path("started").touch()
+    def on_process_cleanup(self):
+        Path("cleaned").touch()
+    def on_worker_shutdown(self):
+        Path("stopped").touch()
+
+app = Celery(loader=Loader)
+"""
+
+
+def test_a_worker_calls_the_hooks_of_the_loader(shop):
+    project = shop(LOADER_HOOKS)
+    project.run_with_worker("shop", "python", "-c", CLIENT)
+    assert {"started", "cleaned", "stopped"} <= {path.name for path in project.folder.iterdir()}
+
+
+RARE_HELPERS = """
+import io, logging, threading, time
+from celery.contrib.testing.mocks import TaskMessage
+from celery.events.dumper import evdump
+from celery.worker.request import Request
+from kombu import Exchange
+from shop import app, work
+
+out = io.StringIO()
+threading.Thread(target=evdump, args=(app, out), daemon=True).start()
+result = work.delay()
+request = Request(TaskMessage("work", result.id), app=app, hostname="node@test")
+while result.id not in out.getvalue():
+    request.send_event("task-own")
+    time.sleep(0.02)
+request.terminate(pool=None)
+assert result.state == "REVOKED"
+assert list(app.ResultSet([work.delay(), result])._failed_join_report()) == [result]
+
+app.conf.update(task_default_exchange=Exchange("own"), worker_redirect_stdouts_level=logging.INFO)
+assert (app.conf.task_default_exchange, app.conf.worker_redirect_stdouts_level) == ("own", "INFO")
+assert app.log.setup_task_loggers(logging.DEBUG, other=1).level == logging.DEBUG
+
+connection = app.connection("redis://first;redis://second")
+address = connection.broker_address
+while connection.hostname != "second":
+    connection.maybe_switch_next()
+assert connection.broker_address is address is not None
+"""
+
+
+def test_the_helpers_for_requests_events_settings_and_failover(shop):
+    shop("app = Celery(backend='sqlite:///store.db')").run("python", "-c", RARE_HELPERS)

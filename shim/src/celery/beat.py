@@ -27,10 +27,10 @@ NODENAME_DEFAULT = "celerybeat"
 
 debug, info, warning, error = logger.debug, logger.info, logger.warning, logger.error
 
-PersistentScheduler.persistence = shelve
-PersistentScheduler._open_schedule = lambda self: self.persistence.open(str(self.schedule_filename), writeback=True)  # noqa: SLF001
-Scheduler.Producer = cached_property(lambda self: self.app.amqp.Producer)
-Scheduler.Producer.__set_name__(Scheduler, "Producer")
+PersistentScheduler.persistence = shelve  # type: ignore[attr-defined]
+PersistentScheduler._open_schedule = lambda self: self.persistence.open(str(self.schedule_filename), writeback=True)  # type: ignore[attr-defined]  # noqa: SLF001
+Scheduler.Producer = cached_property(lambda self: self.app.amqp.Producer)  # type: ignore[attr-defined]
+Scheduler.Producer.__set_name__(Scheduler, "Producer")  # type: ignore[attr-defined]
 
 
 def beat_nodename(hostname: str | None = None) -> str:

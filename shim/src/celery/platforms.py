@@ -187,7 +187,7 @@ ignore_signal, reset_signal = signals.ignore, signals.reset
 
 def signal_name(signum: int) -> str:
     """Return the name of a signal without ``SIG``."""
-    return SIGMAP[signum].removeprefix("SIG")
+    return SIGMAP[signum].removeprefix("SIG")  # type: ignore[index]
 
 
 def set_pdeathsig(name: str) -> None:

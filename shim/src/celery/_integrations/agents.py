@@ -27,7 +27,7 @@ def _prepare_agents(**_: Any) -> None:
     if _has_new_relic():
         importlib.import_module("newrelic.agent").register_application()
     if "ddtrace" in sys.modules:
-        _FROM_MESSAGE["headers"] = _headers_with_nested
+        _FROM_MESSAGE["headers"] = _headers_with_nested  # type: ignore[index]
 
 
 def _headers_with_nested(source: Any) -> Any:

@@ -52,6 +52,7 @@ def adapt(task: Any) -> None:
 class _Buffering(TaskInternals):
     """The worker's side of a `Batches` task."""
 
+    task: Any
     _has_warned = False
 
     @property
@@ -77,7 +78,9 @@ class _Buffering(TaskInternals):
             # `Batches.apply` has already built the batch, except in a workflow.
             is_batch = args and isinstance(args[0], list) and args[0] and isinstance(args[0][0], SimpleRequest)
             return super().perform(args if is_batch else ([_request_of(context, self.task)],), {})
-        run, request = get_worker_run(), _request_of(context, self.task)
+        run = get_worker_run()
+        assert run is not None
+        request = _request_of(context, self.task)
         if running_loop() is not None:
             return self._add(run, request)
         if _can_wait():
@@ -97,11 +100,12 @@ class _Buffering(TaskInternals):
                     futures.wait([added], _POLL_S)  # a longer wait would delay the task's termination
         finally:
             added.cancel()
-        raise added.exception()
+        added.result()  # raises how the message ends
 
     async def _add(self, run: Run, request: SimpleRequest) -> NoReturn:
         """Wait until a batch with this request has run."""
-        wait_s = min(self.task.flush_interval, run.context.time_limit / 2, run.context.soft_time_limit / 2)
+        limits_s = (run.context.time_limit, run.context.soft_time_limit)
+        wait_s = min(self.task.flush_interval, *(limit_s / 2 for limit_s in limits_s if limit_s))
         if self.batch_buffer is None:
             self.batch_buffer = self._make_buffer()
         raise _ending(*await self.batch_buffer.add(run, request, wait_s))
@@ -110,7 +114,9 @@ class _Buffering(TaskInternals):
         def run_batch(requests: list[SimpleRequest]) -> list[tuple[BaseException | None]]:
             return [(_run_batch(self.task, list(requests)),)] * len(requests)  # in tuples, so that they count as values
 
-        return BatchBuffer(self.task, run_batch, self.policy.batch.size)
+        batching = self.policy.batch
+        assert batching is not None
+        return BatchBuffer(self.task, run_batch, batching.size)
 
 
 @cache

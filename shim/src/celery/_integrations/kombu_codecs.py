@@ -37,7 +37,7 @@ def _register_compression(wanted: str) -> None:
 
 def _is_kombus(function: Any, marker: str | None = None) -> bool:
     is_defined_there = getattr(function, "__globals__", {}).get("__name__") == _KOMBU_JSON
-    return is_defined_there or function in _STANDARD_CODECS.get(marker, ())
+    return is_defined_there or function in _STANDARD_CODECS.get(marker or "", ())
 
 
 def _is_customized(kombu: Any, value: Any) -> bool:

@@ -55,7 +55,9 @@ class _WatchedTable(dict[str, Any]):
 def _is_kombus(function: Callable[..., Any] | None) -> bool:
     """Return whether this is a function that kombu registers itself."""
     module = getattr(function, "__module__", None) or ""
-    return module.partition(".")[0] == "kombu" or (module == "yaml" and function.__name__.startswith("safe_"))
+    return module.partition(".")[0] == "kombu" or (
+        module == "yaml" and getattr(function, "__name__", "").startswith("safe_")
+    )
 
 
 def _own_decoder(content_type: str) -> Callable[[Any], Any] | None:
@@ -78,10 +80,10 @@ def _serializer(name: str, content_type: str) -> Serializer:
     built_in = _BUILT_IN_TYPES.get(content_type)
     codec = registry._encoders.get(name) or built_in  # noqa: SLF001 - as above
     encoding = "binary" if codec is None else codec.content_encoding
-    encoder = _own_encoder(name) or (built_in and built_in.dumps)
+    encoder = _own_encoder(name) or getattr(built_in, "dumps", None)
     decoder = _own_decoder(content_type)
     if decoder is None:
-        return CustomSerializer(name, encoder, built_in and built_in.loads, content_type, encoding)
+        return CustomSerializer(name, encoder, getattr(built_in, "loads", None), content_type, encoding)
 
     def decode(data: bytes) -> Any:
         return decoder(data if encoding == "binary" else data.decode(encoding))

@@ -98,6 +98,7 @@ def _classes(references: Iterable[Any]) -> Iterator[type]:
 def _descendants(cls: type) -> Iterator[type]:
     """Yield a class and all its subclasses."""
     yield cls
+    subclass: type
     for subclass in type.__subclasses__(cls):
         yield from _descendants(subclass)
 

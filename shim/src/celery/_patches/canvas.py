@@ -86,7 +86,9 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
 
 @extends(Signature)
 class _Signature:
-    TYPES = ChainMap(Signature._by_kind, {cls.__name__: cls for cls in (chain, chord, chunks, group, xmap, xstarmap)})  # noqa: RUF012, SLF001
+    TYPES: Any = ChainMap(
+        Signature._by_kind, {cls.__name__: cls for cls in (chain, chord, chunks, group, xmap, xstarmap)}
+    )  # noqa: RUF012, SLF001
     task, subtask_type = _key("task", Signature.task), _key("subtask_type", Signature.subtask_type)
     id = _option("task_id", Signature.id)
     parent_id, root_id = _option("parent_id", Signature.parent_id), _option("root_id", Signature.root_id)
@@ -148,7 +150,7 @@ class _Chord:
     tasks = _tasks(chord.tasks, "header", build_header_group)
     id = _option("task_id", chord.id)
 
-    @chord.body.setter
+    @chord.body.setter  # type: ignore[attr-defined, untyped-decorator]
     def body(self: Any, body: Mapping[str, Any] | None) -> None:
         _rebuild(self, body=Chain() if body is None else as_node(body))
 

@@ -39,4 +39,4 @@ def _request_replies(
     return answers
 
 
-control.request_replies = _request_replies
+control.request_replies = _request_replies  # type: ignore[attr-defined]

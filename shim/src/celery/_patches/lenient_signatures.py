@@ -24,7 +24,7 @@ _INVALID = "invalid_signature"
 _NO_TASK = "<no task>"
 """The name in the node of a signature whose task is None."""
 _set_item, _get_item = NodeMapping.__setitem__, NodeMapping.__getitem__
-_initialize, _from_dict = Signature.__init__, Signature.from_dict.__func__
+_initialize, _from_dict = Signature.__init__, Signature.from_dict.__func__  # type: ignore[attr-defined]
 _initialize_chain = chain.__init__
 
 
@@ -86,7 +86,7 @@ class _Signature:
     def from_dict(cls, d: Mapping[str, Any], app: Celeriac | None = None) -> Any:
         """Create a signature from its dictionary form, through the `from_dict` of a registered class that has one."""
         registered = Signature._by_kind.get(str(d.get("subtask_type")), cls)  # noqa: SLF001 - this replaces a method
-        if registered is not cls and registered.from_dict.__func__ is not Signature.from_dict.__func__:
+        if registered is not cls and registered.from_dict.__func__ is not Signature.from_dict.__func__:  # type: ignore[attr-defined, union-attr]
             return registered.from_dict(d, app=app)
         signature = _from_dict(cls, d, app)
         dict.update(signature, _extra_items(d))
@@ -161,4 +161,4 @@ class _Reason:
 group.apply_async = _unless_mocked(group.apply_async)
 chord.apply_async = _unless_mocked(chord.apply_async)
 REPAIR_HOOKS[:] = [_repair]
-CHECKS[_INVALID] = lambda _name, reason: reason.refuse()  # every call's options pass these checks
+CHECKS[_INVALID] = lambda _name, reason: reason.refuse()  # type: ignore[index]  # every call's options pass these checks

@@ -46,7 +46,7 @@ class _RenamedLogger(logging.Logger):
 
     @property
     def disabled(self) -> bool:
-        return self.parent.disabled
+        return self.parent is not None and self.parent.disabled
 
     @disabled.setter
     def disabled(self, _value: bool) -> None:

@@ -20,8 +20,8 @@ def _bind(result: Any, app: Celeriac) -> None:
 
 @extends(AsyncResult)
 class _AsyncResult:
-    app = AsyncResult.app.setter(_bind)
-    task_id = AsyncResult.task_id.setter(lambda self, task_id: setattr(self, "id", task_id))
+    app = AsyncResult.app.setter(_bind)  # type: ignore[attr-defined]
+    task_id = AsyncResult.task_id.setter(lambda self, task_id: setattr(self, "id", task_id))  # type: ignore[attr-defined]
     supports_native_join = True
     _parents = AsyncResult.parents
 
@@ -54,7 +54,7 @@ class _EagerResult:
 
 @extends(ResultSet)
 class _ResultSet:
-    app = ResultSet.app.setter(_bind)
+    app = ResultSet.app.setter(_bind)  # type: ignore[attr-defined]
     join_native = positional(ResultSet.get, f"{_JOIN} on_interval disable_sync_subtasks")
     get = join = positional(ResultSet.get, f"{_JOIN} disable_sync_subtasks on_interval")
     maybe_throw = maybe_reraise = positional(ResultSet.maybe_throw, "callback propagate")

@@ -15,4 +15,4 @@ def _make_stream(logger: logging.Logger, level: int, original: TextIO) -> Redire
     return stream
 
 
-setup.RedirectedStream = _make_stream
+setup.RedirectedStream = _make_stream  # type: ignore[assignment, attr-defined]

@@ -105,7 +105,7 @@ class TaskConsumer:
     @property
     def queues(self) -> list[Any]:
         """The queues, as kombu's objects. Outside the node, they are those that the worker started with."""
-        worker = self._consumer.controller
+        worker: Any = self._consumer.controller
         names = worker.config.queues if worker.node is None else worker.stats()["queues"]
         return [worker.app.amqp.queues.get(name) or worker.app.amqp.queues.new_missing(name) for name in names]
 
@@ -182,7 +182,7 @@ class _CommandHandlers:
         return reply
 
 
-PoolSize.limit = PoolSize.num_processes
+PoolSize.limit = PoolSize.num_processes  # type: ignore[attr-defined]
 
 
 def _init_from_message(
@@ -240,7 +240,7 @@ class _Request:
     _Request__payload = _payload
     _init_from_delivery = Request.__init__
 
-    def __init__(self, message: Any, **options: Any) -> None:
+    def __init__(self: Any, message: Any, **options: Any) -> None:
         if isinstance(message, Delivery):
             self._init_from_delivery(message, **options)
         else:

@@ -149,7 +149,7 @@ class Queues(dict[str, kombu.Queue]):
 class _AppQueues(Queues):
     """``app.amqp.queues``, which reads and changes `task_queues` and the app's `queue_selection`."""
 
-    def __init__(self, app: Celeriac) -> None:
+    def __init__(self, app: Celery) -> None:
         super().__init__(**_queue_defaults(app))
         self._app, self._selection = app, app._celeriac.queue_selection
         self.update({name: self.new_missing(name) for name in app._celeriac.router().queues})
@@ -178,7 +178,7 @@ class _AppQueues(Queues):
         return self._app._celeriac.router().queues if worker is None else worker.config.queues
 
 
-def _queue_defaults(app: Celeriac) -> dict[str, Any]:
+def _queue_defaults(app: Celery) -> dict[str, Any]:
     """Return the arguments of `Queues` that the settings give."""
     conf = app.conf
     return {
@@ -195,7 +195,7 @@ class Router:
     """The app's routing, as ``app.amqp.router`` shows it. It follows the settings, whatever the other arguments are."""
 
     def __init__(
-        self, routes: Any = None, queues: Any = None, create_missing: Any = False, app: Celeriac | None = None
+        self, routes: Any = None, queues: Any = None, create_missing: Any = False, app: Celery | None = None
     ) -> None:
         self.routes, self.queues, self.create_missing = routes, queues, create_missing
         self.app = app or get_current_app()
@@ -207,7 +207,7 @@ class Router:
         router = self.app._celeriac.router()
         given = {key: value for key, value in options.items() if value is not None}
         routed = {**router.route(name, args, kwargs, given, task_type), **given}
-        return {**routed, "queue": self.app.amqp.queues[router.queue_of(routed)]}
+        return {**routed, "queue": self.app.amqp.queues[router.queue_of(routed)]}  # type: ignore[attr-defined]
 
     def lookup_route(
         self, name: str, args: Any = None, kwargs: Any = None, options: Any = None, task_type: Any = None
@@ -219,7 +219,7 @@ class Router:
         """Return a route, given as options or as the name of a queue, with ``queue`` as a `kombu.Queue`."""
         options = {"queue": route} if isinstance(route, str) else dict(route)
         if isinstance(options.get("queue"), str):
-            options["queue"] = self.app.amqp.queues[self.app._celeriac.router().queue_of({"queue": options["queue"]})]
+            options["queue"] = self.app.amqp.queues[self.app._celeriac.router().queue_of({"queue": options["queue"]})]  # type: ignore[attr-defined]
         return options
 
 
@@ -239,7 +239,7 @@ class AMQP:
     utc = derived(lambda self: self.app.conf["enable_utc"])
     task_protocols = derived(lambda self: {1: self.as_task_v1, 2: self.as_task_v2})
 
-    def __init__(self, app: Celeriac) -> None:
+    def __init__(self, app: Celery) -> None:
         self.app = app
         for name in _overridden(type(self), "Queues", "queues_cls", "autoexchange"):
             text = f"{type(self).__name__}.{name} has no effect; declare queues and their exchanges in task_queues"

@@ -301,7 +301,7 @@ class Celery(celeriac.Celeriac):
         self._create_pending_tasks()
         for task in tuple(self._tasks.values()):
             if "app" not in vars(task):  # added to the registry directly
-                task.__class__._app = task.app = self  # noqa: SLF001 - as in `_register`
+                task.__class__._app = task.app = self  # type: ignore[attr-defined]  # noqa: SLF001 - as in `_register`
 
     def _create_pending_tasks(self) -> None:
         while self._pending:  # importing a base class may declare more
@@ -411,13 +411,13 @@ class Celery(celeriac.Celeriac):
 
     # Broker connections
 
-    def connection_for_read(self, url: str | None = None, **options: Any) -> Any:
+    def connection_for_read(self, url: str | None = None, **options: Any) -> Any:  # type: ignore[override]
         """Return an unopened connection to the broker that workers consume from. See `connection_for_write`."""
         from celery._integrations.kombu_connections import connect
 
         return connect(self, url, False, options)
 
-    def connection_for_write(self, url: str | None = None, **options: Any) -> Any:
+    def connection_for_write(self, url: str | None = None, **options: Any) -> Any:  # type: ignore[override]
         """Return an unopened connection. On Redis and RabbitMQ it is kombu's, which takes the `options`."""
         from celery._integrations.kombu_connections import connect
 

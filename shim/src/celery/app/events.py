@@ -1,5 +1,7 @@
 """The class behind ``app.events``."""
 
+from typing import Any
+
 from celeriac.app import events
 from celeriac.app.base import Celeriac
 from celery.events.state import State

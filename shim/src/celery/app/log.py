@@ -49,7 +49,7 @@ class Logging(log.Logging):
         """Give `logger` a handler unless it has one, with `datefmt` as the format of times. Return the logger."""
         if not logger.handlers:
             super().setup_handlers(logger, *args, **_known(options, "formatter"))
-            logger.handlers[0].formatter.datefmt = datefmt
+            logger.handlers[0].formatter.datefmt = datefmt  # type: ignore[union-attr]
         return logger
 
     def _configure_logger(
@@ -88,7 +88,7 @@ def call_overrides(app: Celeriac) -> None:
         if not has_foreign(type(app.log), ["_configure_logger", "setup_handlers"]):
             return False
         arguments = [given[name] for name in ("logfile", "loglevel", "format", "colorize")]
-        app.log._configure_logger(logger, *arguments, formatter=ColorFormatter)  # noqa: SLF001 - Celery's name
+        app.log._configure_logger(logger, *arguments, formatter=ColorFormatter)  # type: ignore[attr-defined]  # noqa: SLF001 - Celery's name
         return True
 
     def replace_task_handlers(logger: logging.Logger, **given: Any) -> None:

@@ -128,7 +128,7 @@ class BuiltInRedisBackend(RedisBackend):
     def __init__(self, app: Celeriac) -> None:
         super().__init__(app, str(backend_url(app.conf)))
 
-    store_result, get_task_meta, forget = ResultStore.store_result, ResultStore.get_task_meta, ResultStore.forget
+    store_result, get_task_meta, forget = ResultStore.store_result, ResultStore.get_task_meta, ResultStore.forget  # type: ignore[assignment]
     save_group, restore_group = ResultStore.save_group, ResultStore.restore_group
     delete_group, as_uri = ResultStore.delete_group, ResultStore.as_uri
     _meta = ResultStore._meta  # noqa: SLF001 - the inherited one calls `get_task_meta`, which calls this

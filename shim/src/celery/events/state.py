@@ -23,12 +23,12 @@ def heartbeat_expires(timestamp: float, freq: float = FREQ_S, expire_window: flo
     return timestamp + float(freq) * expire_window / 100
 
 
-Worker.expire_window, Worker.heartbeat_max = HEARTBEAT_EXPIRE_WINDOW, HEARTBEATS_MAX
-Worker._fields = (
+Worker.expire_window, Worker.heartbeat_max = HEARTBEAT_EXPIRE_WINDOW, HEARTBEATS_MAX  # type: ignore[attr-defined]
+Worker._fields = (  # type: ignore[attr-defined]
     "hostname", "pid", "freq", "heartbeats", "clock", "active", "processed", "loadavg", "sw_ident", "sw_ver", "sw_sys",
 )  # fmt: skip
-Task._fields = tuple(vars(Task()))
-Task.hostname = property(lambda self: self.client if self.worker is None else self.worker.hostname)
+Task._fields = tuple(vars(Task()))  # type: ignore[attr-defined]
+Task.hostname = property(lambda self: self.client if self.worker is None else self.worker.hostname)  # type: ignore[attr-defined]
 _as_plain_dict = Task.as_dict
 Task.as_dict = lambda self: {**_as_plain_dict(self), "worker": self.worker}  # Celery gives the object, not its name
 
@@ -58,11 +58,11 @@ class State(state.State):
 
     def task_event(self, type_: str, fields: dict[str, Any]) -> Any:
         """Apply the event ``task-<type_>``, and return the task and whether it is new."""
-        return self.event({**fields, "type": f"task-{type_}"})[0]
+        return self.event({**fields, "type": f"task-{type_}"})[0]  # type: ignore[index]
 
     def worker_event(self, type_: str, fields: dict[str, Any]) -> Any:
         """Apply the event ``worker-<type_>``, and return the worker and whether it is new."""
-        return self.event({**fields, "type": f"worker-{type_}"})[0]
+        return self.event({**fields, "type": f"worker-{type_}"})[0]  # type: ignore[index]
 
     def _worker_event(self, kind: str, name: str, received_at: float, fields: Any) -> Any:
         (worker, _), _ = seen = super()._worker_event(kind, name, received_at, {**fields, "timestamp": received_at})

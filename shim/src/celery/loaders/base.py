@@ -104,11 +104,11 @@ class BaseLoader:
 
     def import_from_cwd(self, module: str, imp: Any = None, package: str | None = None) -> ModuleType:
         """Import a module with the working directory on the import path."""
-        return celery.utils.imports.import_from_cwd(module, imp or self.import_module, package)
+        return celery.utils.imports.import_from_cwd(module, imp or self.import_module, package)  # type: ignore[attr-defined]
 
     def find_module(self, module: str) -> ModuleType:
         """Import a module with `celery.utils.imports.find_module`."""
-        return celery.utils.imports.find_module(module)
+        return celery.utils.imports.find_module(module)  # type: ignore[attr-defined]
 
     def _smart_import(self, path: str, imp: Any = None) -> Any:
         """Return the module, or the object in a module, with this name."""

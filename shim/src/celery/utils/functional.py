@@ -64,7 +64,7 @@ def chunks(it: Iterator[T], n: int) -> Iterator[list[T]]:
 
 def lookahead(it: Iterable[T]) -> Iterator[tuple[T, T | None]]:
     """Iterate over each value paired with the next one, and the last paired with None."""
-    return pairwise(chain(it, [None]))
+    return pairwise(chain(it, [None]))  # type: ignore[list-item]
 
 
 def padlist(container: Iterable[T], size: int, default: T | None = None) -> list[T | None]:

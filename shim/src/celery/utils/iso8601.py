@@ -2,7 +2,7 @@
 
 from datetime import datetime
 
-from celeriac.wire.headers import parse_iso
+from celeriac.model.iso import parse_iso
 
 
 def parse_iso8601(datestring: str) -> datetime:

@@ -23,7 +23,7 @@ class LoggingProxy(RedirectedStream):
     def __init__(self, logger: logging.Logger, loglevel: int | str | None = None) -> None:
         self.logger = logger
         self.loglevel = mlevel(loglevel or logger.level or logging.ERROR)
-        super().__init__(logger, self.loglevel, sys.__stderr__)
+        super().__init__(logger, self.loglevel, sys.__stderr__)  # type: ignore[arg-type]
 
     def write(self, data: Any) -> int:
         """Log text, bytes or the text of any object at once, even if it does not end a line."""

@@ -140,5 +140,5 @@ def _wrap(cls: type[UnpickleableExceptionWrapper], exc: BaseException) -> BaseEx
     return cls(type(exc).__module__, type(exc).__name__, ensure_serializable(exc.args, pickle.dumps), safe_repr(exc))
 
 
-UnpickleableExceptionWrapper.from_exception = classmethod(_wrap)
-UnpickleableExceptionWrapper.restore = get_pickled_exception
+UnpickleableExceptionWrapper.from_exception = classmethod(_wrap)  # type: ignore[attr-defined]
+UnpickleableExceptionWrapper.restore = get_pickled_exception  # type: ignore[attr-defined]

@@ -15,7 +15,7 @@ from dateutil.tz import tzlocal
 
 from celeriac.core.retry import backoff_s
 from celeriac.core.schedule.interval import next_rounded
-from celeriac.wire.headers import parse_iso
+from celeriac.model.iso import parse_iso
 
 DAYNAMES = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 MONTHNAMES = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")

@@ -135,7 +135,7 @@ class _Revoked(MutableSet[str]):
         return sum(1 for _ in self)
 
     def __contains__(self, task_id: object) -> bool:
-        return task_id in iter(self)
+        return any(revoked_id == task_id for revoked_id in self)
 
     def add(self, value: str, now: float | None = None) -> None:
         self.update([value])

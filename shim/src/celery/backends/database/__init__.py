@@ -57,9 +57,12 @@ class DatabaseBackend(ResultStore):
             meta["date_done"] = to_utc(done_at).replace(tzinfo=None)
         return meta
 
+    def _adapter(self) -> Any:
+        return self.app._celeriac.result_consumer.backend()
+
     def ResultSession(self) -> orm.Session:  # noqa: N802 - Celery's public name
         """Return a new session on the result database, whose tables then exist."""
-        database = self.app._celeriac.result_consumer.backend().database
+        database = self._adapter().database
         engine = database.check_open()
         # The default schema of Celeriac's own tables does not hold the results.
         options = {} if database.schema == database.named_schema else {"schema_translate_map": None}
@@ -69,7 +72,7 @@ class DatabaseBackend(ResultStore):
     @functools.cached_property
     def task_cls(self) -> type[Any]:
         """The model of the table that `database_table_names` and `database_table_schemas` select."""
-        table = self.app._celeriac.result_consumer.backend().results.tasks.table
+        table = self._adapter().results.tasks.table
         if table.fullname == Task.__tablename__:
             return Task
         model = type("Task", (), {"to_dict": Row.to_dict})

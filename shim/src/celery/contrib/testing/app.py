@@ -20,7 +20,7 @@ class UnitLogging(Logging):
         """Keep the handlers that the test runner has installed."""
 
 
-class TestApp(_native.TestApp, Celery):
+class TestApp(_native.TestApp, Celery):  # type: ignore[no-redef]
     """An app for tests, with a private in-memory broker that also stores results, unless others are configured."""
 
     def __init__(self, *args: Any, **options: Any) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import MagicMock, Mock
 
 from celeriac import uuid
-from celeriac.app.base import Celeriac
+from celery.app.base import Celery
 
 __all__ = ["ContextMock", "TaskMessage", "TaskMessage1", "task_message_from_sig"]
 
@@ -49,7 +49,7 @@ def TaskMessage1(  # noqa: N802 - Celery's name
     return _message({}, {**call, "callbacks": callbacks, "errbacks": errbacks, **options})
 
 
-def task_message_from_sig(app: Celeriac, sig: Any, utc: bool = True, TaskMessage: Any = TaskMessage) -> Mock:  # noqa: N803
+def task_message_from_sig(app: Celery, sig: Any, utc: bool = True, TaskMessage: Any = TaskMessage) -> Mock:  # noqa: N803
     """Return the message of a signature, which is frozen first."""
     sig.freeze()
     options = dict(sig.options)
