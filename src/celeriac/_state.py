@@ -40,6 +40,11 @@ def get_current_app() -> Celeriac:
     return app
 
 
+def get_default_app() -> Celeriac | None:
+    """Return the app for contexts without a current one, without creating it."""
+    return _default_app
+
+
 def has_current_app() -> bool:
     """Return whether there is a current or default app, without creating one."""
     return (_context_app.get() or _default_app) is not None

@@ -1,6 +1,6 @@
 """Every name of Celeriac that the compatibility package refers to exists.
 
-The package is not type-checked, and some of its modules need other packages, so these tests read its source.
+mypy cannot follow what the package patches, and some of its modules need other packages, so these tests read its source.
 """
 
 from __future__ import annotations

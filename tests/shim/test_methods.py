@@ -86,6 +86,7 @@ def test_the_methods_of_the_app_tasks_signatures_results_and_control(report):
         pytest.param("{redis}", ["backend_redis"], id="redis"),
         pytest.param("jobs:OwnBackend+{redis}", ["backend_redis"], id="subclass"),
         pytest.param("db+sqlite:///results.db", ["backend_polled", "backend_sql"], id="sql"),
+        pytest.param("django-db", ["backend_polled", "backend_django"], id="django-db"),
     ],
 )
 def test_the_methods_of_the_backend(report, backend, tables):

@@ -3,13 +3,13 @@
 import os
 from typing import Any
 
-from celeriac import _state as native_state
 from celeriac._state import (
     current_app,
     current_task,
     get_current_app,
     get_current_task,
     get_current_worker_task,
+    get_default_app,
 )
 from celeriac._state import register_app as _register_app  # noqa: F401 - the name that programs use
 from celeriac._state import register_app_callback as connect_on_app_finalize
@@ -44,7 +44,7 @@ def app_or_default(app: Any = None) -> Any:
 def __getattr__(name: str) -> Any:
     """Return `default_app`: the app for threads without a current one, or None."""
     if name == "default_app":
-        return native_state._default_app  # noqa: SLF001
+        return get_default_app()
     raise AttributeError(name)
 
 

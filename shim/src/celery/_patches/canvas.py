@@ -88,7 +88,7 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
 class _Signature:
     TYPES: Any = ChainMap(
         Signature._by_kind, {cls.__name__: cls for cls in (chain, chord, chunks, group, xmap, xstarmap)}
-    )  # noqa: RUF012, SLF001
+    )
     task, subtask_type = _key("task", Signature.task), _key("subtask_type", Signature.subtask_type)
     id = _option("task_id", Signature.id)
     parent_id, root_id = _option("parent_id", Signature.parent_id), _option("root_id", Signature.root_id)

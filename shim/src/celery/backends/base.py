@@ -309,6 +309,10 @@ class BaseBackend(ResultStore, ABC):
         """Store a `GroupResult`."""
         return self._save_group(group_id, result)
 
+    def get_group_meta(self, group_id: str, cache: bool = True) -> Any:
+        """Return the record of a saved group."""
+        return self._restore_group(group_id)
+
     def restore_group(self, group_id: str, cache: bool = True) -> Any:
         """Return a stored `GroupResult`, or None."""
         return (self._restore_group(group_id) or {}).get("result")

@@ -2,6 +2,7 @@
 
 In a table, `[name ...]` selects objects of SUBJECTS. A row is `method ...: statements; expression`, and runs once for each
 object and method. `subject` is a new object, and `call` is its method, which the row has to call. `key` is an unused id.
+In place of the code, REFUSED stands for a method that the compatibility package lacks, and explains.
 """
 
 import inspect

@@ -6,6 +6,16 @@ from pathlib import Path
 
 from celery import Celery
 
+if os.environ["BACKEND"] == "django-db":
+    import django
+    from django.conf import settings
+    from django.core.management import call_command
+
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}
+    settings.configure(INSTALLED_APPS=["django_celery_results"], DATABASES={"default": database})
+    django.setup()
+    call_command("migrate", verbosity=0)
+
 app = Celery("jobs", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 
 
