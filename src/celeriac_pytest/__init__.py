@@ -1,4 +1,4 @@
-"""The ``celery`` pytest plugin: fixtures for applications that use Celeriac.
+"""The ``celeriac`` pytest plugin: fixtures for applications that use Celeriac.
 
 pytest loads every installed plugin at startup, also in projects that do not use it, and before coverage is measured.
 Importing any module of `celeriac` loads the whole client. This module is therefore outside that package and only

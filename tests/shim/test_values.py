@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac.core.options import CALL_OPTIONS
+from celeriac.model.options import CALL_OPTIONS
 from celeriac.settings.defaults import SETTINGS
 from shim.conftest import PROJECTS, PYTHON, Project
 from support.doctor import assert_marked_lines, doctor, write

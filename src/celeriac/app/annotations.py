@@ -8,8 +8,9 @@ from typing import Any
 
 from celeriac.app.task_options import would_hide_method
 from celeriac.client.protocols import TaskLike
-from celeriac.core.options import TASK_OPTIONS, advice_on_name, check_spelling
+from celeriac.core.options import advice_on_name, check_spelling
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.options import TASK_OPTIONS
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.settings.sources import resolve
 

@@ -68,7 +68,7 @@ from celeriac.model.call_options import CallOptions
 from celeriac.model.errors import AlwaysEagerIgnored, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import as_text
 from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.tolerance import convert_or_raise
+from celeriac.model.tolerance import convert_or_raise, refuse_or_warn
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.model.urls import mask_url
 from celeriac.result import AsyncResult as Result
@@ -484,7 +484,10 @@ class Celeriac(MissingAttributeHints):
         self._tasks.register(cast("BaseTask[Any, Any]", task))
         if schedule is not None:
             fields = schedule if isinstance(schedule, Mapping) else {"schedule": schedule}
-            self._celeriac.declare_periodic_task(task.name, {**fields, "task": task.name})
+            try:
+                self._celeriac.declare_periodic_task(task.name, {**fields, "task": task.name})
+            except ValueError as error:
+                refuse_or_warn(error, "schedule is only an attribute of the task")
         return task
 
     def gen_task_name(self, name: str, module: str) -> str:

@@ -7,7 +7,8 @@ from typing import Any, NamedTuple, Protocol
 
 from celeriac.app.annotations import ALL_TASKS
 from celeriac.client.protocols import AppInternalsLike, AppLike
-from celeriac.core.options import CALL_OPTIONS, advice_on_name, nearest
+from celeriac.core.options import advice_on_name, nearest
+from celeriac.model.options import CALL_OPTIONS
 from celeriac.runtime.dispatch import StartupSignal
 from celeriac.schedules import crontab
 from celeriac.settings import Settings

@@ -19,13 +19,13 @@ from celeriac.canvas.errbacks import takes_errors
 from celeriac.client.blobs import make_blobs
 from celeriac.client.calls import can_roll_back, make_follow_ups
 from celeriac.client.debounce import is_repeat_superseded
+from celeriac.client.declaration import explicit_option
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
     TaskOptions,
     check_task,
     error_classes,
-    explicit_option,
     make_task_policy,
     missing_attribute_message,
     resolve_options,
@@ -34,7 +34,6 @@ from celeriac.client.options import (
 from celeriac.client.overrides import with_declared_options
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.seeds import read_id_secret
-from celeriac.core.options import TASK_OPTIONS
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import backoff_s, retries_automatically
 from celeriac.core.unfit import as_unfit
@@ -55,6 +54,7 @@ from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.errors import Retry
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message, Record
+from celeriac.model.options import TASK_OPTIONS
 from celeriac.model.policy import Batching, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.run import JobResult
@@ -170,8 +170,8 @@ class TaskInternals:
         self._find_preload()
 
     def _find_kind(self) -> None:
-        batching = explicit_option(self.task, "batching")
-        self.batching = batching if isinstance(batching, Batching) else None
+        batching = inspect.getattr_static(self.task, "batching", None)
+        self.batching = batching if type(batching) is Batching else None
         self.is_durable = explicit_option(self.task, "durable") is True
         self.is_atomic = explicit_option(self.task, "atomic") is True
 
@@ -219,6 +219,10 @@ class TaskInternals:
             self._find_hooks()
 
     # Options
+
+    def option(self, name: str) -> Any:
+        """Return an option as the task declares it, or None."""
+        return explicit_option(self.task, name)
 
     def resolved(self) -> ResolvedOptions:
         """Return the task's effective options. Raises TypeError or ValueError for an invalid option."""

@@ -9,9 +9,10 @@ from typing import Any, Literal
 
 from celeriac.core.guesses import meanings_of
 from celeriac.core.limits import Limit
-from celeriac.core.options import TASK_OPTIONS, advice_on_name, check_spelling
+from celeriac.core.options import advice_on_name, check_spelling
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.message import Priority
+from celeriac.model.options import TASK_OPTIONS
 from celeriac.model.tolerance import warn_no_effect
 
 _Errors = type[BaseException] | Sequence[type[BaseException]]

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from celeriac.client.key_secret import has_key_secret, secret_reader
 from celeriac.core.durations import seconds_of
-from celeriac.core.limits import Limit, check_concurrency, key_arguments, rate_interval_s, rate_text, with_task_rate
+from celeriac.core.limits import Limit, key_arguments, rate_interval_s, rate_text, with_task_rate
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.policy import Debounce, KeyArgument, LaneRule, SharedLimit, TaskLimits, Uniqueness, key_label
 from celeriac.settings import Settings
@@ -37,10 +37,7 @@ def make_limits(
         ValueError: An option is invalid. The message names it.
     """
     scope = option("rate_scope")
-    if scope not in (None, "worker", "global"):
-        raise ValueError(f"rate_scope: {scope!r} is not a scope; use 'worker' or 'global'")
     concurrency = option("max_concurrency")
-    check_concurrency(concurrency)
     by = _parsed(option, "limit_by", partial(key_arguments, function))
     shared = _parsed(option, "limits", partial(_named_limits, task, function))
     if concurrency:
@@ -145,24 +142,17 @@ def make_uniqueness(option: Callable[[str], Any], function: Callable[..., Any]) 
     by = _parsed(option, "unique_by", partial(key_arguments, function))
     if option("unique_by") is None:
         return Uniqueness(for_s) if for_s else None
-    if option("unique_for") is None:
-        raise ValueError("unique_by needs unique_for, the number of seconds in which equal calls give one task")
     return Uniqueness(for_s, by) if for_s else None
 
 
 def make_debounce(option: Callable[[str], Any], function: Callable[..., Any]) -> Debounce | None:
     """Return which calls of a task are superseded, or None if it is not debounced. Arguments as for `make_limits`."""
     if option("debounce") is None:
-        for name in ("debounce_by", "debounce_max"):
-            if option(name) is not None:
-                raise ValueError(f"{name} needs debounce, the number of seconds for which a call waits for a later one")
         return None
     wait_s = _parsed(option, "debounce", seconds_of)
     max_s = _DEBOUNCE_MAX_FACTOR * wait_s
     if option("debounce_max") is not None:
         max_s = _parsed(option, "debounce_max", seconds_of)
-    if not wait_s:
-        raise ValueError("debounce: 0 is not a positive duration; use None to run every call")
     if max_s <= wait_s:
         raise ValueError(f"debounce_max: {max_s:g} s is not above debounce ({wait_s:g} s); raise it or leave it out")
     if option("unique_for"):

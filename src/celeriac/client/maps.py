@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from celeriac.client.options import explicit_option, resolve_options_by_name
+from celeriac.client.declaration import explicit_option
+from celeriac.client.options import resolve_options_by_name
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import ADDRESS, override_route
 from celeriac.model.canvas import Leaf, apply_partial

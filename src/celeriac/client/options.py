@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Literal
 
 from msgspec import structs
 
+from celeriac.client.declaration import check_added_options, explicit_option
 from celeriac.client.limits import (
     has_limit,
     make_debounce,
@@ -29,10 +30,10 @@ from celeriac.core.limits import Limit, check_same_definitions
 from celeriac.core.options import ADDRESS, checked_options, drop_conflicting, override_route
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
+from celeriac.model.options import CALL_DEFAULTS, OPTIONS
 from celeriac.model.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskLimits, TaskPolicy
 from celeriac.runtime.event_loop import running_loop
 from celeriac.runtime.patching import is_patched
-from celeriac.settings.pools import check_task_pool
 from celeriac.settings.serializers import app_serializer, hidden_by_settings
 
 HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
@@ -254,38 +255,7 @@ _NAMES_MAX = 1000
 MAP_TASKS = frozenset({"celery.map", "celery.starmap"})
 """Built-in tasks whose arguments contain the arguments of another task."""
 
-_TASK_CALL_OPTIONS = (
-    "queue",
-    "exchange",
-    "routing_key",
-    "priority",
-    "serializer",
-    "compression",
-    "expires",
-    "time_limit",
-    "soft_time_limit",
-    "delivery_mode",
-)
-"""Task attributes that are defaults for its calls. `ignore_result` is not one: the worker reads it from the task, and
-the message carries it only if the call sets it.
-"""
-
-FROM_SETTINGS: Mapping[str, str] = {
-    "serializer": "task_serializer",
-    "compression": "task_compression",
-    "rate_limit": "task_default_rate_limit",
-    "priority": "task_default_priority",
-    "track_started": "task_track_started",
-    "acks_late": "task_acks_late",
-    "acks_on_failure": "task_acks_on_failure",
-    "acks_on_timeout": "task_acks_on_timeout",
-    "acks_on_failure_or_timeout": "task_acks_on_failure_or_timeout",
-    "keep_failures": "task_keep_failures",
-    "reject_on_worker_lost": "task_reject_on_worker_lost",
-    "ignore_result": "task_ignore_result",
-    "store_eager_result": "task_store_eager_result",
-    "store_errors_even_if_ignored": "task_store_errors_even_if_ignored",
-}
+FROM_SETTINGS: Mapping[str, str] = {name: option.setting for name, option in OPTIONS.items() if option.setting}
 """Task attribute to the setting that supplies its value when the attribute is unset."""
 
 
@@ -306,9 +276,8 @@ _DURABLE_DEFAULTS: Mapping[str, Any] = {"acks_late": None, "keep_failures": True
 def check_task(task: TaskLike) -> None:
     """Validate the call options set as attributes of a task. Raises TypeError or ValueError naming the task."""
     try:
-        checked_options({name: explicit_option(task, name) for name in _TASK_CALL_OPTIONS})
-        if (pool := explicit_option(task, "pool")) is not None:
-            check_task_pool(pool)
+        checked_options({name: explicit_option(task, name) for name in CALL_DEFAULTS})
+        check_added_options(task)
         _check_limits(task)
         make_uniqueness(partial(explicit_option, task), task.run)
         make_lane_rule(partial(explicit_option, task), task.run)
@@ -329,8 +298,6 @@ def _check_limits(task: TaskLike) -> None:
     if "__wrapped__" not in attributes:  # only the decorator's options are known to be meant as options
         return
     for name, value in attributes.items():
-        if name == "limits" and value and not has_limit(value):
-            raise ValueError(f"limits={value!r} has no Limit; write limits=[Limit('name', rate='10/m')]")
         if name != "limits" and has_limit(value):
             raise ValueError(f"a Limit has no effect as {name}; pass it as limits=[...]")
 
@@ -350,8 +317,6 @@ def check_shared_limits(task: TaskLike, registered: Iterable[TaskLike]) -> None:
 
 def _check_durable(task: TaskLike) -> None:
     durable = explicit_option(task, "durable")
-    if durable is not None and not isinstance(durable, bool):
-        raise TypeError(f"durable={durable!r} is neither True nor False")
     if durable and explicit_option(task, "acks_late") is False:
         raise ValueError("durable=True cannot go with acks_late=False, which would lose a task that is interrupted")
     for name, why in _NOT_DURABLE.items():
@@ -361,8 +326,6 @@ def _check_durable(task: TaskLike) -> None:
 
 def _check_atomic(task: TaskLike) -> None:
     atomic = explicit_option(task, "atomic")
-    if atomic is not None and not isinstance(atomic, bool):
-        raise TypeError(f"atomic={atomic!r} is neither True nor False")
     if atomic and explicit_option(task, "acks_late") is False:
         raise ValueError("atomic=True cannot go with acks_late=False, which would lose a task that is interrupted")
     if atomic and (inspect.iscoroutinefunction(task.run) or task._celeriac.runs_on_loop):
@@ -385,14 +348,6 @@ def missing_attribute_message(task: TaskLike, name: str) -> str:
     if "app" in task.__dict__:
         return message
     return f"{message}: it is not bound to an app; use the task that app.register_task({type(task).__name__}()) returns"
-
-
-def explicit_option(task: TaskLike, name: str) -> Any:
-    """Return an option set on the task or its classes, or None, without falling back to the settings."""
-    try:
-        return object.__getattribute__(task, name)
-    except AttributeError:
-        return None
 
 
 def resolve_options(task: TaskLike, app: AppLike) -> ResolvedOptions:
@@ -455,7 +410,7 @@ def _is_overridden(owners: Iterable[object], method: str) -> bool:
 def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> SendDefaults:
     """Return the defaults for every call of the task `name`. `task` is None if it is not registered here."""
     conf = app.conf
-    own = {key: explicit_option(task, key) for key in _TASK_CALL_OPTIONS} if task is not None else {}
+    own = {key: explicit_option(task, key) for key in CALL_DEFAULTS} if task is not None else {}
     own = {key: value for key, value in own.items() if value is not None}
     own = checked_options(own)
     options: dict[str, Any] = {"serializer": conf["task_serializer"]}
@@ -512,7 +467,7 @@ def publish_retries_for_call(options: Mapping[str, Any], resolved: PublishRetrie
     return resolved if policy is None else publish_retries(policy, resolved.timeout_s)
 
 
-def _policy_option(task: TaskLike, app: AppLike, name: str, setting: str) -> Any:
+def _policy_option(task: TaskLike, app: AppLike, name: str) -> Any:
     """Return an option of a task or, if it has none, the default of its kind of task or the setting."""
     value = explicit_option(task, name)
     if value is not None:
@@ -521,21 +476,20 @@ def _policy_option(task: TaskLike, app: AppLike, name: str, setting: str) -> Any
         return _DURABLE_DEFAULTS[name]
     if task._celeriac.is_atomic and name == "acks_late":
         return None  # the setting could lose the task
-    return app.conf[setting]
+    return app.conf[FROM_SETTINGS[name]]
 
 
 def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     """Return the worker's policy for a task, from its options and the settings."""
     conf = app.conf
+    check_added_options(task)  # one may have been assigned since the task was bound
     choose = partial(_policy_option, task, app)
-    both = explicit_option(task, "acks_on_failure_or_timeout")
-    if both is None:
-        both = conf["task_acks_on_failure_or_timeout"]
-    failure = choose("acks_on_failure", "task_acks_on_failure")
-    timeout = choose("acks_on_timeout", "task_acks_on_timeout")
+    both = choose("acks_on_failure_or_timeout")
+    failure = choose("acks_on_failure")
+    timeout = choose("acks_on_timeout")
     expires = explicit_option(task, "expires")
     lane = make_lane_rule(partial(explicit_option, task), task.run, conf)
-    acks_late = choose("acks_late", "task_acks_late")
+    acks_late = choose("acks_late")
     if lane is not None and lane.is_ordered and not acks_late:
         acks_late = None  # the setting would let the next call start during the run
     batch = task._celeriac.batching
@@ -547,11 +501,11 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         acks_late=acks_late,
         acks_on_failure=both if failure is None else failure,
         acks_on_timeout=both if timeout is None else timeout,
-        keep_failures=bool(choose("keep_failures", "task_keep_failures")),
-        reject_on_worker_lost=choose("reject_on_worker_lost", "task_reject_on_worker_lost"),
-        ignore_result=bool(choose("ignore_result", "task_ignore_result")),
-        track_started=choose("track_started", "task_track_started"),
-        store_errors_even_if_ignored=bool(choose("store_errors_even_if_ignored", "task_store_errors_even_if_ignored")),
+        keep_failures=bool(choose("keep_failures")),
+        reject_on_worker_lost=choose("reject_on_worker_lost"),
+        ignore_result=bool(choose("ignore_result")),
+        track_started=choose("track_started"),
+        store_errors_even_if_ignored=bool(choose("store_errors_even_if_ignored")),
         expires_s=float(expires) if isinstance(expires, (int, float)) else None,
         pool=explicit_option(task, "pool") or _default_pool(task) if batch is None else BATCH_POOL + task.name,
         batch=batch,

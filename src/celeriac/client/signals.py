@@ -20,6 +20,7 @@ from celeriac.model.call import Call
 from celeriac.model.context import peek_run
 from celeriac.model.entities import Queue
 from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.options import header_values
 from celeriac.model.shield import shielded
 from celeriac.runtime.dispatch import Signal
 from celeriac.runtime.off_loop import call_with_queries, refuses_queries
@@ -139,21 +140,12 @@ def _with_headers(call: Call, given: Mapping[str, Any], headers: Mapping[str, An
     return replace(
         call,
         headers=custom,
-        shadow=fields.shadow,
         eta=parse_header_datetime(fields.eta, "eta"),
         expires=parse_header_datetime(fields.expires, "expires"),
-        group=fields.group,
-        group_index=fields.group_index,
-        retries=fields.retries or 0,
         time_limit_s=time_limit_s,
         soft_time_limit_s=soft_time_limit_s,
-        root_id=fields.root_id,
-        parent_id=fields.parent_id,
-        argsrepr=fields.argsrepr or "",
-        kwargsrepr=fields.kwargsrepr or "",
         origin=fields.origin or "",
-        ignore_result=fields.ignore_result,
-        replaced_task_nesting=fields.replaced_task_nesting or 0,
         stamped_headers=fields.stamped_headers,
         stamps=fields.stamps or {},
+        **header_values(fields),
     )

@@ -1,4 +1,4 @@
-"""The known call and task options, validation of their values, and detection of misspelled names."""
+"""The merging of call options, the validation of their values, and the detection of misspelled names."""
 
 from __future__ import annotations
 
@@ -14,157 +14,12 @@ from celeriac.model.errors import BrokerMisconfigured, NoEffectWarning, UnknownO
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import PRIORITY_MAX
+from celeriac.model.options import ADDED_OPTIONS, CALL_OPTIONS, OPTIONS, TASK_OPTIONS
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.tolerance import convert_or_raise, refuse_or_warn, warn_no_effect
 from celeriac.model.unfit import UNFIT_PROPERTY
 
-CALL_OPTIONS: frozenset[str] = frozenset(
-    {
-        "task_id",
-        "countdown",
-        "eta",
-        "expires",
-        "priority",
-        "queue",
-        "exchange",
-        "routing_key",
-        "exchange_type",
-        "delivery_mode",
-        "mandatory",
-        "immediate",
-        "serializer",
-        "compression",
-        "headers",
-        "retry",
-        "retry_policy",
-        "transaction",
-        "ignore_result",
-        "time_limit",
-        "soft_time_limit",
-        "link",
-        "link_error",
-        "shadow",
-        "argsrepr",
-        "kwargsrepr",
-        "reply_to",
-        "root_id",
-        "parent_id",
-        "group_id",
-        "group_index",
-        "chord",
-        "chain",
-        "add_to_parent",
-        "producer",
-        "publisher",
-        "connection",
-        "router",
-        "route_name",
-        "timeout",
-        "confirm_publish",
-        "confirm_timeout",
-        "correlation_id",
-        "replaced_task_nesting",
-        "stamped_headers",
-        "user_id",
-        "message_id",
-        "expiration",
-        "declare",
-        "fair_key",
-        "order_key",
-    }
-)
-"""The options of `apply_async`. Any other name becomes a message property."""
-
 _CALL_PARAMETERS = CALL_OPTIONS | {"args", "kwargs"}
-
-TASK_OPTIONS: frozenset[str] = frozenset(
-    {
-        "abstract",
-        "acks_late",
-        "acks_on_failure",
-        "acks_on_failure_or_timeout",
-        "acks_on_timeout",
-        "keep_failures",
-        "app",
-        "atomic",
-        "autoretry_for",
-        "backend",
-        "base",
-        "bind",
-        "compression",
-        "debounce",
-        "debounce_by",
-        "debounce_max",
-        "default_retry_delay",
-        "delivery_mode",
-        "dont_autoretry_for",
-        "durable",
-        "exchange",
-        "expires",
-        "fair_by",
-        "filter",
-        "ignore_result",
-        "immediate",
-        "lazy",
-        "limit_by",
-        "limits",
-        "mandatory",
-        "max_concurrency",
-        "max_retries",
-        "name",
-        "ordered_by",
-        "pool",
-        "preload",
-        "priority",
-        "pydantic",
-        "pydantic_context",
-        "pydantic_dump_kwargs",
-        "pydantic_strict",
-        "queue",
-        "rate_limit",
-        "rate_scope",
-        "reject_on_worker_lost",
-        "resultrepr_maxsize",
-        "retry_backoff",
-        "retry_backoff_max",
-        "retry_jitter",
-        "retry_kwargs",
-        "routing_key",
-        "schedule",
-        "send_error_emails",
-        "send_events",
-        "serializer",
-        "shared",
-        "soft_time_limit",
-        "stats_by",
-        "store_eager_result",
-        "store_errors_even_if_ignored",
-        "throws",
-        "time_limit",
-        "track_started",
-        "trail",
-        "typing",
-        "unique_by",
-        "unique_for",
-    }
-)
-"""The options of the task decorator. Any other name becomes an attribute of the task."""
-
-_NEW_OPTIONS = frozenset(
-    {
-        "debounce",
-        "debounce_by",
-        "debounce_max",
-        "limit_by",
-        "max_concurrency",
-        "rate_scope",
-        "schedule",
-        "stats_by",
-        "unique_by",
-        "unique_for",
-    }
-)
-"""Task options that Celery lacks. Only one edit counts as a typo of them, because add-ons use names like `unique_on`."""
 
 _COMMON_WORDS = frozenset({"limit", "scheduler"})
 """Names that resemble an option, but are more likely an attribute of the user's own."""
@@ -181,12 +36,7 @@ _OF_TASKS_ONLY = frozenset(name for name in TASK_OPTIONS - CALL_OPTIONS if "_" i
 """Task options that get a warning in a call. Single words, such as `name`, are likely names for a property."""
 
 CALL_OPTIONS_WITHOUT_EFFECT: Mapping[str, str] = {
-    "timeout": "to limit the run, use time_limit; broker_connection_timeout limits the wait for the broker",
-    "confirm_timeout": "on RabbitMQ, set confirm_timeout in broker_transport_options",
-    "expiration": "use expires, which also revokes the result",
-    "immediate": "a message waits in its queue until a worker is free; to limit the wait, use expires",
-    "declare": "the queue of a call is always declared; list further queues in task_queues",
-    "router": "add the router to task_routes",
+    name: option.advice for name, option in OPTIONS.items() if option.advice
 }
 """Call options of Celery that are accepted with a warning, and what to do instead."""
 
@@ -200,7 +50,7 @@ _CLEARABLE = frozenset({"expires"})
 ADDRESS = frozenset({"queue", "exchange", "routing_key"})
 """The options that determine a call's destination."""
 
-LINK_OPTIONS = frozenset({"link", "link_error", "chain", "chord"})
+LINK_OPTIONS = frozenset(name for name, option in OPTIONS.items() if option.kind == "signatures")
 """The options whose values are other calls."""
 
 UNSET_DELIVERY: Mapping[str, None] = dict.fromkeys(
@@ -208,7 +58,7 @@ UNSET_DELIVERY: Mapping[str, None] = dict.fromkeys(
 )
 """The options that routers and overrides can read even if a call does not give them, as in Celery."""
 
-_PROPERTIES = frozenset({"delivery_mode", "mandatory", "immediate", "user_id", "message_id", "correlation_id"})
+_PROPERTIES = frozenset(name for name, option in OPTIONS.items() if option.is_property)
 """Call options that are sent as message properties, for brokers that support them."""
 
 
@@ -413,7 +263,9 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
     best_distance = 3
     letters = set(name)
     for candidate in known:
-        allowed = 1 if candidate in _NEW_OPTIONS else _edits_allowed(min(len(name), len(candidate)))
+        allowed = _edits_allowed(min(len(name), len(candidate)))
+        if candidate in ADDED_OPTIONS:  # add-ons use similar names, such as `unique_on`
+            allowed = min(allowed, 1)
         # An edit changes the set of characters by at most two, which rules out most candidates cheaply.
         if not allowed or abs(len(name) - len(candidate)) > allowed or len(letters ^ set(candidate)) > 2 * allowed:
             continue
@@ -587,40 +439,26 @@ def _warn_of_no_effect(name: str, value: Any) -> None:
         warn_no_effect(f"call option {name!r} has no effect: {CALL_OPTIONS_WITHOUT_EFFECT[name]}")
 
 
-CHECKS: Mapping[str, Callable[[str, Any], None]] = {
-    **dict.fromkeys(CALL_OPTIONS_WITHOUT_EFFECT, _warn_of_no_effect),
+_CHECK_OF_KIND: Mapping[str, Callable[[str, Any], None]] = {
+    "count": _check_count,
     "countdown": _check_countdown,
-    "eta": _check_eta,
-    "expires": _check_expires,
+    "delivery_mode": _check_delivery_mode,
+    "exchange": _check_exchange,
+    "expiry": _check_expires,
+    "flag": _check_flag,
+    "key": _check_key,
+    "mapping": _check_mapping,
+    "moment": _check_eta,
+    "names": _check_stamped,
     "priority": check_priority,
     "queue": _check_queue,
-    "exchange": _check_exchange,
-    "exchange_type": _check_text,
-    "delivery_mode": _check_delivery_mode,
-    "confirm_publish": _check_flag,
-    "task_id": _check_text,
     "serializer": _check_serializer,
-    "compression": _check_text,
-    "shadow": _check_text,
-    "argsrepr": _check_text,
-    "kwargsrepr": _check_text,
-    "reply_to": _check_text,
-    "root_id": _check_text,
-    "parent_id": _check_text,
-    "group_id": _check_text,
-    "group_index": _check_count,
-    "retries": _check_count,
-    "replaced_task_nesting": _check_count,
-    "fair_key": _check_key,
-    "order_key": _check_key,
-    "headers": _check_mapping,
-    "retry_policy": _check_mapping,
+    "signatures": _check_links,
+    "text": _check_text,
     "time_limit": _check_limit,
-    "soft_time_limit": _check_limit,
-    "link": _check_links,
-    "link_error": _check_links,
-    "chain": _check_links,
-    "chord": _check_links,
-    "stamped_headers": _check_stamped,
+}
+CHECKS: Mapping[str, Callable[[str, Any], None]] = {
+    **dict.fromkeys(CALL_OPTIONS_WITHOUT_EFFECT, _warn_of_no_effect),
+    **{name: _CHECK_OF_KIND[OPTIONS[name].kind] for name in _KNOWN if OPTIONS[name].kind},
 }
 """For each option, the function that raises TypeError or ValueError for an invalid value other than None."""

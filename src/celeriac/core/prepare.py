@@ -14,7 +14,6 @@ from msgspec import Struct, structs
 
 from celeriac.core.options import (
     ADDRESS,
-    CALL_OPTIONS,
     CHECKS,
     LINK_OPTIONS,
     TRANSIENT,
@@ -34,21 +33,12 @@ from celeriac.model.errors import CeleriacWarning
 from celeriac.model.introspection import passes_arguments_on, signature_of
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import Routing, strip_broker_headers
+from celeriac.model.options import CALL_OPTIONS, HEADER_OPTIONS, OPTIONS
 from celeriac.model.run import Runnable
 
 _NONE: Mapping[str, Any] = {}
 _TIMING = frozenset({"countdown", "eta", "expires"})
-_FIELD_OF: Mapping[str, str] = {
-    "task_id": "id",
-    "group_id": "group",
-    "time_limit": "time_limit_s",
-    "soft_time_limit": "soft_time_limit_s",
-    "link": "callbacks",
-    "link_error": "errbacks",
-    **{name: name for name in ("group_index", "root_id", "parent_id", "reply_to", "chain", "chord", "headers")},
-    **{name: name for name in ("serializer", "compression", "shadow", "argsrepr", "kwargsrepr", "ignore_result")},
-    **{name: name for name in ("retries", "replaced_task_nesting", "confirm_publish")},
-}
+_FIELD_OF: Mapping[str, str] = {name: option.field for name, option in OPTIONS.items() if option.field}
 """The options that depend on no other option, and the field of `Call` that each one sets."""
 _CONVERTED: Mapping[str, Callable[[Any], Any]] = {
     **dict.fromkeys(("time_limit", "soft_time_limit"), lambda seconds: seconds or None),
@@ -276,6 +266,7 @@ def prepare_retry(
     `prepare`.
     """
     kept = {
+        **{option.name: getattr(fields, option.field) for option in HEADER_OPTIONS},
         "task_id": fields.id,
         "priority": fields.priority,
         "queue": fields.queue,
@@ -285,15 +276,9 @@ def prepare_retry(
         "time_limit": fields.time_limit_s,
         "soft_time_limit": fields.soft_time_limit_s,
         "root_id": fields.root_id or fields.id,
-        "parent_id": fields.parent_id,
-        "group_id": fields.group,
-        "group_index": fields.group_index,
-        "shadow": fields.shadow,
         # Keep the caller's reprs for unchanged arguments, because they may mask secrets.
         "argsrepr": (fields.argsrepr or None) if args is fields.args else None,
         "kwargsrepr": (fields.kwargsrepr or None) if kwargs is fields.kwargs else None,
-        "ignore_result": fields.ignore_result,
-        "replaced_task_nesting": fields.replaced_task_nesting,
         "headers": strip_broker_headers(fields.headers),
         **carried_properties(fields.properties),
     }

@@ -20,6 +20,7 @@ from celeriac.model.call import Call, RequestFields, RequestLabels, Signature
 from celeriac.model.durable import DurableControl
 from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
+from celeriac.model.options import HEADER_OPTIONS
 from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Clock, TaskTransaction
 from celeriac.model.run import Outcome, Runnable
@@ -166,6 +167,7 @@ _PROTOCOL_METHODS = frozenset({"__deepcopy__", "__getstate__", "__setstate__", "
 """The methods that copying and serializing look up on an instance. A header cannot stand for one of them."""
 
 _WITHOUT_MESSAGE: Mapping[str, Any] = {
+    **{option.field: None for option in HEADER_OPTIONS},
     "id": None,
     "task": None,
     "args": None,
@@ -190,20 +192,13 @@ _WITHOUT_MESSAGE: Mapping[str, Any] = {
     "chord": None,
     "utc": True,
     "headers": None,
-    "root_id": None,
-    "parent_id": None,
-    "group": None,
-    "group_index": None,
     "properties": None,
     "loglevel": None,
     "logfile": None,
     "replaced_task_nesting": 0,
     "stamped_headers": None,
     "stamps": None,
-    "shadow": None,
     "ignore_result": False,
-    "argsrepr": None,
-    "kwargsrepr": None,
     "lang": None,
     "children": None,
     "fields": None,

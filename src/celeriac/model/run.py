@@ -241,6 +241,10 @@ class RunnableInternals(ChordCounter, Protocol):
         """The resolved options that the node needs."""
         ...
 
+    def option(self, name: str) -> Any:
+        """Return an option as the task declares it, or None."""
+        ...
+
     def usual_queue(self) -> str | None:
         """Return the queue of a call without arguments and options, or None if the routes cannot tell."""
         ...

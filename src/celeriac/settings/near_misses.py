@@ -11,7 +11,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
 
 from celeriac.core.guesses import meanings_of
-from celeriac.core.options import TASK_OPTIONS, nearest
+from celeriac.core.options import nearest
+from celeriac.model.options import TASK_OPTIONS
 from celeriac.settings.defaults import ENVIRONMENT, OLD_NAMES, SETTINGS
 
 _CELERY_GROUPS = ("task_", "worker_", "beat_", "broker_", "result_")

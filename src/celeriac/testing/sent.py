@@ -15,6 +15,7 @@ from celeriac.model.call import RequestFields
 from celeriac.model.errors import EncodeError
 from celeriac.model.introspection import signature_of
 from celeriac.model.message import Message
+from celeriac.model.options import HEADER_OPTIONS
 from celeriac.wire.headers import aware
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.encryption import ENCRYPTED
@@ -124,14 +125,9 @@ class SentMessage:
 _OF_MESSAGE = frozenset({"queue", "priority", "exchange", "routing_key", "reply_to", "content_type"})
 _OF_FIELDS = {
     "task_id": "id",
-    "retries": "retries",
     "time_limit": "time_limit_s",
     "soft_time_limit": "soft_time_limit_s",
-    "root_id": "root_id",
-    "parent_id": "parent_id",
-    "group_id": "group",
-    "shadow": "shadow",
-    "ignore_result": "ignore_result",
+    **{option.name: option.field for option in HEADER_OPTIONS},
     "compression": "compression",
 }
 

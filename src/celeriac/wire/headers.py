@@ -8,7 +8,7 @@ header.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timezone
 from itertools import repeat
 from typing import Annotated, Any, Union
@@ -72,28 +72,11 @@ def check_readable(message: Message) -> None:
 
 def parse_headers_lenient(headers: Mapping[str, Any]) -> HeaderFields:
     """Leniently convert headers from any client. Raise `DecodeError` naming an invalid header."""
-    return HeaderFields(
-        lang=_text(headers, "lang"),
-        task=_name(headers, "task"),
-        id=_name(headers, "id"),
-        shadow=_text(headers, "shadow"),
-        eta=_text(headers, "eta"),
-        expires=_text(headers, "expires"),
-        group=_text(headers, "group"),
-        group_index=_integer(headers, "group_index"),
-        retries=_count(headers, "retries"),
-        timelimit=_limits(headers.get("timelimit")),
-        root_id=_text(headers, "root_id"),
-        parent_id=_text(headers, "parent_id"),
-        argsrepr=_shown_text(headers, "argsrepr"),
-        kwargsrepr=_shown_text(headers, "kwargsrepr"),
-        origin=_text(headers, "origin"),
-        ignore_result=_boolean(headers, "ignore_result"),
-        replaced_task_nesting=_integer(headers, "replaced_task_nesting"),
-        stamped_headers=_stamp_names(headers.get("stamped_headers")),
-        stamps=_stamps(headers.get("stamps")),
-        compression=_text(headers, "compression"),
-    )
+    values = {}
+    for name in HeaderFields.__struct_fields__:
+        read: _Reader = _READERS.get(name, _text)
+        values[name] = read(headers, name)
+    return HeaderFields(**values)
 
 
 def _name(headers: Mapping[str, Any], name: str) -> str | None:
@@ -149,7 +132,8 @@ def _boolean(headers: Mapping[str, Any], name: str) -> bool | None:
     raise DecodeError(f"header {name!r} holds {type(value).__name__}, not true or false")
 
 
-def _limits(value: Any) -> tuple[Seconds, Seconds] | None:
+def _limits(headers: Mapping[str, Any], name: str) -> tuple[Seconds, Seconds] | None:
+    value = headers.get(name)
     if value is None:
         return None
     if isinstance(value, (list, tuple)) and len(value) == len(("hard", "soft")):
@@ -169,7 +153,8 @@ def _limit(value: Any) -> Seconds:
     return value if isinstance(value, (int, float)) else seconds
 
 
-def _stamp_names(value: Any) -> Sequence[str] | None:
+def _stamp_names(headers: Mapping[str, Any], name: str) -> Sequence[str] | None:
+    value = headers.get(name)
     if value is None:
         return None
     if isinstance(value, (list, tuple)) and all(isinstance(name, str) for name in value):
@@ -177,10 +162,28 @@ def _stamp_names(value: Any) -> Sequence[str] | None:
     raise DecodeError("header 'stamped_headers' is not a list of names")
 
 
-def _stamps(value: Any) -> Mapping[str, Any] | None:
+def _stamps(headers: Mapping[str, Any], name: str) -> Mapping[str, Any] | None:
+    value = headers.get(name)
     if value is None or isinstance(value, dict):
         return value
     raise DecodeError("header 'stamps' is not a mapping")
+
+
+_Reader = Callable[[Mapping[str, Any], str], Any]
+_READERS: Mapping[str, _Reader] = {
+    "task": _name,
+    "id": _name,
+    "group_index": _integer,
+    "retries": _count,
+    "timelimit": _limits,
+    "argsrepr": _shown_text,
+    "kwargsrepr": _shown_text,
+    "ignore_result": _boolean,
+    "replaced_task_nesting": _integer,
+    "stamped_headers": _stamp_names,
+    "stamps": _stamps,
+}
+"""The lenient reader of each standard header that `_text` does not read."""
 
 
 def check_links(links: Mapping[str, Any]) -> None:

@@ -10,6 +10,7 @@ from celeriac.model.canvas import as_signatures
 from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
 from celeriac.model.iso import parse_iso
 from celeriac.model.message import OWN_NAME_START, Head, Message
+from celeriac.model.options import header_values
 from celeriac.model.ports import Serializer
 from celeriac.wire.headers import (
     NOT_CUSTOM_HEADERS,
@@ -158,15 +159,8 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
         content_type=message.content_type,
         content_encoding=message.content_encoding,
         compression=fields.compression or None,
-        retries=fields.retries or 0,
         time_limit_s=time_limit_s,
         soft_time_limit_s=soft_time_limit_s,
-        root_id=fields.root_id,
-        parent_id=fields.parent_id,
-        group=fields.group,
-        group_index=fields.group_index,
-        shadow=fields.shadow,
-        ignore_result=fields.ignore_result,
         headers={name: value for name, value in headers.items() if name not in NOT_CUSTOM_HEADERS},
         reply_to=message.reply_to,
         callbacks=body.get("callbacks"),
@@ -176,6 +170,7 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
         protocol=1,
         lane=message.lane,
         routing=message.routing,
+        **header_values(fields),
     )
 
 

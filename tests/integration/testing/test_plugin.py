@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -161,7 +160,7 @@ import sys
 def test_nothing():
     assert not [name for name in sys.modules if name.partition(".")[0] in ("celeriac", "msgspec")]
 """)
-    assert "1 passed" in run_pytest(tmp_path, plugin="celeriac_pytest")
+    assert "1 passed" in run_pytest(tmp_path, plugin="celeriac_pytest.entry_point")
 
 
 def test_pytest_does_not_rewrite_the_package(tmp_path: Path):
@@ -182,12 +181,20 @@ def test_loaders():
     assert "1 passed" in run_pytest(tmp_path, plugin="as_installed")
 
 
-def test_the_plugin_is_declared_under_the_name_that_celerys_users_know():
-    declared = re.search(
-        r'^\[project\.entry-points\.pytest11\]\ncelery = "(\w+)"$',
-        (ROOT / "pyproject.toml").read_text(encoding="utf-8"),
-        re.MULTILINE,
-    )
-    assert declared
-    plugin = pytest.importorskip(declared[1])
-    assert plugin.celery_sandbox
+def test_the_entry_point_provides_the_fixtures_and_a_later_plugin_overrides_them(tmp_path: Path):
+    (tmp_path / "conftest.py").write_text("pytest_plugins = ['own_fixtures']")
+    (tmp_path / "own_fixtures.py").write_text("""
+import pytest
+
+@pytest.fixture(scope="session")
+def celery_config():
+    return {"task_default_queue": "mine"}
+""")
+    (tmp_path / "test_app.py").write_text("""
+import pytest
+
+@pytest.mark.celery(result_extended=True)
+def test_app(celery_app, celery_sandbox):
+    assert celery_app.conf.task_default_queue == "mine"
+""")
+    assert "1 passed" in run_pytest(tmp_path, plugin="celeriac")

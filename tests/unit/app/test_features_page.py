@@ -10,7 +10,7 @@ import pytest
 
 import celeriac
 from celeriac import AsyncResult, Celeriac, GroupResult, exceptions
-from celeriac.core.options import CALL_OPTIONS, TASK_OPTIONS
+from celeriac.model.options import CALL_OPTIONS, TASK_OPTIONS
 from celeriac.settings import Settings
 from celeriac.settings.defaults import SETTINGS
 from celeriac.web import webhooks

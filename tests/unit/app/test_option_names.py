@@ -8,9 +8,10 @@ import pytest
 
 from celeriac import Celeriac, Task
 from celeriac.app.task_options import task_options_signature
-from celeriac.core.options import CALL_OPTIONS, CALL_OPTIONS_WITHOUT_EFFECT, TASK_OPTIONS
+from celeriac.core.options import CALL_OPTIONS_WITHOUT_EFFECT
 from celeriac.exceptions import NoEffectWarning
 from celeriac.model.call_options import CallOptions
+from celeriac.model.options import CALL_OPTIONS, TASK_OPTIONS
 from support.inventory import warnings_of
 
 

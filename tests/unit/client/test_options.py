@@ -6,10 +6,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.core.options import CALL_OPTIONS, TASK_OPTIONS, nearest
+from celeriac.core.options import nearest
 from celeriac.core.prepare import ArgumentCheck, SendDefaults, prepare
 from celeriac.core.route import Router
 from celeriac.exceptions import CeleriacWarning, QueueNotFound, UnknownOption
+from celeriac.model.options import CALL_OPTIONS, TASK_OPTIONS
 from celeriac.settings.defaults import SETTINGS
 
 ROUTER = Router(None, None, "celery")

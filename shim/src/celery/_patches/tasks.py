@@ -13,11 +13,12 @@ from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.app.retry import raise_original
 from celeriac.app.task_internals import TaskInternals
-from celeriac.client.options import FROM_SETTINGS, missing_attribute_message
+from celeriac.client.options import FROM_SETTINGS, TaskOptions, missing_attribute_message
 from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context, queue_of_request
 from celeriac.model.introspection import passes_arguments_on
 from celeriac.model.message import strip_broker_headers
+from celeriac.model.options import ADDED_OPTIONS, CALL_DEFAULTS
 from celery._attributes import derived, extends
 from celery._state import RequestStack
 from celery._values import convert_task_options
@@ -26,10 +27,7 @@ _SAME_NAME = (
     "root_id", "parent_id", "group_index", "shadow", "chord", "chain", "expires", "reply_to", "retries",
     "replaced_task_nesting", "origin",
 )  # fmt: skip
-_CALL_OPTIONS = (
-    "queue", "routing_key", "exchange", "priority", "expires", "serializer", "delivery_mode", "compression",
-    "time_limit", "soft_time_limit", "immediate", "mandatory",
-)  # fmt: skip
+_CALL_OPTIONS = (*CALL_DEFAULTS, "immediate", "mandatory")
 _bind = Task.bind
 _on_replace = Task.on_replace
 _read_options = TaskInternals.read_options
@@ -167,3 +165,7 @@ class _Task:
 
 for _option, _setting in FROM_SETTINGS.items():
     setattr(Task, _option, _Setting(_setting))
+
+# The default of an option that Celery lacks would hide a mixin's attribute, and mislead ``hasattr(self, "pool")``.
+for _option in {*ADDED_OPTIONS, "batching"}.intersection(vars(TaskOptions)):
+    delattr(TaskOptions, _option)

@@ -229,7 +229,7 @@ class DurableRun:
             await ON_LOOP.sleep(_STEPS_POLL_S)
 
     def _begin_body(self) -> None:
-        self.transactions = TransactionCheck(cast("Any", self.task.app))
+        self.transactions = TransactionCheck(cast("Any", self.task.app)._celeriac.integration)
         if self.task._celeriac.custom_call is None:
             self.branches.begin_body()
 

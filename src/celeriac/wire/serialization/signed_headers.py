@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.errors import DecodeError, EncodeError, SignatureError
+from celeriac.model.options import HEADER_OPTIONS
 from celeriac.wire.headers import STANDARD_HEADERS, aware
 from celeriac.wire.serialization.json import decode, encode_text
 
@@ -25,18 +26,12 @@ _SIGNED_FIELDS = (
     "task",
     "eta",
     "expires",
-    "retries",
     "time_limit_s",
     "soft_time_limit_s",
-    "parent_id",
-    "group",
-    "group_index",
-    "shadow",
-    "ignore_result",
-    "replaced_task_nesting",
     "stamped_headers",
     "stamps",
     "reply_to",
+    *(option.field for option in HEADER_OPTIONS if option.is_signed),
 )
 """The signed fields, common to `Call` and `RequestFields`. Log texts are excluded, and so is routing, because operators
 move messages.

@@ -117,7 +117,7 @@ class FailureMailer(NodeObserver):
 
     def _report(self, head: Head, error: str, traceback: str) -> None:
         task = self._tasks[head.task] if head.task in self._tasks else None  # noqa: SIM401 - a registry raises its own error
-        if not getattr(task, "send_error_emails", True):
+        if task is not None and task._celeriac.option("send_error_emails") is False:
             return
         # Unregistered names share one limit, because there can be any number of them.
         name = "" if task is None else head.task

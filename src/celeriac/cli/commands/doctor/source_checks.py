@@ -14,7 +14,8 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from celeriac.core.options import CALL_OPTIONS, TASK_OPTIONS, advice_on_call_option, nearest
+from celeriac.core.options import advice_on_call_option, nearest
+from celeriac.model.options import CALL_OPTIONS, TASK_OPTIONS
 from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 
 Level = Literal["error", "warning", "note"]
