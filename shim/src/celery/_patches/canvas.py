@@ -17,6 +17,7 @@ from celeriac.model.canvas import Chain, Leaf, as_signatures
 from celery._attributes import extends
 
 _apply = Signature.apply
+_BUILT_IN_TYPES: dict[str, Any] = {cls.__name__: cls for cls in (chain, chord, chunks, group, xmap, xstarmap)}
 
 
 def maybe_signature(d: Any, app: Celeriac | None = None, clone: bool = False) -> Any:
@@ -86,9 +87,7 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
 
 @extends(Signature)
 class _Signature:
-    TYPES: Any = ChainMap(
-        Signature._by_kind, {cls.__name__: cls for cls in (chain, chord, chunks, group, xmap, xstarmap)}
-    )
+    TYPES = ChainMap(Signature._by_kind, _BUILT_IN_TYPES)  # noqa: RUF012, SLF001
     task, subtask_type = _key("task", Signature.task), _key("subtask_type", Signature.subtask_type)
     id = _option("task_id", Signature.id)
     parent_id, root_id = _option("parent_id", Signature.parent_id), _option("root_id", Signature.root_id)
