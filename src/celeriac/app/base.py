@@ -469,6 +469,8 @@ class Celeriac(MissingAttributeHints):
         for option, value in options.items():
             if not would_hide_method(type(instance), option, value):
                 setattr(instance, option, value)
+        if options:
+            vars(instance)["__task_options__"] = {**getattr(instance, "__task_options__", {}), **options}
         if "preload" in options:
             vars(instance)["_has_preload_option"] = True
         if not getattr(instance, "name", None):

@@ -14,6 +14,7 @@ from celeriac.client.limits import has_limit
 from celeriac.client.protocols import TaskLike
 from celeriac.core.durations import seconds_of
 from celeriac.core.limits import check_concurrency, key_arguments
+from celeriac.model.introspection import is_plain_data
 from celeriac.model.options import ADDED_OPTIONS, OPTIONS
 from celeriac.model.tolerance import get_converter, refuse_or_warn
 from celeriac.settings.pools import check_task_pool
@@ -31,7 +32,7 @@ def explicit_option(task: TaskLike, name: str) -> Any:
         except AttributeError:
             return None
     value = inspect.getattr_static(task, name, None)
-    if value is None or not _is_plain_data(value) or _error_of(task, name, value):
+    if value is None or not is_plain_data(value) or _error_of(task, name, value):
         return None
     return value
 
@@ -52,14 +53,7 @@ def check_added_options(task: TaskLike) -> None:
 
 def _passed_value(task: TaskLike, name: str) -> Any:
     value = vars(type(task)).get("__task_options__", {}).get(name)
-    return value if name not in vars(task) and _is_plain_data(value) else None
-
-
-def _is_plain_data(value: object) -> bool:
-    """Return False for a method, a property and a lazy proxy, which even `isinstance` would evaluate."""
-    cls = type(value)
-    is_proxy = any("__class__" in vars(base) for base in cls.__mro__[:-1])
-    return not is_proxy and not hasattr(cls, "__get__")
+    return value if name not in vars(task) and is_plain_data(value) else None
 
 
 def _error_of(task: TaskLike, name: str, value: Any) -> Exception | None:

@@ -169,7 +169,7 @@ def require_lanes(facts: BrokerFacts, task: str, *, is_ordered: bool) -> None:
 
 def check_spelling(name: str, known: frozenset[str], what: str) -> None:
     """Raise `UnknownOption` if `name` is close enough to one in `known` to be a typo, and is not a guess at one."""
-    if name not in known and not advice_on_name(name, known) and (meant := _nearest_of(name, known)) is not None:
+    if name not in known and not advice_on_name(name, known) and (meant := nearest_option(name, known)) is not None:
         refuse_or_warn(UnknownOption(f"unknown {what} {name!r}: did you mean {meant!r}?"), "it has no effect")
 
 
@@ -277,7 +277,8 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
 
 
 @lru_cache(maxsize=1024)  # programs repeat the same names; bounded because names can be arbitrary
-def _nearest_of(name: str, known: frozenset[str]) -> str | None:
+def nearest_option(name: str, known: frozenset[str]) -> str | None:
+    """Like `nearest`, but return None for a word that is more likely the application's own."""
     return None if name in _COMMON_WORDS else nearest(name, known)
 
 

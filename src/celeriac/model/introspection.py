@@ -42,6 +42,13 @@ def passes_arguments_on(function: Callable[..., Any]) -> bool:
     return _is_variadic(function) and hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
 
 
+def is_plain_data(value: object) -> bool:
+    """Return False for a method, a property and a lazy proxy, which even `isinstance` would evaluate."""
+    cls = type(value)
+    is_proxy = any("__class__" in vars(base) for base in cls.__mro__[:-1])
+    return not is_proxy and not hasattr(cls, "__get__")
+
+
 def _is_variadic(function: Callable[..., Any]) -> bool:
     code = getattr(function, "__code__", None)
     return code is None or bool(code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS))

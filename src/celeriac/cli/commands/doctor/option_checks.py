@@ -10,6 +10,7 @@ from typing import Any
 from celeriac.app.base import Celeriac
 from celeriac.app.task_options import find_ineffective_task_options
 from celeriac.cli.commands.doctor.app_checks import place_of_task
+from celeriac.cli.commands.doctor.attribute_checks import check_attributes
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 from celeriac.model.errors import CeleriacError
 from celeriac.model.tolerance import get_converter
@@ -32,6 +33,7 @@ def check_options(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> It
         options = vars(cls).get("__task_options__", {})
         for name, advice in find_ineffective_task_options(cls.__base__, task.run, options):
             yield Finding("warning", "habit", f"task {task.name}: {name} has no effect: {advice}", place_of_task(task))
+    yield from check_attributes(tasks)
 
 
 def check_values(app: Celeriac, tasks: Mapping[str, Any], source: Source) -> Iterator[Finding]:

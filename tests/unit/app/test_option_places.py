@@ -1,0 +1,150 @@
+"""An option works wherever a task can declare it. One that can have no effect there is refused or reported."""
+
+from __future__ import annotations
+
+import warnings
+
+import pytest
+
+from celeriac import Celeriac, Limit, Task
+from celeriac.app.review import review_app
+from celeriac.cli.commands.doctor.attribute_checks import check_attributes
+from celeriac.model.options import OPTIONS, TASK_OPTIONS
+
+PLACES = ("decorator", "register_task", "base_class", "task_class", "annotation", "assignment")
+
+VALUES = {
+    "acks_late": False,
+    "acks_on_failure": False,
+    "acks_on_failure_or_timeout": False,
+    "acks_on_timeout": False,
+    "atomic": True,
+    "autoretry_for": (KeyError,),
+    "compression": "zlib",
+    "debounce": 5,
+    "debounce_by": "tenant",
+    "debounce_max": 7,
+    "delivery_mode": 1,
+    "dont_autoretry_for": (KeyError,),
+    "durable": True,
+    "exchange": "celery",
+    "expires": 5,
+    "fair_by": "tenant",
+    "ignore_result": True,
+    "keep_failures": False,
+    "limit_by": "tenant",
+    "limits": [Limit("provider", rate="1/s")],
+    "max_concurrency": 2,
+    "ordered_by": "tenant",
+    "pool": "threads",
+    "priority": 3,
+    "queue": "other",
+    "rate_limit": "1/s",
+    "rate_scope": "global",
+    "reject_on_worker_lost": False,
+    "routing_key": "celery",
+    "send_events": False,
+    "serializer": "pickle",
+    "soft_time_limit": 5,
+    "stats_by": "tenant",
+    "store_errors_even_if_ignored": True,
+    "time_limit": 5,
+    "track_started": True,
+    "trail": False,
+    "typing": False,
+    "unique_by": "tenant",
+    "unique_for": 60,
+}
+"""The options from which the engine derives something ahead of a call, with a value other than the default."""
+
+NOT_DERIVED = {
+    "read from the task when used": """backend default_retry_delay max_retries resultrepr_maxsize retry_backoff
+        retry_backoff_max retry_jitter retry_kwargs send_error_emails store_eager_result throws""",
+    "tested below": "pydantic pydantic_context pydantic_dump_kwargs pydantic_strict",
+    "keywords": "abstract app base bind filter lazy name preload schedule shared",
+    "without an effect on a task": "immediate mandatory",
+}
+
+
+def body(self, tenant=None):
+    pass
+
+
+def declare(place, options, function=body):
+    def at(where):
+        return options if place == where else {}
+
+    app = Celeriac("places", broker="memory://", set_as_current=False, task_annotations={"job": at("annotation")})
+    if place in {"task_class", "register_task"}:
+        cls = type("Job", (Task,), {"name": "job", "run": function, **at("task_class")})
+        return app.register_task(cls, **at("register_task"))
+    task = app.task(name="job", bind=True, base=type("Base", (Task,), at("base_class")), **at("decorator"))(function)
+    for name, value in at("assignment").items():
+        setattr(task, name, value)
+    return task
+
+
+def derived_from(task):
+    internals = task._celeriac
+    resolved = internals.resolved()
+    policy = repr(resolved.policy).partition("read_secret")[0], resolved.policy.stats_by
+    errors = internals.retried_errors, internals._dont_autoretry_for
+    return policy, errors, resolved.send.options, resolved.trail, internals.checks_arguments
+
+
+def test_every_task_option_has_a_row():
+    assert {*VALUES, *" ".join(NOT_DERIVED.values()).split()} == TASK_OPTIONS
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_an_option_has_the_same_effect_in_every_place(name):
+    needed = OPTIONS[name].needs
+    others = {needed: VALUES[needed]} if needed else {}
+    effects = {place: derived_from(declare(place, {name: VALUES[name], **others})) for place in PLACES}
+    assert effects["decorator"] != derived_from(declare("decorator", others))
+    assert effects == dict.fromkeys(PLACES, effects["decorator"])
+
+
+def reports_of(place, options, function=body):
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        try:
+            task = declare(place, options, function)
+            task._celeriac.resolved()
+        except (TypeError, ValueError) as error:
+            return [str(error)]
+        reports = [*check_attributes(task.app.tasks), *review_app(task.app, task.app.tasks)]
+    return [*map(str, reports), *(str(warning.message) for warning in caught)]
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"countdown": 60},
+        {"retry_policy": {"max_retries": 1}},
+        {"retry_backoff": True},
+        {"retry_kwargs": {"max_retries": 9}},
+        {"unique_by": "tenant"},
+        {"debounce_max": 5},
+        {"pydantic_strict": True},
+        {"time_limt": 5},
+        {"pool": "thread"},
+    ],
+    ids=str,
+)
+def test_an_option_without_effect_is_named(place, options):
+    (name,) = options
+    assert name in str(reports_of(place, options))
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_schedule_applies_or_is_named(place):
+    is_scheduled = "job" in declare(place, {"schedule": 60}).app._celeriac.load_schedule()
+    assert is_scheduled == (place in {"decorator", "register_task"})
+    assert is_scheduled != bool(reports_of(place, {"schedule": 60}))
+
+
+@pytest.mark.parametrize("place", ["base_class", "task_class", "assignment"])
+def test_an_attribute_that_the_task_reads_is_its_own(place):
+    assert reports_of(place, {"timeout": 5, "colour": "red"}, lambda self: self.timeout) == []
