@@ -96,7 +96,7 @@ OPTIONAL = {
     ("brotli", "celeriac.wire.serialization.compression"),
     ("cryptography", "celeriac.wire.serialization.signing"),
     ("cryptography", "celeriac.wire.serialization.encryption"),
-    ("pydantic", "celeriac.wire.converters"),
+    ("pydantic", "celeriac.wire.codec.libraries"),
     ("pydantic_core", "celeriac.wire.serialization.models"),
     ("annotationlib", "celeriac.model.introspection"),  # in the standard library from Python 3.14 on
     ("arango", "celeriac.adapters.arangodb"),

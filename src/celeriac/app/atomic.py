@@ -36,6 +36,7 @@ from celeriac.model.ports import Broker, TaskTransaction, Transactions
 from celeriac.model.shield import shield
 from celeriac.runtime.alchemy import has_unflushed_changes
 from celeriac.settings.adapters import make_broker
+from celeriac.wire.arguments import restore_result
 from celeriac.wire.exceptions import format_exception, shown_error
 
 _STORE_ERRORS = (OperationalError, ImproperlyConfigured)
@@ -71,7 +72,7 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
                 with _inside(run, transaction):
                     value = body()
                 _end_interrupts(run)
-                transaction.record(control.encode(value, run.check_result))
+                transaction.record(control.encode(value, run.dump_result))
             phase = "commit"
             transaction.commit()
             sends.is_committed = True
@@ -84,7 +85,7 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
         if phase == "body" or (completion := _committed_despite(app, run, control, error)) is None:
             _requeue_if_passing(run, control, transaction, error)
             raise
-    return control.replay(completion)
+    return restore_result(run, control.replay(completion))
 
 
 def find_completion(app: AppLike, call: AtomicCall) -> Record | None:
@@ -244,7 +245,7 @@ def _perform_unrecorded(app: AppLike, run: Run, body: Callable[[], Any]) -> Any:
 def _perform_simulated(app: AppLike, run: Run, control: AtomicControl, body: Callable[[], Any]) -> Any:
     """Run the body in a sandbox, whose memory holds the completion records."""
     if (completion := find_completion(app, control.call)) is not None:
-        return control.replay(completion)
-    value, completion = _perform_unrecorded(app, run, lambda: (made := body(), control.encode(made, run.check_result)))
+        return restore_result(run, control.replay(completion))
+    value, completion = _perform_unrecorded(app, run, lambda: (made := body(), control.encode(made, run.dump_result)))
     app.state_store.open("atomic tasks").set(_key_of(control.call), msgspec.msgpack.encode(completion), None)
     return value

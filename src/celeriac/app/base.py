@@ -185,6 +185,8 @@ class Celeriac(MissingAttributeHints):
     integration: Integration | None = None
     """The web framework in whose context tasks run. The modules of `celeriac.contrib` set it."""
 
+    _converts_only_models: bool = False
+    """Whether other annotations of tasks have no effect, as on Celery."""
     is_eager_like_celery: bool = False
     """Whether eager calls log their outcome, raise `Retry` if errors propagate, and raise an earlier step's error."""
 

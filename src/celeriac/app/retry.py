@@ -66,7 +66,8 @@ def collect_retry(
             now=task.app.times.wall(),
         )
         if (models := task.models()) is not None:
-            models.check(call.args, call.kwargs, call.serializer)
+            dumped_args, dumped_kwargs = models.dump_arguments(call.args, call.kwargs, call.serializer)
+            call = replace(call, args=dumped_args, kwargs=dumped_kwargs)
         if (hidden := ALL_HIDDEN if hides_all(fields) else task.policy.hidden) is not None:
             call = with_hidden(hidden, call)
         if has_publish_receivers() and not request.is_eager:

@@ -970,9 +970,14 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         self._check_arguments = ArgumentCheck(function, self.name, skip_first=function is not body)
         self._models = None
         self._read_models = None
-        if not getattr(self, "pydantic", False) and may_name_models(function):
+        if may_name_models(function):
             self._read_models = lambda: TaskModels(
-                function, self.name, function is not body, lambda: self.policy.hidden
+                function,
+                self.name,
+                function is not body,
+                lambda: self.policy.hidden,
+                only_models=app._converts_only_models,  # noqa: SLF001 - its own app
+                has_pydantic_option=bool(getattr(self, "pydantic", False)),
             )
             self._body = self._first_body(self._body)
         self._read_options()

@@ -28,7 +28,7 @@ from celeriac.beat.store import (
 )
 from celeriac.beat.ticks import tick_options
 from celeriac.client.protocols import TaskLike
-from celeriac.model.errors import CeleriacError, CeleriacWarning, ImproperlyConfigured
+from celeriac.model.errors import CeleriacError, CeleriacWarning, EncodeError, ImproperlyConfigured
 from celeriac.model.ids import new_id
 from celeriac.result import AsyncResult
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, coming_runs, fields_of_call, make_entry
@@ -119,7 +119,7 @@ class Schedules:
         declared = self._declared().get(name)
         given = {"schedule": schedule, **_with_call(task, fields)}
         self._check(name, given)
-        encoded = encode_fields(name, given)
+        encoded = self._encode(name, given, given)
         if replace and declared is None and name not in self._store.entries.read([name]):
             self._skip_if_expired(self._entry(name, None, StoredEntry(encoded, is_override=False, since=0.0)))
 
@@ -157,7 +157,7 @@ class Schedules:
             own = {key: value for key, value in own.items() if value is not None}
             if fields != {"enabled": False}:  # an invalid entry can still be paused
                 self._check(name, {**declared, **own} if is_override and declared else own, warns="task" in fields)
-            return self._row(old, encode_fields(name, own), is_override)
+            return self._row(old, self._encode(name, own, {**(declared or {}), **own}), is_override)
 
         if declared is not None:
             record_origin(self._store, self._declared(), name)
@@ -297,6 +297,22 @@ class Schedules:
         if warns and entry.task not in self._app.tasks:
             message = f"periodic task {name!r}: the task {entry.task} is not registered here; it is sent by name"
             warnings.warn(message, CeleriacWarning, stacklevel=3)
+
+    def _encode(self, name: str, fields: Mapping[str, Any], entry: Mapping[str, Any]) -> bytes:
+        """Encode the stored `fields` of an `entry`, with the arguments in the form that its task's annotations give them."""
+        task = self._app.tasks.get(str(entry.get("task")))
+        resolved = None if task is None else task.resolved()
+        if resolved is None or resolved.models is None:
+            return encode_fields(name, fields)
+        serializer = resolved.serializer.name
+        try:
+            args, kwargs = resolved.models.dump_arguments(
+                fields.get("args") or (), fields.get("kwargs") or {}, serializer
+            )
+        except EncodeError as error:
+            raise InvalidEntry(f"periodic task {name!r}: {error}") from None
+        dumped = {"args": args, "kwargs": kwargs}
+        return encode_fields(name, {key: dumped.get(key) or value for key, value in fields.items()})
 
     def _row(self, old: StoredEntry | None, fields: bytes, is_override: bool) -> StoredEntry:
         row = StoredEntry(fields, is_override, 0.0 if old is None else old.since)

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.canvas.sending import check_node_options, split_start_actions
-from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.embedded_calls import dump_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.workflow.build import concatenate, ends_in_group, flat_members
@@ -31,8 +32,10 @@ from celeriac.model.chords import ChordHeader
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
 from celeriac.model.message import Message
+from celeriac.wire.codec.codec import Codec
+from celeriac.wire.codec.forms import Transmit
 from celeriac.wire.serialization.serializers import by_content_type
-from celeriac.wire.step_values import converters_of
+from celeriac.wire.step_values import codecs_of
 
 
 class Children(Struct, frozen=True):
@@ -55,7 +58,7 @@ def members_of(node: Node) -> tuple[Node, ...]:
 def check_call(app: AppLike, node: Node) -> None:
     """Raise the errors of `apply_async` for a workflow that cannot be sent."""
     check_node_options(node, app)
-    check_workflow(app, node)
+    dump_workflow(app, node)
 
 
 def needs_chord(member: Node) -> bool:
@@ -71,7 +74,7 @@ def add_member(
     Raises the errors of `apply_async`.
     """
     app = task.app
-    node = _with_notification(with_durable_ids(app, node, caller), fields, caller)
+    node = _with_notification(with_durable_ids(app, dump_workflow(app, node), caller), fields, caller)
     if has_encrypted_task(app, (node,)):
         node = as_encrypted(node)
     ids = _ids_of_call(caller, f"CALL {caller.member} {caller.attempt}")
@@ -127,14 +130,23 @@ def _task_ids(node: Node) -> Iterator[str]:
 
 def result_as_annotated(app: AppLike, node: Node, value: Any) -> Any:
     """Give the result of a workflow the return types of its last tasks. Raises ValueError if it does not fit."""
+    return _converted(app, node, value, Codec.load)
+
+
+def dump_result(app: AppLike, node: Node, value: Any, transmit: Transmit) -> Any:
+    """Return the data from which `result_as_annotated` rebuilds a result. Raises EncodeError."""
+    return _converted(app, node, value, partial(Codec.dump_if_fitting, transmit=transmit))
+
+
+def _converted(app: AppLike, node: Node, value: Any, convert: Callable[[Codec, Any], Any]) -> Any:
     if isinstance(node, Leaf):
         task = app.tasks.get(node.task)
-        convert = None if task is None else converters_of(getattr(task, "run", None)).value
-        return value if convert is None else convert(value)
+        codec = None if task is None else codecs_of(getattr(task, "run", None)).value
+        return value if codec is None else convert(codec, value)
     if isinstance(node, Chord):
-        return result_as_annotated(app, node.header if is_empty(node.body) else node.body, value)
+        return _converted(app, node.header if is_empty(node.body) else node.body, value, convert)
     if isinstance(node, Chain) and node.steps:
-        return result_as_annotated(app, node.steps[-1], value)
+        return _converted(app, node.steps[-1], value, convert)
     if isinstance(node, Group) and isinstance(value, list) and len(value) == len(members_of(node)):
-        return [result_as_annotated(app, *pair) for pair in zip(members_of(node), value, strict=True)]
+        return [_converted(app, member, item, convert) for member, item in zip(members_of(node), value, strict=True)]
     return value

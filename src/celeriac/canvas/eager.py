@@ -32,10 +32,12 @@ from celeriac.model.context import LINKS, Run, RunEnvironment, amend_fields, con
 from celeriac.model.errors import EncodeError, Replaced, Retry
 from celeriac.model.hidden import hides_all
 from celeriac.model.message import Message
+from celeriac.model.ports import Serializer
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import Outcome, ResultPolicy
 from celeriac.result import EagerResult
 from celeriac.settings.serializers import accepted_content, app_serializer, key_ring_names, result_serializer
+from celeriac.wire.arguments import restore_result
 from celeriac.wire.local import LocalMessage, local_message
 from celeriac.wire.protocol2 import decode_request, encode_call
 from celeriac.wire.records import RecordHead, ResultMeta, decode_record, encode_failure, encode_success
@@ -253,7 +255,7 @@ class _EagerSession:
             self.counter.register_chords(outcome.raised.headers)
             return outcome.raised.messages
         _store(task, resolved, fields, outcome)
-        self.metas[fields.id] = _meta(task, fields, run, outcome)
+        self.metas[fields.id] = _meta(task, fields, run, outcome, self.serializer)
         if outcome.state == states.FAILURE and self.error is None:
             self.error = outcome.error
             if self.app.is_eager_like_celery and (fields.chain or fields.chord):
@@ -314,14 +316,16 @@ class _EagerSession:
     def _round_trip(self, run: Run, outcome: Outcome) -> Outcome:
         """Round-trip the return value through the result serializer. A value that cannot be encoded fails the task."""
         if outcome.state != states.SUCCESS or not self.serializes:
+            run.dump_result = None
             return outcome
         value = tuple_if_handle(outcome.value)
         try:
-            if run.check_result is not None:
-                run.check_result(value, self.serializer)
-            return structs.replace(outcome, value=self.serializer.loads(self.serializer.dumps(value)))
+            if run.dump_result is not None:
+                value = run.dump_result(value, self.serializer)
+            value = self.serializer.loads(self.serializer.dumps(value))
         except EncodeError as error:
             return raised_outcome(error, outcome.runtime_s)
+        return structs.replace(outcome, value=value if run.dump_result is None else restore_result(run, value))
 
 
 def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, outcome: Outcome) -> None:
@@ -343,11 +347,12 @@ def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, out
         task.app.result_consumer.backend().write([encode_failure(head, outcome.error, outcome.traceback, time.time())])
 
 
-def _meta(task: TaskLike, fields: RequestFields, run: Run, outcome: Outcome) -> ResultMeta:
+def _meta(task: TaskLike, fields: RequestFields, run: Run, outcome: Outcome, serializer: Serializer) -> ResultMeta:
     return ResultMeta(
         task_id=fields.id,
         status=outcome.state,
         result=outcome.error if outcome.error is not None else outcome.value,
+        marked_result=None if run.dump_result is None else run.dump_result(outcome.value, serializer),
         traceback=outcome.traceback,
         children=[tuple_if_handle(child) for child in run.context.children],
         date_done=datetime.now(timezone.utc).isoformat(),

@@ -9,7 +9,7 @@ from typing import Any
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import split_start_actions
 from celeriac.canvas.signature import Signature
-from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.embedded_calls import dump_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.protocols import TaskLike
 from celeriac.client.seeds import read_id_secret
@@ -38,7 +38,7 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     fields = request.fields
     if request.called_directly or fields is None:
         return Signature.of(node, task.app).apply(throw=True).get()
-    check_workflow(task.app, node)
+    node = dump_workflow(task.app, node)
     if has_encrypted_task(task.app, (node,)):
         node = as_encrypted(node)
     ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from celeriac.canvas.results import build_result
 from celeriac.client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import make_message
-from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.embedded_calls import dump_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.other_brokers import BROKER_CHOICES, broker_choice, check_chord
@@ -119,7 +119,7 @@ def _send_flat_chain(
         if not isinstance(step, Leaf) or step.links or step.errlinks:
             return None
         task = tasks.get(step.task)
-        if task is None or task.models() is not None:
+        if task is None or ((models := task.models()) is not None and models.has_parameters):
             return None
         if step.options:
             check_node_options(step, app)
@@ -287,7 +287,7 @@ def validate_and_freeze(node: Node, app: AppLike, options: Mapping[str, Any], id
     try:
         linked = with_links(node, options) if options else node
         has_chords = check_node_options(linked, app)
-        check_workflow(app, linked)
+        linked = dump_workflow(app, linked)
         if has_encrypted_task(app, (linked,)):
             linked = as_encrypted(linked)
         return freeze(linked, ids, options.get("task_id"), app.result_consumer.address()), has_chords

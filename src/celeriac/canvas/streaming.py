@@ -21,7 +21,7 @@ from celeriac.canvas.sending import (
     without,
 )
 from celeriac.client.blocking import blocking_detector, warn_if_send_blocks
-from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.embedded_calls import dump_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.producer import Batch, current_batch
 from celeriac.client.protocols import AppLike
@@ -161,10 +161,11 @@ def stream_chord(
         options = {**options, "serializer": "encrypted"}
 
     def checked() -> Iterator[Node]:
-        for part in source:
+        for given in source:
+            part = given
             if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
                 check_node_options(part, app)
-                check_workflow(app, part)
+                part = dump_workflow(app, part)
             if not is_encrypted and has_encrypted_task(app, (part,)):  # earlier members may have been sent
                 raise EncodeError("a streamed chord has an encrypted member; give its body serializer='encrypted', too")
             yield as_encrypted(part) if is_encrypted else part

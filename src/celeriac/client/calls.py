@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.client.debounce import send_last
-from celeriac.client.embedded_calls import with_models
+from celeriac.client.embedded_calls import passed_argument, with_models
 from celeriac.client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac.client.hidden import with_hidden
 from celeriac.client.lanes import with_lane
@@ -29,6 +29,7 @@ from celeriac.core.options import override_route
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import Context, get_current_run, get_worker_run, peek_run
+from celeriac.model.dumped import PassedResult
 from celeriac.model.durable import SENT_PROPERTY
 from celeriac.model.errors import BrokerRejected, EncodeError
 from celeriac.model.facts import BrokerFacts
@@ -122,7 +123,7 @@ def _calling_request() -> Context | None:
 def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tuple[Call, Serializer]:
     """Choose the serializer of a call, convert its models, and mask the arguments that must not be shown."""
     is_map = call.task in MAP_TASKS
-    if resolved.models is not None or call.callbacks or is_map:
+    if resolved.models is not None or call.callbacks or call.errbacks or is_map:
         call = with_models(app, resolved, call)
     embeds_calls = call.callbacks or call.errbacks or call.chain or is_map
     if embeds_calls and embeds_encrypted(app, call):
@@ -258,6 +259,8 @@ def make_follow_ups(
     resolved = resolve_options_by_name(app, name) if task is None else task.resolved()
     if run is not None and is_encrypted_run(run):
         options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
+    if args and type(args[0]) is PassedResult:
+        args = (passed_argument(args[0], resolved, options), *args[1:])
     is_own = resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
     is_eager = run is not None and run.context.is_eager
     if not (is_own or is_eager or resolved.names_shadow) and resolved.models is None:

@@ -1,91 +1,172 @@
-"""Validation of the models in a call and in the calls embedded in its message: later steps, callbacks, map items.
+"""Dumping of the arguments of a call, and of the calls embedded in its message: later steps, callbacks, map items.
 
-A worker receives them as plain data and cannot know their original types, so the producer has to check them.
+A worker receives them as plain data and cannot know their original types, so the first sender has to dump them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.client.maps import calls_of_map
 from celeriac.client.options import MAP_TASKS, resolve_options_by_name
 from celeriac.client.protocols import AppLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.model.call import Call
-from celeriac.model.canvas import NODES, Group, Leaf, Node, parts_of
+from celeriac.model.canvas import NODES, Chord, Group, Leaf, Node, parts_of
+from celeriac.model.dumped import PassedResult
+from celeriac.model.durable import NOTIFY_TASK
 from celeriac.model.errors import EncodeError
 from celeriac.wire.arguments import TaskModels
 from celeriac.wire.serialization.models import holds_model
 from celeriac.wire.serialization.serializers import is_pickle, serializer_named
+from celeriac.wire.serialization.unset import without_marks
+
+_ERROR_ARGUMENTS = 3
+"""The request, the exception and the traceback, which precede the arguments of an error callback that takes them."""
+_ARRAYS = (list, tuple)
 
 
-def check_workflow(app: AppLike, workflow: Node) -> None:
-    """Raise EncodeError if a model among the arguments of a later step would not arrive equal."""
-    for leaf, models in _steps_with_models(app, (workflow,), False):
-        first = workflow
-        while parts := parts_of(first):
-            first = parts[0]
-        carrier = _serializer_of(app, first) if isinstance(first, Leaf) else app.conf["task_serializer"]
-        _check_leaf(app, leaf, models, carrier)
+def dump_workflow(app: AppLike, workflow: Node) -> Node:
+    """Return a workflow with the arguments of its later steps dumped. Raises EncodeError if one would not arrive equal."""
+    if not _has_codecs(app, (workflow,)):
+        return workflow
+    first = workflow
+    while parts := parts_of(first):
+        first = parts[0]
+    carrier = _serializer_of(app, first) if isinstance(first, Leaf) else app.conf["task_serializer"]
+    return _Embedded(app, carrier).dump(workflow, follows=False)
 
 
 def with_models(app: AppLike, resolved: ResolvedOptions, call: Call) -> Call:
-    """Check the models in a call and return the call in the form that is sent. Raises like `TaskModels.plain`."""
-    _check_embedded(app, call)
+    """Return a call in the form that is sent. Raises like `TaskModels.plain`."""
+    if call.callbacks or call.errbacks:
+        call = _with_dumped_links(app, call)
+    if call.task in MAP_TASKS:
+        return replace(call, kwargs=_dump_map(app, call.task, call.kwargs, call.serializer))
     if resolved.models is None:
         return call
-    if resolved.by_name:
-        resolved.models.check(call.args, call.kwargs, call.serializer)
-        return call
-    args, kwargs = resolved.models.plain(call.args, call.kwargs, call.serializer)
+    dump = resolved.models.dump_arguments if resolved.by_name else resolved.models.plain
+    args, kwargs = dump(call.args, call.kwargs, call.serializer)
     return replace(call, args=args, kwargs=kwargs)
 
 
-def _check_embedded(app: AppLike, call: Call) -> None:
-    """Check the callbacks of a call, and its items if it is a map."""
-    links = (getattr(link, "node", link) for link in call.callbacks or ())
-    for step, step_models in _steps_with_models(app, [link for link in links if isinstance(link, NODES)], True):
-        _check_leaf(app, step, step_models, call.serializer)
-    if call.task in MAP_TASKS and holds_model(call.kwargs.get("it")):
-        for item in calls_of_map(call.task, call.kwargs):
-            if (models := resolve_options_by_name(app, item.task).models) is not None:
-                models.check(item.args, item.kwargs, call.serializer)
+def passed_argument(result: PassedResult, resolved: ResolvedOptions, options: Mapping[str, Any]) -> Any:
+    """Return the form in which a step with these options gets the result before it. Raises EncodeError."""
+    serializer = serializer_named(options.get("serializer") or resolved.serializer.name)
+    builds_models = resolved.models is not None and resolved.models.takes_models_first
+    if is_pickle(serializer) or (builds_models and holds_model(result.value)):
+        return result.value  # the step's own codec checks the classes
+    data = result.dump(result.value, serializer)
+    return data if builds_models or resolved.send.task == NOTIFY_TASK else without_marks(data)
 
 
-def _steps_with_models(app: AppLike, nodes: Sequence[Node], follows: bool) -> list[tuple[Leaf, TaskModels]]:
-    """Return the later steps that have models among their arguments, each with the models of its task.
-
-    `follows` says whether `nodes` themselves are sent later, with a result prepended to their arguments.
-    """
-    found: list[tuple[Leaf, TaskModels]] = []
-    tasks = app.tasks
-    pending = [(nodes, follows, False)]
-    for parts, first_follows, is_sequence in pending:
-        follows = first_follows
-        for node in parts:
-            if not isinstance(node, Leaf):
-                pending.append((parts_of(node), follows, not isinstance(node, Group)))
-            else:
-                task = tasks.get(node.task) if follows else None
-                models = None if task is None else task.models()
-                if models is not None and holds_model((node.args, dict(node.kwargs))):
-                    found.append((node, models))
-                if node.links:
-                    pending.append((node.links, True, False))
-            follows = follows or is_sequence
-    return found
+def _models_of(app: AppLike, name: str) -> TaskModels | None:
+    task = app.tasks.get(name)
+    models = None if task is None else task.models()
+    return models if models is not None and models.has_parameters else None
 
 
-def _check_leaf(app: AppLike, leaf: Leaf, models: TaskModels, carrier: str) -> None:
-    own = _serializer_of(app, leaf)
-    if is_pickle(serializer_named(own)) and not is_pickle(serializer_named(carrier)):
-        raise EncodeError(
-            f"{leaf.task} uses pickle, but its arguments are first embedded in a {carrier} message, which turns models "
-            "into mappings; give the first task serializer='pickle', too"
-        )
-    models.check(leaf.args if leaf.immutable else (None, *leaf.args), leaf.kwargs, own)
+def _has_codecs(app: AppLike, nodes: Sequence[Any]) -> bool:
+    """Return whether a task in these workflows may have arguments to dump."""
+    names = set()
+    pending = [*nodes]
+    for node in pending:
+        if isinstance(node, Leaf):
+            names.add(node.task)
+            pending += node.links + node.errlinks
+        elif isinstance(node, NODES):
+            pending += parts_of(node)
+    return any(name in MAP_TASKS or _models_of(app, name) for name in names)
+
+
+def _with_dumped_links(app: AppLike, call: Call) -> Call:
+    """A link that is a plain mapping comes from a message, so it has been dumped."""
+    callbacks = [getattr(link, "node", link) for link in call.callbacks or ()]
+    errbacks = [getattr(link, "node", link) for link in call.errbacks or ()]
+    if not _has_codecs(app, callbacks + errbacks):
+        return call
+    embedded = _Embedded(app, call.serializer)
+    return replace(
+        call,
+        callbacks=[embedded.dump(link) if isinstance(link, NODES) else link for link in callbacks] or None,
+        errbacks=[embedded.dump_errback(link) if isinstance(link, NODES) else link for link in errbacks] or None,
+    )
+
+
+class _Embedded:
+    """The workflows within a message whose serializer is `carrier`."""
+
+    def __init__(self, app: AppLike, carrier: str) -> None:
+        self._app = app
+        self._carrier = carrier
+
+    def dump(self, node: Node, *, follows: bool = True) -> Node:
+        """`follows` says whether the node is sent later, with a result before its arguments."""
+        if isinstance(node, Leaf):
+            return self._with_links(self._dump_leaf(node, leading=1) if follows else node)
+        if isinstance(node, Group):
+            return replace(node, members=tuple(self.dump(member, follows=follows) for member in node.members))
+        if isinstance(node, Chord):
+            return replace(node, header=self.dump(node.header, follows=follows), body=self.dump(node.body))
+        steps = (self.dump(step, follows=follows or at > 0) for at, step in enumerate(node.steps))
+        return replace(node, steps=tuple(steps))
+
+    def dump_errback(self, node: Node) -> Node:
+        if (
+            isinstance(node, Leaf)
+            and _models_of(self._app, node.task)
+            and self._app.tasks[node.task].takes_errors(node)
+        ):
+            return self._with_links(self._dump_leaf(node, leading=_ERROR_ARGUMENTS))
+        return self.dump(node)
+
+    def _with_links(self, leaf: Leaf) -> Leaf:
+        if not (leaf.links or leaf.errlinks):
+            return leaf
+        links = tuple(map(self.dump, leaf.links))
+        return replace(leaf, links=links, errlinks=tuple(map(self.dump_errback, leaf.errlinks)))
+
+    def _dump_leaf(self, leaf: Leaf, leading: int) -> Leaf:
+        if leaf.task in MAP_TASKS:
+            return replace(leaf, kwargs=_dump_map(self._app, leaf.task, leaf.kwargs, _serializer_of(self._app, leaf)))
+        models = _models_of(self._app, leaf.task)
+        if models is None:
+            return leaf
+        own = _serializer_of(self._app, leaf)
+        loses_pickle = is_pickle(serializer_named(own)) and not is_pickle(serializer_named(self._carrier))
+        if loses_pickle and holds_model((leaf.args, dict(leaf.kwargs))):
+            raise EncodeError(
+                f"{leaf.task} uses pickle, but its arguments are first embedded in a {self._carrier} message, which "
+                "turns models into mappings; give the first task serializer='pickle', too"
+            )
+        unknown = [] if leaf.immutable else [None] * leading
+        args, kwargs = models.dump_arguments([*unknown, *leaf.args], leaf.kwargs, own)
+        return replace(leaf, args=tuple(args[len(unknown) :]), kwargs=kwargs)
+
+
+def _dump_map(app: AppLike, map_name: str, kwargs: Mapping[str, Any], serializer: str) -> Mapping[str, Any]:
+    """Return the keyword arguments of a map with its items, and the arguments of its signature, dumped."""
+    signature = kwargs.get("task")
+    items = kwargs.get("it")
+    if not (isinstance(signature, Mapping) and isinstance(items, _ARRAYS)):
+        return kwargs
+    models = _models_of(app, str(signature.get("task")))
+    is_starred = map_name != "celery.map"
+    calls = items if is_starred else [(item,) for item in items]
+    if models is None or not calls or not all(isinstance(args, _ARRAYS) for args in calls):
+        return kwargs
+    dumped = [models.dump_arguments(args, {}, serializer)[0] for args in calls]
+    unknown = [] if signature.get("immutable") else [None] * len(calls[0])
+    own_args, own_kwargs = models.dump_arguments(
+        [*unknown, *(signature.get("args") or ())], signature.get("kwargs") or {}, serializer
+    )
+    return {
+        **kwargs,
+        "task": {**signature, "args": own_args[len(unknown) :], "kwargs": own_kwargs},
+        "it": dumped if is_starred else [item for (item,) in dumped],
+    }
 
 
 def _serializer_of(app: AppLike, leaf: Leaf) -> str:

@@ -17,6 +17,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac.model.dumped import UNSET_KEY
 from celeriac.model.policy import KeyArgument
 
 _DIGEST_CHARS = 32
@@ -153,7 +154,7 @@ def _items_of(value: Any) -> str:
     is_ordered = isinstance(value, OrderedDict)
     # A subclass's `items` may leave out values, as that of Django's QueryDict does.
     pairs = dict.items(value) if isinstance(value, dict) and not is_ordered else value.items()
-    items = [f"{_canonical(key)}:{_canonical(item)}" for key, item in pairs]
+    items = [f"{_canonical(key)}:{_canonical(item)}" for key, item in pairs if key != UNSET_KEY]
     return "{" + ",".join(items if is_ordered else sorted(items)) + "}"
 
 

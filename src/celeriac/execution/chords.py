@@ -25,6 +25,7 @@ from celeriac.model import states
 from celeriac.model.canvas import NODES, FollowingSteps, Node
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.derived_ids import DerivedIds
+from celeriac.model.dumped import PassedResult, dumped_as
 from celeriac.model.errors import BackendError, BackendUnavailable, ChordError, EncodeError, SchemaTooNew
 from celeriac.model.message import Message, Record
 from celeriac.model.ports import Clock, Serializer
@@ -40,6 +41,7 @@ from celeriac.wire.chords import (
 )
 from celeriac.wire.result_formats import ResultFormats
 from celeriac.wire.serialization.encryption import WITHOUT_KEYS
+from celeriac.wire.serialization.unset import UNSET_BYTES, without_marks
 from celeriac.wire.signatures import iter_task_ids, node_of, plain
 
 R = TypeVar("R")
@@ -334,7 +336,8 @@ def header_outcome(
         kept[task_id] = value
         value = None
     try:
-        entry = encode_part(task_id, state, value, env.serializer)
+        data = value.dump(value.value, env.serializer) if type(value) is PassedResult else value
+        entry = encode_part(task_id, state, data, env.serializer)
     except Exception as exc:  # noqa: BLE001 - serializers call user code; the others' results must not be lost by it
         reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
         state = states.FAILURE
@@ -351,7 +354,7 @@ def header_outcome(
     return HeaderOutcome(position, part)
 
 
-def _decode_results(workflow: ChordWorkflow, group_id: str, completed: CompletedHeader) -> list[Any]:
+def _decode_results(workflow: ChordWorkflow, group_id: str, completed: CompletedHeader) -> list[Any] | PassedResult:
     if not completed.entries:
         raise ChordError("the header results have expired (result_expires) or were evicted from the result store")
     written = workflow.env.serializer.name
@@ -359,12 +362,18 @@ def _decode_results(workflow: ChordWorkflow, group_id: str, completed: Completed
         written = "json"
     formats = ResultFormats(written, workflow.env.accept | {written})
     kept = workflow.env.header_values or {}
-    parts = (decode_part(_restored(workflow, verify_part(group_id, entry)), formats) for entry in completed.entries)
-    entries = [HeaderEntry(task_id, state, kept.get(task_id, value)) for task_id, state, value in parts]
+    may_have_marks = workflow.env.serializer.content_type == WITHOUT_KEYS.content_type
+    entries = []
+    for signed in completed.entries:
+        encoded = _restored(workflow, verify_part(group_id, signed))
+        may_have_marks = may_have_marks or UNSET_BYTES in encoded
+        task_id, state, value = decode_part(encoded, formats)
+        entries.append(HeaderEntry(task_id, state, kept.get(task_id, value)))
     unpack = _unpacker(workflow.env)
     if unpack is not None:
         entries = [HeaderEntry(entry.task_id, states.SUCCESS, unpack(entry)) for entry in entries]
-    return results_of(entries, decode_saved_group(completed.saved, formats) if completed.saved else None)
+    results = results_of(entries, decode_saved_group(completed.saved, formats) if completed.saved else None)
+    return PassedResult(without_marks(results), dumped_as(results)) if may_have_marks else results
 
 
 def _restored(workflow: ChordWorkflow, entry: bytes) -> bytes:

@@ -38,6 +38,7 @@ from celeriac.model.canvas import Leaf, Node
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.derived_ids import DerivedIds
+from celeriac.model.dumped import PassedResult
 from celeriac.model.durable import NOTIFY_TASK, caller_of
 from celeriac.model.errors import (
     BackendError,
@@ -121,6 +122,8 @@ class Workflow(Struct, eq=False):
             return
         if not (links.callbacks or links.next_step):  # the common case: only a chord header task
             return
+        if run.dump_result is not None:
+            value = PassedResult(value, run.dump_result)
         step = None if links.callbacks else links.next_step[0]
         if type(step) is Leaf and step.options.get("task_id") and "reply_to" in step.options:
             # The usual step of a chain: one task that already has its id.
@@ -207,7 +210,10 @@ class Workflow(Struct, eq=False):
             if own is None:
                 return ()
             offload = None if env.results.blob_bytes_min is None else self._offload_entry
-            end = header_outcome(env, own, states.SUCCESS, tuple_if_handle(outcome.value), offload=offload)
+            value = tuple_if_handle(outcome.value)
+            if self.run.dump_result is not None:
+                value = PassedResult(value, self.run.dump_result)
+            end = header_outcome(env, own, states.SUCCESS, value, offload=offload)
             # If the node cannot count a result, it runs the task again.
             if (
                 env.deferred is not None

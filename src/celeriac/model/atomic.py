@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any, Protocol
 
 from msgspec import Struct
 
+from celeriac.model.dumped import DumpResult
 from celeriac.model.message import Receipt, Record
 
 ATTEMPTS_MAX = 20
@@ -30,8 +30,8 @@ class AtomicControl(Protocol):
     release_after_s: float
     """Positive if the run has no outcome, so that its message must be delivered again after this delay."""
 
-    def encode(self, value: Any, check: Callable[[Any, Any], None] | None) -> Record:
-        """Return the completion record of a body that has returned `value`. `check` is `Run.check_result`. Raises EncodeError."""
+    def encode(self, value: Any, dump: DumpResult | None) -> Record:
+        """Return the completion record of a body that has returned `value`. `dump` is `Run.dump_result`. Raises EncodeError."""
         ...
 
     def replay(self, completion: Record) -> Any:

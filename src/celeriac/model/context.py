@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from celeriac.model.atomic import AtomicControl
 from celeriac.model.call import Call, RequestFields, RequestLabels, Signature
+from celeriac.model.dumped import DumpResult
 from celeriac.model.durable import DurableControl
 from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
@@ -450,8 +451,8 @@ class Run(Struct, eq=False):
     """The coroutine task whose plain `__call__` is in progress, the caller's event loop, and the bodies that it got."""
     started: DeferredStart | None = None
     """The pending write of the STARTED record; None once it is known to be written."""
-    check_result: Callable[[Any, Any], None] | None = None
-    """Called with the result and its serializer before it is stored, if the return annotation names models."""
+    dump_result: DumpResult | None = None
+    """Applied to the result before it is stored or passed on, if the return annotation has a codec."""
     hooks: HookCaller | None = None
     """None if the run began without hooks and receivers."""
     on_outcome: Callable[[Outcome], None] | None = None

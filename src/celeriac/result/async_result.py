@@ -37,9 +37,6 @@ if TYPE_CHECKING:
 
 R_co = TypeVar("R_co", covariant=True)
 
-ENCODED_MODEL_TYPES = (dict, list)
-"""The types that a model, or a collection of models, has in a decoded record."""
-
 
 class AsyncResult(ResultBase, Generic[R_co]):
     """A handle to the state and result of a task. Two handles with the same id are equal.
@@ -190,7 +187,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             if header is not None:
                 header.explain(error, timeout)
             raise
-        value: R_co = self.value_of(meta) if type(meta.result) in ENCODED_MODEL_TYPES else meta.result
+        value: R_co = self.value_of(meta)
         if callback is not None:
             callback(self.id, value)
         return value
@@ -241,7 +238,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             if header is not None:
                 await header.aexplain(error, timeout)
             raise
-        value: R_co = self.value_of(meta) if type(meta.result) in ENCODED_MODEL_TYPES else meta.result
+        value: R_co = self.value_of(meta)
         if callback is not None:
             callback(self.id, value)
         return value
@@ -690,10 +687,10 @@ class AsyncResult(ResultBase, Generic[R_co]):
         self._final = meta
 
     def value_of(self, meta: ResultMeta) -> Any:
-        """Return the value in a record, as a model if the task is known and its return annotation names one."""
+        """Return the value in a record, as the annotated return type if the task is known."""
         value = meta.result
-        if type(value) in ENCODED_MODEL_TYPES and self._name is not None and meta.status == states.SUCCESS:
-            return as_annotated(self.app, self._name, value)
+        if value is not None and self._name is not None and meta.status == states.SUCCESS:
+            return as_annotated(self.app, self._name, meta)
         return value
 
     def deliver(self, meta: ResultMeta, propagate: bool, callback: Callable[[str, Any], object] | None = None) -> Any:

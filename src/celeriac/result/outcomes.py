@@ -51,10 +51,10 @@ def throw(meta: ResultMeta, propagated: Collection[str] = states.PROPAGATE_STATE
 
 def as_dict(meta: ResultMeta) -> dict[str, Any]:
     """Return a decoded record as the dictionary that callbacks receive."""
-    return {name: getattr(meta, name) for name in meta.__struct_fields__}
+    return {name: getattr(meta, name) for name in meta.__struct_fields__ if name != "marked_result"}
 
 
-def as_annotated(app: AppLike, name: str, value: Any) -> Any:
+def as_annotated(app: AppLike, name: str, meta: ResultMeta) -> Any:
     """Convert a task's result to its annotated return type.
 
     The value is returned unchanged if the task is not registered in this process or the value does not fit.
@@ -62,8 +62,8 @@ def as_annotated(app: AppLike, name: str, value: Any) -> Any:
     task = app.tasks.get(name)
     models = None if task is None else task.models()
     if models is None or models.result is None or is_pickle(serializer_named(app.conf["result_serializer"])):
-        return value
+        return meta.result
     try:
-        return models.result(value)
+        return models.result.load(meta.marked_result or meta.result)
     except ValueError:
-        return value
+        return meta.result

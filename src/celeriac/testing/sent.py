@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import cached_property
@@ -15,10 +16,12 @@ from celeriac.model.call import RequestFields
 from celeriac.model.errors import EncodeError
 from celeriac.model.introspection import signature_of
 from celeriac.model.message import Message
+from celeriac.model.ports import Serializer
 from celeriac.wire.headers import aware
 from celeriac.wire.protocol2 import decode_request
 from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.serialization.serializers import JSON, by_content_type
+from celeriac.wire.serialization.unset import without_marks
 
 _SHOWN_MAX = 20
 """Maximum number of messages listed in a failed assertion."""
@@ -78,12 +81,12 @@ class SentMessage:
     @property
     def args(self) -> tuple[Any, ...]:
         """Positional arguments."""
-        return tuple(self.fields.args)
+        return tuple(without_marks(self.fields.args))
 
     @property
     def kwargs(self) -> dict[str, Any]:
         """Keyword arguments."""
-        return dict(self.fields.kwargs)
+        return dict(without_marks(self.fields.kwargs))
 
     @property
     def countdown(self) -> float | None:
@@ -222,13 +225,25 @@ class MessageMatcher:
             pairs = self._paired_arguments(_ANY_ARGUMENTS, sent)
         return all(_is_same(wanted, actual, sent) for wanted, actual in pairs)
 
+    def _dumped_arguments(self, sent: SentMessage) -> Any:
+        """Return the expected positional and keyword arguments as the task's annotations would have them sent."""
+        args = self._args or ()
+        kwargs = self._kwargs or {}
+        task = self._tasks.get(sent.task)
+        models = None if task is None else task.models()
+        if models is not None:
+            with suppress(EncodeError):  # a model has a matcher in a field
+                return without_marks(models.dump_arguments(args, kwargs, _serializer_of(sent).name))
+        return args, kwargs
+
     def _paired_arguments(self, signature: Signature, sent: SentMessage) -> list[tuple[Any, Any]]:
         """Return the expected and the actual value of each parameter that the expectation covers."""
-        wanted = signature.bind_partial(*self._args or (), **self._kwargs or {})
+        args, kwargs = self._dumped_arguments(sent)
+        wanted = signature.bind_partial(*args, **kwargs)
         actual = signature.bind(*sent.args, **sent.kwargs)
         actual.apply_defaults()
         if self._args is not None and self._kwargs is not None:
-            wanted = signature.bind(*self._args, **self._kwargs)
+            wanted = signature.bind(*args, **kwargs)
             wanted.apply_defaults()
         for name, parameter in signature.parameters.items():
             if parameter.kind is Parameter.VAR_POSITIONAL and self._args is not None:
@@ -273,6 +288,10 @@ class MessageMatcher:
         return "\n".join(["Sent messages:", *lines[:_SHOWN_MAX], *more])
 
 
+def _serializer_of(sent: SentMessage) -> Serializer:
+    return JSON if sent.message.content_type == ENCRYPTED else by_content_type(sent.message.content_type)
+
+
 def _is_same(wanted: Any, actual: Any, sent: SentMessage) -> bool:
     """Return whether `wanted` matches the received value `actual`, allowing for serialization.
 
@@ -286,7 +305,7 @@ def _is_same(wanted: Any, actual: Any, sent: SentMessage) -> bool:
         return named.keys() == actual.keys() and all(_is_same(named[key], actual[key], sent) for key in named)
     if wanted is actual or wanted == actual:
         return True
-    serializer = JSON if sent.message.content_type == ENCRYPTED else by_content_type(sent.message.content_type)
+    serializer = _serializer_of(sent)
     try:
         return bool(serializer.loads(serializer.dumps(wanted)) == actual)
     except EncodeError:

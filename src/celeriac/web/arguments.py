@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import date, datetime, time
-from decimal import Decimal
 from inspect import Parameter
 from typing import Any, NamedTuple
-from uuid import UUID
 
 import msgspec
 
@@ -16,12 +13,14 @@ from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.web.security import RequestError
 from celeriac.wire.arguments import pydantic_validators
-from celeriac.wire.converters import Converter, import_pydantic, make_converter, models_in
+from celeriac.wire.codec.annotations import models_in
+from celeriac.wire.codec.codec import Codec, codec_of, transmit_with
+from celeriac.wire.codec.forms import form_of
+from celeriac.wire.codec.libraries import Converter, import_pydantic
 from celeriac.wire.serialization.models import is_pydantic
 from celeriac.wire.serialization.serializers import JSON, serializer_named
 
-_TYPED = (datetime, date, time, Decimal, UUID, bytes)
-"""The types that a client can only write as text, and that a message can carry."""
+_THROUGH_JSON = transmit_with(JSON)
 _COMPONENTS = "#/components/schemas/"
 
 
@@ -36,30 +35,20 @@ class _Parameter(NamedTuple):
         if self.convert is None or (value is None and self.declared.default is None):
             return value
         try:
-            converted = self.convert(JSON.loads(JSON.dumps(value)))  # as the worker will read it
+            converted = self.convert(_THROUGH_JSON(value))  # as the worker will read it
         except (ValueError, TypeError, RecursionError, EncodeError, DecodeError) as exc:
             raise RequestError(name[:100] or self.declared.name, str(exc)[:300]) from None
         except Exception:  # noqa: BLE001 - a model's validator may need what only a worker has
             return value
         if models_in(self.annotation):  # the worker builds those from plain data
             return value
-        typed = msgspec.to_builtins(converted, builtin_types=_TYPED, str_keys=True)
-        if typed == msgspec.to_builtins(converted, str_keys=True):
-            return value
+        codec = codec_of(self.annotation)
         try:
+            typed = _THROUGH_JSON(value if codec is None else codec.dump_if_fitting(converted, _THROUGH_JSON))
             serializer_named(serializer).dumps(([typed], {}, {}))  # a custom one may accept only whole bodies
         except Exception:  # noqa: BLE001 - serializers are user code
             return value
-        return _with_undeclared_keys(typed, value)
-
-
-def _with_undeclared_keys(typed: Any, value: Any) -> Any:
-    """Return `typed` with the keys of `value` that the conversion to a TypedDict has left out."""
-    if isinstance(typed, dict) and isinstance(value, dict):
-        return {key: _with_undeclared_keys(typed.get(key, item), item) for key, item in value.items()}
-    if isinstance(typed, (list, tuple)) and isinstance(value, list) and len(typed) == len(value):
-        return list(map(_with_undeclared_keys, typed, value))
-    return typed
+        return typed
 
 
 class TaskParameters:
@@ -133,12 +122,10 @@ class TaskParameters:
 
 
 def _converter(annotation: Any) -> Converter | None:
-    """Return the worker's converter if the annotation names a model, else msgspec's, or None if JSON cannot meet it."""
-    if models_in(annotation):
-        return make_converter(annotation)
-    if annotation is Any or not _has_schema(annotation):
-        return None
-    return lambda value: msgspec.convert(value, annotation, str_keys=True)
+    """Return what reads a client's value, or None if JSON cannot meet the annotation."""
+    codec = Codec(annotation, form_of(annotation, by_schema=True))
+    is_checked = codec.is_enforced if codec.names_models else annotation is not Any and _has_schema(annotation)
+    return codec.load if is_checked else None
 
 
 def _uses_pydantic(annotation: Any) -> bool:

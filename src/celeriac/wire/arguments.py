@@ -1,8 +1,7 @@
-"""Conversion of task arguments and results that are annotated as models.
+"""Conversion of a task's arguments and result with the codecs of its annotations.
 
-The caller validates the models and sends plain data; the worker rebuilds them. A call is rejected if its arguments
-would not arrive equal. With pickle nothing is checked or converted. A task whose annotations name no model has no
-overhead, either when it is called or when it runs.
+The caller sends plain data, and the worker rebuilds the values. With pickle nothing is checked or converted. A task
+whose annotations name only JSON's own types has no overhead, either when it is called or when it runs.
 """
 
 from __future__ import annotations
@@ -12,26 +11,31 @@ import re
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial, wraps
-from typing import Any
+from typing import Any, NamedTuple
 
-from celeriac.model.context import get_current_run
+from celeriac.model.context import Run, get_current_run
+from celeriac.model.dumped import dumped_as
 from celeriac.model.errors import EncodeError
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.model.ports import Serializer
-from celeriac.wire.converters import Converter, import_pydantic, make_converter, models_in
-from celeriac.wire.serialization.models import by_name_option, difference, holds_model, plain_value, without_input
-from celeriac.wire.serialization.serializers import JSON, PickleSerializer, is_built_in, is_pickle, serializer_named
+from celeriac.wire.codec.annotations import models_in
+from celeriac.wire.codec.codec import Codec, codec_of, mark_models, transmit_with
+from celeriac.wire.codec.forms import Converted, Form, Transmit
+from celeriac.wire.codec.libraries import Converter, import_pydantic
+from celeriac.wire.serialization.models import by_name_option, holds_model, validate_marked, without_input
+from celeriac.wire.serialization.serializers import PickleSerializer, is_pickle, serializer_named
+from celeriac.wire.serialization.unset import without_marks
 
-_PLAIN = frozenset(
-    {"Any", "None", "bool", "bytes", "dict", "float", "frozenset", "int", "list", "object", "set", "str", "tuple"}
-)
-_PLAIN_TYPES = frozenset({None, Any, bool, bytes, dict, float, int, list, object, set, str, tuple, type(None)})
+Arguments = tuple[Sequence[Any], Mapping[str, Any]]
+
+_PLAIN = frozenset({"Any", "None", "bool", "bytes", "float", "int", "list", "object", "str"})
+_PLAIN_TYPES = frozenset({None, Any, bool, bytes, dict, float, int, list, object, str, type(None)})
 _ADVICE = "annotate the exact class and make its fields serializable, pass plain data, or use the pickle serializer"
 
 
 def may_name_models(function: Callable[..., Any]) -> bool:
-    """Return False if a cheap check shows that none of the function's annotations can be a model."""
+    """Return False if a cheap check shows that none of the function's annotations needs a codec."""
     try:
         declared = getattr(function, "__annotations__", None) or {}
         return not all(_is_plain(annotation) for annotation in declared.values())
@@ -45,13 +49,43 @@ def _is_plain(annotation: Any) -> bool:
     )
 
 
+class _Parameter(NamedTuple):
+    name: str
+    codec: Codec
+    allows_none: bool
+
+
+class _LeftToOption(Form):
+    """Models that the option ``pydantic`` validates. The sender only marks their unset fields."""
+
+    def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
+        del path
+        return mark_models(value, transmit)
+
+
+def _task_codec(annotation: Any, *, only_models: bool, has_pydantic_option: bool) -> Codec | None:
+    codec = codec_of(annotation)
+    if codec is None or not codec.is_needed:
+        return None
+    if only_models and (has_pydantic_option or not codec.names_models):
+        return None
+    if only_models and not codec.is_enforced:  # the data stays plain, so a call with an instance is refused
+        return Codec(annotation, Converted(without_marks))
+    if has_pydantic_option and _names_base_model(annotation):
+        return Codec(annotation, _LeftToOption())
+    return codec
+
+
 class TaskModels:
-    """The converters for the parameters and the return value of one task function.
+    """The codecs for the parameters and the return value of one task function.
 
     Args:
         function: The task's body.
         name: The task's name, for error messages.
         skip_first: Whether the first parameter is the task itself.
+        hidden: Returns the arguments that errors must not show.
+        only_models: Whether other annotations have no effect, as on Celery.
+        has_pydantic_option: Whether `with_pydantic_validation` takes care of pydantic's models.
     """
 
     def __init__(
@@ -60,102 +94,94 @@ class TaskModels:
         name: str,
         skip_first: bool = False,
         hidden: Callable[[], HiddenArguments | None] = lambda: None,
+        *,
+        only_models: bool = False,
+        has_pydantic_option: bool = False,
     ) -> None:
         self._hidden = hidden
         self._name = name
         hints = resolved_hints(function)
-        self.result = make_converter(hints.pop("return", None))
-        # Where the annotation is ambiguous the data stays plain, so a call with an instance is refused.
-        found = {
-            each: make_converter(annotation) or _unchanged
-            for each, annotation in hints.items()
-            if models_in(annotation)
-        }
-        parameters = list(signature_of(function).parameters.values())[int(skip_first) :] if found else []
-        self._by_name: dict[str, Converter | None] = {}
-        self._by_position: list[tuple[str, Converter | None]] = []
-        self._var_positional: tuple[str, Converter | None] = ("", None)
-        self._var_keyword: Converter | None = None
-        for one in parameters:
-            converter = found.get(one.name)
-            if converter is not None and one.default is None:
-                converter = _or_none(converter)
-            if one.kind is one.VAR_POSITIONAL:
-                self._var_positional = (one.name, converter)
-            elif one.kind is one.VAR_KEYWORD:
-                self._var_keyword = converter
-            else:
-                if one.kind is not one.KEYWORD_ONLY:
-                    self._by_position.append((one.name, converter))
-                if one.kind is not one.POSITIONAL_ONLY:
-                    self._by_name[one.name] = converter
-        self.has_parameters = bool(found)
+        codec_for = partial(_task_codec, only_models=only_models, has_pydantic_option=has_pydantic_option)
+        self.result = codec_for(hints.pop("return", None))
+        if self.result is not None:
+            is_dumped_by_option = has_pydantic_option and self.result.names_models
+            if is_dumped_by_option or (only_models and not self.result.is_enforced):
+                self.result = None
+        codecs = {key: codec for key, annotation in hints.items() if (codec := codec_for(annotation)) is not None}
+        self.has_parameters = bool(codecs)
+        self._by_name: dict[str, _Parameter | None] = {}
+        self._by_position: list[_Parameter | None] = []
+        self._var_positional: _Parameter | None = None
+        self._var_keyword: _Parameter | None = None
+        if codecs:
+            for declared in list(signature_of(function).parameters.values())[int(skip_first) :]:
+                self._add(declared, codecs.get(declared.name))
 
-    def plain(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str
-    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    def _add(self, declared: inspect.Parameter, codec: Codec | None) -> None:
+        parameter = None if codec is None else _Parameter(declared.name, codec, declared.default is None)
+        if declared.kind is declared.VAR_POSITIONAL:
+            self._var_positional = parameter
+        elif declared.kind is declared.VAR_KEYWORD:
+            self._var_keyword = parameter
+        else:
+            if declared.kind is not declared.KEYWORD_ONLY:
+                self._by_position.append(parameter)
+            if declared.kind is not declared.POSITIONAL_ONLY:
+                self._by_name[declared.name] = parameter
+
+    @property
+    def takes_models_first(self) -> bool:
+        """Whether the parameter that gets the result of an earlier step names a model."""
+        first = self._by_position[0] if self._by_position else self._var_positional
+        return first is not None and first.codec.names_models
+
+    def plain(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str) -> Arguments:
         """Return the arguments as they are sent with this serializer.
 
         Raises:
-            TypeError: An argument does not fit its annotation. The message names the field.
+            TypeError: An argument does not fit its annotated model. The message names the field.
             EncodeError: An argument has no plain form, or would not arrive equal.
         """
+        return self._dumped(args, kwargs, serializer, validates=True)
+
+    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str) -> Arguments:
+        """Like `plain`, but leave it to the worker to validate plain data. Raises only EncodeError."""
+        return self._dumped(args, kwargs, serializer, validates=False)
+
+    def _dumped(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str, *, validates: bool) -> Arguments:
         used = serializer_named(serializer)
         if is_pickle(used):
             return args, kwargs
+        transmit = transmit_with(used)
 
-        def convert(name: str, make: Converter, value: Any) -> Any:
+        def dump(name: str, codec: Codec, value: Any) -> Any:
+            must_fit = (validates and codec.is_enforced) or (codec.names_models and holds_model(value))
             try:
-                plain = plain_value(value)
-            except (TypeError, ValueError, RecursionError) as exc:
-                raise EncodeError(f"{self._name}: argument {name}: {exc}; {_ADVICE}") from exc
-            self._require_equal(name, value, self._make(name, make, self._transmitted(name, plain, used)))
-            return plain
+                return (codec.dump if must_fit else codec.dump_if_fitting)(value, transmit, name)
+            except EncodeError as exc:
+                raise EncodeError(f"{self._about_argument(name, exc)}; {_ADVICE}") from None
+            except ValueError as exc:
+                raise (TypeError if validates else EncodeError)(self._about_argument(name, exc)) from None
 
-        return self._converted(args, kwargs, convert)
-
-    def check(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str) -> None:
-        """Check only the arguments that contain model instances; the worker checks plain data.
-
-        Raises:
-            EncodeError: An argument would not arrive equal.
-        """
-        used = serializer_named(serializer)
-
-        def verify(name: str, make: Converter, value: Any) -> None:
-            if holds_model(value):
-                try:
-                    received = make(self._transmitted(name, value, used))
-                except ValueError as exc:
-                    raise EncodeError(f"{self._name}: argument {name}: {self._shown(name, exc)}") from None
-                self._require_equal(name, value, received)
-
-        if not is_pickle(used):
-            self._converted(args, kwargs, verify)
+        return self._converted(args, kwargs, dump)
 
     def may_be_shifted(self, args: Sequence[Any], missing: Sequence[str], serializer: Serializer) -> bool:
         """Return whether a call leaves out a parameter for a model, or has a model in the position of another."""
         is_left_out = any(self._by_name.get(name) for name in missing)
-        others = [value for value, (_, make) in zip(args, self._by_position, strict=False) if make is None]
+        others = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
         return self.has_parameters and not is_pickle(serializer) and (is_left_out or holds_model(others))
 
-    def check_result(self, value: Any, serializer: Serializer) -> None:
-        """Raise EncodeError if the return annotation would turn a returned model into a different one."""
-        if self.result is None or is_pickle(serializer) or not holds_model(value):
-            return
+    def dump_result(self, value: Any, serializer: Serializer) -> Any:
+        """Return a result as it is serialized. Raises EncodeError if it would not arrive equal."""
+        if self.result is None or is_pickle(serializer):
+            return value
         try:
-            received = self.result(self._transmitted("result", value, serializer))
-        except ValueError:  # it does not fit the annotation, so readers get the plain data
-            return
-        self._require_equal("result", value, received)
-
-    def _transmitted(self, name: str, value: Any, serializer: Serializer) -> Any:
-        """Encode and decode a value. JSON stands in for a custom serializer, which may accept only whole messages."""
-        codec = serializer if is_built_in(serializer) else JSON
-        try:
-            return codec.loads(codec.dumps(value))
+            return self.result.dump_if_fitting(value, transmit_with(serializer), "result")
         except EncodeError as exc:
-            raise EncodeError(f"{self._name}: {name}: {exc}") from exc
+            raise EncodeError(f"{self._name}: {self._shown('result', exc)}; {_ADVICE}") from None
+
+    def _about_argument(self, name: str, problem: object) -> str:
+        return f"{self._name}: argument {name}: {self._shown(name, problem)}"
 
     def _shown(self, name: str, problem: object) -> object:
         """Return a problem, unless its text, which may quote a value, is about something hidden."""
@@ -164,56 +190,56 @@ class TaskModels:
             return problem
         return f"{name} does not fit its annotation or would not arrive equal; the details are hidden"
 
-    def _require_equal(self, name: str, sent: Any, received: Any) -> None:
-        changed = difference(sent, received, name)
-        if changed is not None:
-            raise EncodeError(f"{self._name}: {self._shown(name, changed)}; {_ADVICE}")
-
-    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
-        """Return the arguments of the current run with plain data converted to the annotated models.
+    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Return the arguments of the current run with their annotated types.
 
         Raises:
-            TypeError: An argument does not fit its annotation. The message names the field.
+            TypeError: An argument does not fit its annotated model. The message names the field.
         """
         run = get_current_run()
         fields = None if run is None else run.context.fields
         if not self.has_parameters or (fields is not None and fields.content_type == PickleSerializer.content_type):
             return args, kwargs
-        return self._converted(args, kwargs, self._make)
+        return self._converted(args, kwargs, self._load)
 
-    def _make(self, name: str, make: Converter, value: Any) -> Any:
+    def _load(self, name: str, codec: Codec, data: Any) -> Any:
         try:
-            return make(value)
+            return codec.load(data)
         except ValueError as exc:
-            raise TypeError(f"{self._name}: argument {name}: {self._shown(name, exc)}") from None
+            if codec.is_enforced:
+                raise TypeError(self._about_argument(name, exc)) from None
+        return data
 
     def _converted(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any], convert: Callable[[str, Converter, Any], Any]
-    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], convert: Callable[[str, Codec, Any], Any]
+    ) -> Arguments:
+        def converted(value: Any, parameter: _Parameter | None, keyword: str = "") -> Any:
+            if parameter is None or (value is None and parameter.allows_none):
+                return value
+            return convert(keyword or parameter.name, parameter.codec, value)
+
         positions = [*self._by_position, *[self._var_positional] * (len(args) - len(self._by_position))]
-        new_args = [
-            value if make is None else convert(name, make, value)
-            for value, (name, make) in zip(args, positions, strict=False)
-        ]
-        new_kwargs = {}
-        for name, value in kwargs.items():
-            make = self._by_name.get(name) if name in self._by_name else self._var_keyword
-            new_kwargs[name] = value if make is None else convert(name, make, value)
-        return new_args, new_kwargs
+        return (
+            [converted(value, parameter) for value, parameter in zip(args, positions, strict=False)],
+            {key: converted(value, self._by_name.get(key, self._var_keyword), key) for key, value in kwargs.items()},
+        )
 
     def wrap(self, body: Callable[..., Any]) -> Callable[..., Any]:
-        """Wrap the body so that it can be called with plain data, and so that its result is checked."""
+        """Wrap the body so that it can be called with plain data, and so that its run dumps the result."""
 
         def call(*args: Any, **kwargs: Any) -> Any:
             if self.result is not None and (run := get_current_run()) is not None:
-                run.check_result = self.check_result
+                run.dump_result = self.dump_result
             args_made, kwargs_made = self.load_arguments(args, kwargs)
             return body(*args_made, **kwargs_made)
 
         return call
 
 
-def _unchanged(value: Any) -> Any:
+def restore_result(run: Run, data: Any) -> Any:
+    """Return the plain value of a result that was dumped before, and let the run pass its marks on."""
+    value = without_marks(data)
+    run.dump_result = None if value is data else dumped_as(data)
     return value
 
 
@@ -287,13 +313,19 @@ def pydantic_validators(
     for name, annotation in hints.items():
         if (cls := _only_model(annotation, pydantic.BaseModel)) is not None:
             make = partial(cls.model_validate, strict=is_strict, context=context, **by_name_option(cls))
-            validators[name] = make if annotation is cls else _or_none(make)
-        elif any(issubclass(model, pydantic.BaseModel) for model in models_in(annotation)):
-            validate = _type_adapter(annotation).validate_python
-            validators[name] = partial(validate, strict=is_strict, context=context, **by_name_option())
-        elif (convert := make_converter(annotation)) is not None:
-            validators[name] = convert
+            validators[name] = partial(validate_marked, make if annotation is cls else _or_none(make))
+        elif _names_base_model(annotation):
+            make = partial(
+                _type_adapter(annotation).validate_python, strict=is_strict, context=context, **by_name_option()
+            )
+            validators[name] = partial(validate_marked, make)
+        elif (codec := codec_of(annotation)) is not None and codec.is_enforced:
+            validators[name] = codec.load
     return validators
+
+
+def _names_base_model(annotation: Any) -> bool:
+    return any(issubclass(model, import_pydantic().BaseModel) for model in models_in(annotation))
 
 
 def _type_adapter(annotation: Any) -> Any:

@@ -26,7 +26,7 @@ from celeriac.model import errors
 from celeriac.model.errors import DecodeError, SecurityError, UnpickleableExceptionWrapper
 from celeriac.model.exception_groups import members_of
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
-from celeriac.wire.converters import make_strict_converter
+from celeriac.wire.codec.codec import codec_of
 from celeriac.wire.exception_classes import (
     ABSENT,
     SCALARS,
@@ -419,9 +419,9 @@ def _untagged(tagged: Sequence[Any]) -> Any:
     plain = _untagged(content)
     cls = loaded(*class_name)
     is_allowed = isinstance(cls, type) and (issubclass(cls, Enum) or is_model(cls) or _is_named_tuple(cls))
-    convert = make_strict_converter(cls) if is_allowed else None
+    codec = codec_of(cls) if is_allowed else None
     try:
-        return plain if convert is None else convert(plain)
+        return plain if codec is None else codec.load(plain)
     except ValueError:  # the class has changed
         return plain
 

@@ -22,6 +22,7 @@ from celeriac.wire.serialization.compression import compress, decompress
 from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.serialization.json import decode, encode_text
 from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, BY_CONTENT_TYPE, JSON, load_body
+from celeriac.wire.serialization.unset import UNSET_BYTES, without_marks
 
 _INT_MAX = 1 << 63
 """Larger integers go to the encoder, which reports those that Python refuses to print."""
@@ -62,6 +63,8 @@ class ResultMeta(Struct, frozen=True, gc=False, kw_only=True):
     task_id: str
     status: str
     result: Any = None
+    marked_result: Any = None
+    """The result with the marks of its models' unset fields, or None if it has none."""
     traceback: str | None = None
     children: Sequence[Any] | None = None
     date_done: str | None = None
@@ -278,13 +281,17 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
         ContentDisallowed: Its serializer is not in `accept`.
         SecurityError: It names an exception type that is not an exception class.
     """
-    meta = _load_meta(record, accept)
+    payload = record.payload
+    if payload.startswith(COMPRESSED_MARK):
+        payload = decompress_record(payload)
+    meta = _load_meta(payload, record.content_type, accept)
     status = meta.get("status")
     if not isinstance(status, str):
         if not record.id.startswith(SAVED_GROUP):
             raise DecodeError("a result record has no 'status'")
         status = _GROUP
     result = meta.get("result")
+    token = None
     if decrypts:
         token = token_of(result, meta.get("task_id") or record.id) if type(result) in (str, dict) else None
         if token:
@@ -294,6 +301,9 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
             check_clear_result(accept)
     if status in EXCEPTION_STATES and result is not None:
         result = exception_from(result)
+    stored = result
+    if type(result) in (dict, list) and (token or UNSET_BYTES in payload):
+        result = without_marks(stored)
     children = meta.get("children")
     if children:
         children = _result_tuples(children)
@@ -305,6 +315,7 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
         task_id=str(meta.get("task_id") or record.id),
         status=status,
         result=result,
+        marked_result=None if stored is result else stored,
         traceback=meta.get("traceback"),
         children=children,
         date_done=meta.get("date_done"),
@@ -321,15 +332,11 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
     )
 
 
-def _load_meta(record: Record, accept: Collection[str]) -> dict[str, Any]:
-    """Decompress and deserialize the payload of a record."""
-    payload = record.payload
-    if payload.startswith(COMPRESSED_MARK):
-        payload = decompress_record(payload)
-    if BY_CONTENT_TYPE.get(record.content_type) is JSON and "json" in accept:
+def _load_meta(payload: bytes, content_type: str, accept: Collection[str]) -> dict[str, Any]:
+    if BY_CONTENT_TYPE.get(content_type) is JSON and "json" in accept:
         meta = decode(payload)
     else:
-        meta = load_body(payload, record.content_type, "binary", compression=None, accept=accept)
+        meta = load_body(payload, content_type, "binary", compression=None, accept=accept)
     if not isinstance(meta, dict):
         raise DecodeError(f"a result record is a {type(meta).__name__}, not a mapping")
     return meta

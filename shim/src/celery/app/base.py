@@ -84,6 +84,7 @@ class Celery(celeriac.Celeriac):
     __class_getitem__: Any = classmethod(GenericAlias)
 
     is_eager_like_celery = True
+    _converts_only_models = True
     amqp_cls: Any = _DEFAULT_AMQP
     backend_cls: Any = None
     control_cls: Any = "celery.app.control:Control"

@@ -201,9 +201,8 @@ class WorkflowCall(WaitCall):
                 value = [] if result is None else result.get()
         except Exception as error:  # noqa: BLE001 - the outcome of the member
             return MemberOutcome(self.run.now(), caller.attempt, writer.encode_error(self.key, error), is_error=True)
-        return MemberOutcome(
-            self.run.now(), caller.attempt, writer.encode(self.key, tuple_if_handle(value)), is_error=False
-        )
+        payload = writer.encode(self.key, tuple_if_handle(value), partial(workflows.dump_result, self._app, node))
+        return MemberOutcome(self.run.now(), caller.attempt, payload, is_error=False)
 
     # Ending
 

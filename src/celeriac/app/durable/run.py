@@ -419,7 +419,7 @@ class DurableRun:
         result: Payload | None = None
         if ending is None and writer.journal.result is None:
             with suppress(EncodeError):  # the task then fails, and its retry replays the steps
-                result = writer.stored.encode(tuple_if_handle(value))
+                result = writer.stored.encode_result(tuple_if_handle(value), self.run.dump_result)
             self._warn_of_missed_steps()
         state = states.SUCCESS if ending is None else raised_outcome(ending).state
         writer.add(partial(rules.ended, state=state, copy=writer.journal.owner or "", now=time.time(), result=result))

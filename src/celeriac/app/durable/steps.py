@@ -15,12 +15,13 @@ from celeriac.app.durable.drivers import END, ON_LOOP, Driver
 from celeriac.app.durable.options import warn_of_unused_retries
 from celeriac.app.durable.run import DurableRun, Suspension
 from celeriac.core import durable as rules
-from celeriac.core.durable import RecordedStep
+from celeriac.core.durable import Payload, RecordedStep
 from celeriac.execution.coroutine_interrupts import unwrap_interrupt
 from celeriac.execution.step_limits import limit_step
 from celeriac.model.errors import TaskPredicate
 from celeriac.model.exception_groups import ungrouped
-from celeriac.wire.step_values import converters_of
+from celeriac.wire.codec.codec import Codec
+from celeriac.wire.step_values import codecs_of
 
 _CURSOR_EACH_S = 1.0
 
@@ -55,7 +56,7 @@ class _Work(DurableCall):
         self._kwargs = kwargs
         self._arguments = (args, kwargs)
         _require_function(name, function)
-        self._converters = converters_of(function)
+        self._codecs = codecs_of(function)
         self._has_attempted = False
         if options:
             warn_of_unused_retries(run.task, name, options)
@@ -120,8 +121,14 @@ class _Work(DurableCall):
             self._writer.fail(RuntimeError, self.key, text)
         return value
 
+    def _encode(self, value: Any, codec: Codec | None) -> Payload:
+        return self._writer.encode(self.key, value, None if codec is None else codec.dump_if_fitting)
+
+    def _decode(self, payload: Payload | None, codec: Codec | None) -> Any:
+        return self._writer.decode(self.key, payload, None if codec is None else codec.load)
+
     async def _record_value(self, value: Any) -> None:
-        payload = self._writer.encode(self.key, value)
+        payload = self._encode(value, self._codecs.value)
         self.run.reach_point("before_record", self.key)
         await self._record("value", payload)
         self.run.reach_point("after_record", self.key)
@@ -140,7 +147,7 @@ class StepCall(_Work):
         await self._record_value(value)
 
     def _value_of(self, step: RecordedStep) -> Any:
-        return self._writer.decode(self.key, step.payload, self._converters.value)
+        return self._decode(step.payload, self._codecs.value)
 
 
 class LoopCall(_Work):
@@ -171,13 +178,13 @@ class LoopCall(_Work):
     def _next_item(self) -> Any:
         # The iterator starts again at the cursor if a framework rolls an item back and repeats it.
         if self._iterator is None or self._is_in_item:
-            cursor = self._writer.decode(self.key, self._progress().cursor, self._converters.cursor)
+            cursor = self._decode(self._progress().cursor, self._codecs.cursor)
             self._iterator = self._driver.iterate(self._function(cursor, *self._args, **self._kwargs))
         self._is_in_item = True
         return self._driver.next_item(self._iterator)
 
     def _note_cursor(self, cursor: Any) -> None:
-        payload = self._writer.encode(self.key, cursor)
+        payload = self._encode(cursor, self._codecs.cursor)
         if payload != self._progress().cursor:
             self._keep_open(cursor=payload, retries=0, retry_at=None)
             self.run.note_progress()

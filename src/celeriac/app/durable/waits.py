@@ -14,8 +14,9 @@ from celeriac.core import durable as rules
 from celeriac.core.durable import Event, OpenStep, RecordedStep
 from celeriac.core.durations import seconds_of
 from celeriac.model.errors import DecodeError, SecurityError
-from celeriac.wire.converters import make_strict_converter
+from celeriac.wire.codec.codec import Codec, codec_of
 from celeriac.wire.headers import aware
+from celeriac.wire.serialization.unset import without_marks
 
 When = float | timedelta | datetime
 """Seconds or a timedelta from now, or a time. A naive datetime is in UTC."""
@@ -87,7 +88,8 @@ class EventCall(WaitCall):
 
     def __init__(self, run: DurableRun, driver: Driver, kinds: Mapping[str, Any], timeout: When | None) -> None:
         super().__init__(run, driver, next(iter(kinds)), {}, timeout)
-        self._converters = {name: make_strict_converter(kind) for name, kind in kinds.items()}
+        codecs = {name: codec_of(kind) for name, kind in kinds.items()}
+        self._converters = {name: partial(_load_event, codec) for name, codec in codecs.items()}
 
     async def _advance(self) -> None:
         run = self.run
@@ -131,3 +133,9 @@ class EventCall(WaitCall):
 
     def _value_of(self, step: RecordedStep) -> tuple[str, Any]:
         return step.event, self._writer.decode(self.key, step.payload, self._converters.get(step.event))
+
+
+def _load_event(codec: Codec | None, data: Any) -> Any:
+    if codec is None or not codec.names_models:
+        data = without_marks(data)
+    return data if codec is None else codec.load(data)

@@ -26,7 +26,8 @@ from celeriac.model.errors import (
 )
 from celeriac.model.result_handle import ResultHandle
 from celeriac.result import result_from_tuple
-from celeriac.wire.converters import Converter
+from celeriac.wire.codec.codec import Dump
+from celeriac.wire.codec.libraries import Converter
 from celeriac.wire.serialization.serializers import by_content_type, is_pickle
 
 _RELEASE_S_MIN = 1.0
@@ -209,12 +210,12 @@ class JournalWriter:
 
     # Values
 
-    def encode(self, key: str, value: Any) -> Payload:
+    def encode(self, key: str, value: Any, dump: Dump | None = None) -> Payload:
         """Encode the value of a step, or fail the task."""
         try:
             if isinstance(value, ResultHandle):
                 return replace(self.stored.encode(value.as_tuple()), is_handle=True)
-            return self.stored.encode(value)
+            return self.stored.encode(value, dump)
         except EncodeError as error:
             self.fail(EncodeError, key, f"its value cannot be recorded: {error}")
 

@@ -20,6 +20,7 @@ from celeriac.model.context import is_in_dry_run
 from celeriac.model.durable import NOTIFY_TASK
 from celeriac.model.errors import EncodeError
 from celeriac.model.ids import new_id
+from celeriac.wire.codec.codec import mark_models
 
 
 class Recipient(Struct, frozen=True, array_like=True):
@@ -35,7 +36,7 @@ def notify(app: AppLike, recipient: Recipient, name: str, value: Any, *, key: st
     stored = find_stored(app, recipient.task_id, recipient.task)
     try:
         rules.check_name(name)
-        event = Event(_event_id(name, key), name, app.times.wall(), stored.encode(value))
+        event = Event(_event_id(name, key), name, app.times.wall(), stored.encode(value, mark_models))
         if is_in_dry_run():
             return rules.with_event(stored.journal, event) is not None
         if app.producer.is_in_transaction():

@@ -15,6 +15,7 @@ from celeriac.client.protocols import AppLike
 from celeriac.core import durable as rules
 from celeriac.core.durable import Journal, Payload, RecordedStep, Revocation
 from celeriac.execution.failures import require_fit
+from celeriac.model.dumped import DumpResult
 from celeriac.model.durable import COPY_PROPERTY
 from celeriac.model.errors import (
     BackendError,
@@ -31,9 +32,10 @@ from celeriac.runtime.batches import batched
 from celeriac.settings import Settings
 from celeriac.settings.adapters import result_formats
 from celeriac.settings.serializers import result_serializer
+from celeriac.wire.codec.codec import Dump
 from celeriac.wire.exceptions import caught_error_record
 from celeriac.wire.headers import decode_mapping, encode_mapping
-from celeriac.wire.serialization.serializers import load_body
+from celeriac.wire.serialization.serializers import is_pickle, load_body
 
 _CONFLICTS_MAX = 10_000
 """The limit on attempts of one change. Each conflict means that another process has succeeded."""
@@ -214,12 +216,18 @@ class StoredJournal:
         except msgspec.MsgspecError as error:
             raise JournalLost(f"{self._key} in the state store cannot be read: {error}") from None
 
-    def encode(self, value: Any) -> Payload:
+    def encode(self, value: Any, dump: Dump | None = None) -> Payload:
         """Encode a value with the result serializer. Raises EncodeError, also if the value is too large."""
         serializer = self._serializer
+        if dump is not None and not is_pickle(serializer):
+            value = dump(value, lambda data: self.decode(Payload(serializer.content_type, serializer.dumps([data]))))
         data = serializer.dumps([value])  # a custom serializer may accept only containers
         require_fit(len(data), self._settings.value_bytes_max, "the value")
         return Payload(serializer.content_type, data)
+
+    def encode_result(self, value: Any, dump: DumpResult | None) -> Payload:
+        """Encode the result of the task as its record has it. Raises like `encode`."""
+        return self.encode(value if dump is None else dump(value, self._serializer))
 
     def encode_error(self, error: BaseException) -> Payload:
         """Encode an error with the details that an ``except`` clause may use. Raises like `encode`."""

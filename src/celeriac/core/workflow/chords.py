@@ -64,7 +64,7 @@ def _nested(saved_node: Any, values: Mapping[str, Any]) -> Any:
 
 def body_starts(
     body: Node,
-    results: list[Any],
+    results: object,
     new_id: NewId,
     reply_to: str,
     rest: FollowingSteps | None,

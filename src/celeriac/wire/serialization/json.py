@@ -116,6 +116,13 @@ def _encoder_for(cls: type) -> Encoder | None:
     return next((_ENCODERS[one] for one in cls.__mro__ if one in _ENCODERS), None)
 
 
+def has_own_encoding(value: Any) -> bool:
+    """Return whether a value has a registered type or the method ``__json__``."""
+    if hasattr(type(value), "__json__") or _encoder_for(type(value)) is not None:
+        return True
+    return any(hook(value) is not NotImplemented for hook in ENCODE_HOOKS)
+
+
 def _decoder_for(marker: object) -> Decoder | None:
     if not isinstance(marker, str):
         return None

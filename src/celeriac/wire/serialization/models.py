@@ -5,16 +5,20 @@ from __future__ import annotations
 import dataclasses
 import importlib
 import inspect
-from collections.abc import Iterable, Mapping
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from functools import cache
+from functools import cache, partial
+from pathlib import PurePath
 from typing import Any
 from uuid import UUID
 
 import msgspec
 
+from celeriac.model.dumped import UNSET_KEY
 from celeriac.model.hidden import MASK
+from celeriac.wire.serialization.unset import without_marks
 
 _KEPT = (datetime, date, time, Decimal, UUID, bytes)
 """Types left unchanged, because each serializer either supports them or rejects them explicitly."""
@@ -67,19 +71,76 @@ def plain_model(value: Any) -> Any:
     else:
         dump = value.model_dump(**options)
     data = _with_input_keys(value, dump)
-    changed = difference(value, pydantic_from_plain(cls.__pydantic_validator__, data), cls.__name__)
+    changed = difference(value, _validate(cls.__pydantic_validator__, data), cls.__name__)
     if changed is not None:
         raise ValueError(f"{changed}, because the model's dump masks, excludes or converts it")
     return data
 
 
-def plain_value(value: Any) -> Any:
-    """Return `value` with every model in it as plain data. Raises like `plain_model`."""
-    if is_model(type(value)):
-        return plain_model(value)
+def marked_value(value: Any) -> Any:
+    """Return plain data for a reader that has the annotation, with marks for unset fields. Raises like `plain_model`."""
     if isinstance(value, (list, tuple)):  # msgspec would take a pydantic dataclass for an ordinary one
-        return [plain_value(item) for item in value]
-    return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=plain_model)
+        return [marked_value(item) for item in value]
+    if is_pydantic(type(value)):
+        return _marked_object(value)
+    return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=_marked_object)
+
+
+def _marked_object(value: Any) -> Any:
+    if isinstance(value, PurePath):
+        return str(value)
+    data = plain_model(value)
+    for model, mapping in _with_mappings(value, data):
+        if unset := [name for name in _pydantic_fields(type(model)) if name not in model.model_fields_set]:
+            mapping[UNSET_KEY] = unset
+    return data
+
+
+def validate_marked(validate: Callable[[Any], Any], data: Any) -> Any:
+    """Validate data without its marks, and then make the fields that they list unset."""
+    plain = without_marks(data)
+    value = validate(plain)
+    if plain is not data:
+        for model, mapping in _with_mappings(value, data):
+            if isinstance(unset := mapping.get(UNSET_KEY), list):
+                model.model_fields_set.difference_update(map(str, unset))
+    return value
+
+
+def _with_mappings(value: Any, data: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
+    """Yield each pydantic model in a value with its part of the value's data. The members of a set have no position."""
+    cls = type(value)
+    parts: Iterable[tuple[Any, Any]] = ()
+    if getattr(cls, "__pydantic_root_model__", False):
+        parts = [(value.root, data)]
+    elif is_model(cls) and isinstance(data, dict):
+        parts = [(item, data.get(_input_key(cls, name))) for name, item in _fields(value).items()]
+        if hasattr(cls, "model_fields_set"):
+            yield value, data
+    elif isinstance(value, Mapping) and isinstance(data, dict):
+        parts = zip(value.values(), _in_order_of(value, data), strict=False)
+    elif isinstance(value, (list, tuple, deque)) and isinstance(data, (list, tuple)):
+        parts = zip(value, data, strict=False)
+    for part, part_data in parts:
+        if type(part) not in _SCALARS:
+            yield from _with_mappings(part, part_data)
+
+
+def _in_order_of(value: Mapping[Any, Any], data: dict[Any, Any]) -> Iterable[Any]:
+    """Validation may convert the keys of a mapping, or reorder those of a TypedDict."""
+    return [data[key] for key in value] if value.keys() <= data.keys() else data.values()
+
+
+def plain_key(key: Any) -> Any:
+    """Return a date, a time, a decimal or a UUID as text, because JSON has typed values but no typed keys."""
+    return msgspec.to_builtins(key) if type(key) in _KEPT and type(key) is not bytes else key
+
+
+def with_plain_keys(data: Any) -> Any:
+    """Apply `plain_key` at every depth."""
+    if isinstance(data, dict):
+        return {plain_key(key): with_plain_keys(item) for key, item in data.items()}
+    return [*map(with_plain_keys, data)] if isinstance(data, (list, tuple)) else data
 
 
 @cache
@@ -97,6 +158,10 @@ def by_name_option(model: Any = None) -> Mapping[str, bool]:
 
 def pydantic_from_plain(validator: Any, data: Any) -> Any:
     """Validate `data` with a pydantic validator or type adapter. Raises ValueError that names fields, never values."""
+    return validate_marked(partial(_validate, validator), data)
+
+
+def _validate(validator: Any, data: Any) -> Any:
     core = importlib.import_module("pydantic_core")
     try:
         if holds_model(data):  # the serializer has kept the instances

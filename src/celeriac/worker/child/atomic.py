@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from celeriac.core.engine.effects import FinalState
@@ -10,6 +10,7 @@ from celeriac.execution.failures import require_fit
 from celeriac.logs import tasks as log_tasks
 from celeriac.model.atomic import AtomicCall
 from celeriac.model.context import LINKS, Run
+from celeriac.model.dumped import DumpResult
 from celeriac.model.errors import EncodeError, ImproperlyConfigured
 from celeriac.model.message import Receipt, Record
 from celeriac.model.ports import Broker
@@ -35,7 +36,7 @@ class AtomicRun:
         self._context = run.context
         self._needs_value = needs_value
 
-    def encode(self, value: Any, check: Callable[[Any, Any], None] | None) -> Record:
+    def encode(self, value: Any, dump: DumpResult | None) -> Record:
         """Return the record of the value, the tasks that were sent, and the changes to the workflow."""
         env = self._env
         own = vars(self._context)
@@ -43,8 +44,8 @@ class AtomicRun:
         head = RecordHead(self.call.task_id, children=children, serializer=env.serializer)
         value = tuple_if_handle(value) if self._needs_value else None
         try:
-            if check is not None and self._needs_value:
-                check(value, env.serializer)
+            if dump is not None and self._needs_value:
+                value = dump(value, env.serializer)
             record = encode_success(head, [value, {name: own[name] for name in LINKS & own.keys()}], env.clock.wall())
         except EncodeError:
             raise
@@ -56,7 +57,7 @@ class AtomicRun:
     def replay(self, completion: Record) -> Any:
         """Restore what `encode` has recorded, and return the value."""
         meta = decode_record(completion, self._env.accept | {self._env.serializer.content_type})
-        value, links = meta.result
+        value, links = meta.marked_result or meta.result
         self._context.update(children=list(meta.children or ()), **links)
         log_tasks.commit_found(self.call.task_id, self.call.task)
         return value

@@ -13,12 +13,14 @@ from celeriac.model.durable import Duplicate
 from celeriac.model.errors import DecodeError, TaskError, TaskRevokedError
 from celeriac.model.message import Release
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary, Runnable
+from celeriac.wire.arguments import restore_result
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder
 
 
 def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, duplicate: Duplicate) -> JobResult:
     """Give the sender, and the steps that follow this call, their outcome. Raises BackendUnavailable."""
-    own = Outcome(states.SUCCESS, duplicate.value) if duplicate.error is None else raised_outcome(duplicate.error)
+    value = restore_result(builder.run, duplicate.value)
+    own = Outcome(states.SUCCESS, value) if duplicate.error is None else raised_outcome(duplicate.error)
     if duplicate.workflow == "same" and isinstance(duplicate.error, TaskRevokedError):
         builder.store_error(own, states.REVOKED)
     elif duplicate.workflow == "same":

@@ -167,8 +167,8 @@ class OutcomeBuilder(Struct, eq=False):
         if isinstance(value, ResultHandle):
             value = value.as_tuple()
         try:
-            if self.run.check_result is not None:
-                self.run.check_result(value, env.serializer)
+            if self.run.dump_result is not None:
+                value = self.run.dump_result(value, env.serializer)
             record = encode_success(self._head(), value, env.clock.wall())
             if env.results.body_bytes_max is not None:
                 require_fit(len(record.payload), env.results.body_bytes_max, "the result")
