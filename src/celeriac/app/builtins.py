@@ -12,11 +12,13 @@ from celeriac.canvas.factories import signature
 from celeriac.canvas.maps import chunks
 from celeriac.canvas.signature import Signature
 from celeriac.execution.chords import retry_backend_call
+from celeriac.model.context import Run, get_current_run
 from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, TaskError
 from celeriac.model.hidden import hides_all
 from celeriac.model.states import PROPAGATE_STATES, SUCCESS
 from celeriac.result import AsyncResult, ResultBase, ResultSet, result_from_tuple
+from celeriac.wire.arguments import restore_result
 from celeriac.wire.exceptions import caught_error_record
 from celeriac.wire.serialization.serializers import JSON
 
@@ -38,9 +40,15 @@ def add_built_in_tasks(app: Celeriac) -> None:
     app.task(name=NOTIFY_TASK, bind=True, typing=False, keep_failures=True, **options)(_notify)
 
 
-def _accumulate(_self: Task[Any, Any], *args: Any, index: int | None = None) -> Any:
+def _own_run(self: Task[Any, Any]) -> Run | None:
+    return None if self.request.called_directly else get_current_run()
+
+
+def _accumulate(self: Task[Any, Any], *args: Any, index: int | None = None) -> Any:
     """Return all positional arguments, or only the one at `index`."""
-    return args if index is None else args[index]
+    value = args if index is None else args[index]
+    run = _own_run(self)
+    return value if run is None else restore_result(run, value)
 
 
 def _map(self: Task[Any, Any], task: Mapping[str, Any], it: Iterable[Any]) -> Any:
@@ -68,6 +76,9 @@ def _each(self: Task[Any, Any], mapping: Mapping[str, Any], it: Iterable[Iterabl
     task = sig.type
     _retry_if_paused(self, task.name)
     task.ensure_preloaded()
+    models = task.models()
+    if models is not None and models.result is not None and (run := _own_run(self)) is not None:
+        run.dump_result = lambda values, serializer: [models.dump_result(value, serializer) for value in values]
     if task.runs_on_loop:
         return _each_awaited(sig, it)
     return [_call(sig, items) for items in it]

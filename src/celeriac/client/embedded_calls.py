@@ -25,6 +25,8 @@ from celeriac.wire.serialization.unset import without_marks
 
 _ERROR_ARGUMENTS = 3
 """The request, the exception and the traceback, which precede the arguments of an error callback that takes them."""
+_RELAYS = (NOTIFY_TASK, "celery.accumulate")
+"""The built-in tasks that only pass a result on."""
 _ARRAYS = (list, tuple)
 
 
@@ -59,7 +61,7 @@ def passed_argument(result: PassedResult, resolved: ResolvedOptions, options: Ma
     if is_pickle(serializer) or (builds_models and holds_model(result.value)):
         return result.value  # the step's own codec checks the classes
     data = result.dump(result.value, serializer)
-    return data if builds_models or resolved.send.task == NOTIFY_TASK else without_marks(data)
+    return data if builds_models or resolved.send.task in _RELAYS else without_marks(data)
 
 
 def _models_of(app: AppLike, name: str) -> TaskModels | None:

@@ -422,6 +422,8 @@ class Workflow(Struct, eq=False):
 
 
 def _call_to_end(task: Runnable, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    if (models := task.models()) is not None:
+        args, kwargs = models.load_errback_arguments(args, kwargs)
     value = task(*args, **kwargs)
     if type(value) is not CoroutineType:
         return

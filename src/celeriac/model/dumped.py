@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
 
 from msgspec import Struct
 
@@ -12,6 +12,16 @@ UNSET_KEY = "__unset_fields__"
 
 DumpResult = Callable[[Any, Any], Any]
 """Takes a task's result and a serializer, and returns the data to serialize. Raises EncodeError."""
+
+
+class ErrbackLoader(Protocol):
+    """The part of `celeriac.wire.arguments.TaskModels` that a workflow uses."""
+
+    def load_errback_arguments(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return the arguments of an error callback with their annotated types. Raises TypeError."""
+        ...
 
 
 class PassedResult(Struct, frozen=True):

@@ -13,6 +13,7 @@ from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.dumped import ErrbackLoader
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Message, Record, Verdict
@@ -189,6 +190,10 @@ class WorkflowTask(ChordCounter, Protocol):
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record finished header tasks of one chord. See `celeriac.model.ports.ChordStore`."""
+        ...
+
+    def models(self) -> ErrbackLoader | None:
+        """Return the codecs of the task's annotations, or None if there are none."""
         ...
 
     def takes_errors(self, errback: Leaf) -> bool:

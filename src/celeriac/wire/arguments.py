@@ -100,6 +100,7 @@ class TaskModels:
     ) -> None:
         self._hidden = hidden
         self._name = name
+        self._only_models = only_models
         hints = resolved_hints(function)
         codec_for = partial(_task_codec, only_models=only_models, has_pydantic_option=has_pydantic_option)
         self.result = codec_for(hints.pop("return", None))
@@ -201,6 +202,12 @@ class TaskModels:
         if not self.has_parameters or (fields is not None and fields.content_type == PickleSerializer.content_type):
             return args, kwargs
         return self._converted(args, kwargs, self._load)
+
+    def load_errback_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Like `load_arguments`, for an error callback that is called in place. On Celery, that gets plain data."""
+        if self._only_models:
+            return without_marks(args), without_marks(kwargs)
+        return self.load_arguments(args, kwargs)
 
     def _load(self, name: str, codec: Codec, data: Any) -> Any:
         try:

@@ -324,10 +324,16 @@ def test_a_masked_secret_is_refused_without_an_annotation_too(app):
         task.delay(None, [Login(token="sesame")])
 
 
-@pytest.mark.parametrize(("annotation", "value"), [(Invoice | Folder, Invoice(1)), (int | Computed, "3")])
-def test_a_union_that_would_change_the_argument_refuses_it(app, annotation, value):
+@pytest.mark.parametrize(
+    ("annotation", "value", "error", "reason"),
+    [
+        (Invoice | Draft, Draft(1), EncodeError, "thing would arrive"),
+        (int | Computed, "3", TypeError, "does not fit int"),
+    ],
+)
+def test_a_union_that_would_change_the_argument_refuses_it(app, annotation, value, error, reason):
     task, _ = receiver(app, annotation)
-    with pytest.raises(EncodeError, match="thing would arrive"):
+    with pytest.raises(error, match=reason):
         task.delay(None, value)
 
 

@@ -169,7 +169,9 @@ def _validate(validator: Any, data: Any) -> Any:
         # Strict models accept a string for a date only from JSON.
         return validator.validate_json(core.to_json(data), **by_name_option())
     except core.ValidationError as exc:
-        wrong = [f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in exc.errors()[:_ERRORS_SHOWN]]
+        wrong = [
+            f"{'.'.join(map(str, one['loc']))}: {one['msg']}".removeprefix(": ") for one in exc.errors()[:_ERRORS_SHOWN]
+        ]
         raise ValueError("; ".join(wrong)) from None
     except core.PydanticSerializationError as exc:
         raise ValueError(str(exc)) from None

@@ -1,0 +1,180 @@
+"""The limits of conversion by annotation: what stays as it is, what is refused, and what other readers see."""
+
+import enum
+from collections import OrderedDict
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+import pydantic
+import pytest
+
+from celeriac import chord, durable
+from celeriac.core.keys import key_of
+from celeriac.exceptions import EncodeError
+from celeriac.serialization import register_type
+from celeriac.testing import Sandbox
+
+
+class Color(enum.Enum):
+    RED = "red"
+
+
+class Plan(str, enum.Enum):
+    PRO = "pro"
+
+
+@dataclass
+class Paid:
+    cents: int
+
+
+@dataclass
+class Refunded:
+    cents: int
+
+
+class Patch(pydantic.BaseModel):
+    title: str = ""
+    owner: str | None = None
+
+
+PATCH = Patch(title="new")
+PLAIN_PATCH = {"title": "new", "owner": None}
+
+
+def echo_task(app, annotation, **options):
+    """Return a task that takes and returns this annotation, and the list of what it has received."""
+    received = []
+
+    def echo(thing):
+        received.append(thing)
+        return thing
+
+    echo.__annotations__ = {"thing": annotation, "return": annotation}
+    return app.task(name="echo", **options)(echo), received
+
+
+@pytest.mark.parametrize(
+    ("annotation", "sent", "arrives"),
+    [
+        (Color, "blue", "blue"),
+        (Color, None, None),
+        (Color, "red", Color.RED),
+        (tuple[int, int], (1, 2, 3), [1, 2, 3]),
+        (dict[int, int], {"a": 1}, {"a": 1}),
+        (datetime, "2030-01-02T03:04:05", "2030-01-02T03:04:05"),
+        (timedelta, 5, 5),
+        (Paid | Refunded, {"other": 1}, {"other": 1}),
+        (Path | str, "a", "a"),
+        (set[int] | list[int], [1, 1], [1, 1]),
+        (dict[int, Any], {1: {2: Paid(3)}}, {1: {"2": {"cents": 3}}}),
+        (tuple, (1, (2,)), (1, [2])),
+        ("dict[int, set]", {1: {2}}, {1: {2}}),
+    ],
+    ids=repr,
+)
+def test_only_what_fits_the_annotation_is_converted(app, drain, annotation, sent, arrives):
+    task, received = echo_task(app, annotation)
+    result = task.delay(sent)
+    drain(app)
+    assert repr([*received, result.get(timeout=1)]) == repr([arrives, arrives])
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Paid | Refunded, Refunded(1)),
+        (Path | str, Path("a")),
+        (set[int] | list[int], {1}),
+        (dict[int | str, int], {1: 2}),
+        (dict[tuple[int, int], int], {(1, 2): 3}),
+        (set, {(1, 2)}),
+        (list[Color], {Color.RED}),
+    ],
+    ids=repr,
+)
+def test_a_value_that_cannot_arrive_is_an_error_at_its_sender(app, annotation, value):
+    def give() -> annotation:
+        return value
+
+    task, _ = echo_task(app, annotation)
+    producer = app.task(give)
+    flow = app.task(name="flow", durable=True)(lambda: durable.step("give", give))
+    with Sandbox(app) as sandbox:
+        for signature in (task.s(value), producer.s() | task.si(value)):
+            with pytest.raises(EncodeError):
+                signature.delay()
+        assert sandbox.sent == []
+        for result in (producer.delay(), flow.delay()):
+            with pytest.raises(EncodeError):
+                result.get()
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "plain"),
+    [(Patch, PATCH, PLAIN_PATCH), (set[Color], {Color.RED}, ["red"]), (timedelta, timedelta(seconds=5), "PT5S")],
+)
+@pytest.mark.parametrize("serializer", ["json", "msgpack", "yaml"])
+def test_a_reader_without_the_annotation_gets_plain_data(app, annotation, value, plain, serializer):
+    app.conf.update(task_serializer=serializer, result_serializer=serializer, accept_content=[serializer])
+    app.conf.result_compression = "gzip"
+    task, _ = echo_task(app, annotation)
+    received = []
+    untyped = app.task(name="untyped")(lambda thing: received.insert(len(received), thing))
+    with Sandbox(app) as sandbox:
+        result = task.delay(value)
+        sandbox.assert_sent(task, args=[value])
+        assert (result.get(), app.AsyncResult(result.id).get()) == (value, plain)
+        assert task.map([value]).delay().get() == [plain]
+        (task.s(value) | untyped.s()).delay().get()
+        chord([task.s(value)], untyped.s()).delay().get()
+    assert received == [plain, [plain]]
+
+
+def test_the_message_has_every_field_and_names_the_unset_ones(app):
+    task, _ = echo_task(app, list[Patch])
+    with Sandbox(app) as sandbox:
+        task.delay([PATCH, Patch(**PLAIN_PATCH)])
+        assert sandbox.sent[0].fields.args[0] == [{**PLAIN_PATCH, "__unset_fields__": ["owner"]}, PLAIN_PATCH]
+
+
+def test_an_event_keeps_the_unset_fields_of_its_model(app):
+    @app.task(durable=True)
+    def edit():
+        typed = durable.wait_for("typed", type=Patch)
+        return [typed.model_dump(exclude_unset=True), [*durable.wait_for("untyped")]]
+
+    with Sandbox(app):
+        result = edit.delay()
+        result.notify("typed", PATCH)
+        result.notify("untyped", PATCH)
+        assert result.get() == [{"title": "new"}, [*PLAIN_PATCH]]
+
+
+def test_a_registered_type_keeps_its_encoding(app):
+    class Folder(PurePosixPath):
+        pass
+
+    register_type(Folder, "test-folder", str, Folder)
+    task, _ = echo_task(app, Folder)
+    with Sandbox(app):
+        assert app.AsyncResult(task.delay(Folder("a")).id).get() == Folder("a")
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "in_rc1"),
+    [
+        (Plan, Plan.PRO, Plan.PRO),
+        (tuple[int, Plan], (1, Plan.PRO), (1, Plan.PRO)),
+        (dict[int, int], {7: 3}, {7: 3}),
+        (dict[int, int], OrderedDict({7: 3, 1: 2}), OrderedDict({7: 3, 1: 2})),
+        (Patch, PATCH, PLAIN_PATCH),
+    ],
+    ids=repr,
+)
+def test_a_dumped_argument_is_the_same_key_as_in_the_first_release(app, annotation, value, in_rc1):
+    task, _ = echo_task(app, annotation)
+    (dumped,), _ = task.models().plain([value], {}, "json")
+    assert key_of(dumped, b"") == key_of(in_rc1, b"")
