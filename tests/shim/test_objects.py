@@ -132,3 +132,22 @@ def test_the_backend_reads_a_result_as_in_celery_on_each_store(tmp_path, redis_u
     expected = read(redis_url, celery_python())
     for store in (redis_url, "sqlite:///own.db", "db+sqlite:///tables.db"):
         assert read(store, PYTHON) == expected, store
+
+
+ANNOTATED = """
+from dataclasses import make_dataclass
+from celery import Celery
+app = Celery(task_always_eager=True)
+Card, Cash = make_dataclass("Card", ["number"]), make_dataclass("Cash", ["cents"])
+
+@app.task
+def show(pair: tuple[int, int], stock: dict[int, int], means: Card | Cash, card: Card) -> tuple:
+    return [pair, stock, means, card]
+
+print(show.delay((1, 2), {7: 3}, {"cents": 5}, {"number": 4}).get())
+"""
+
+
+def test_only_the_annotation_of_a_model_converts_a_value(tmp_path):
+    printed = Project(PROJECTS / "objects", tmp_path, "memory://", PYTHON).run("python", "-c", ANNOTATED)
+    assert printed.strip() == "[[1, 2], {'7': 3}, {'cents': 5}, Card(number=4)]"

@@ -24,13 +24,14 @@ from celeriac.wire.codec.codec import Codec, codec_of, mark_models, transmit_wit
 from celeriac.wire.codec.forms import Converted, Form, Transmit
 from celeriac.wire.codec.libraries import Converter, import_pydantic
 from celeriac.wire.serialization.models import by_name_option, holds_model, validate_marked, without_input
-from celeriac.wire.serialization.serializers import PickleSerializer, is_pickle, serializer_named
+from celeriac.wire.serialization.serializers import PickleSerializer, is_built_in, is_pickle, serializer_named
 from celeriac.wire.serialization.unset import without_marks
 
 Arguments = tuple[Sequence[Any], Mapping[str, Any]]
 
 _PLAIN = frozenset({"Any", "None", "bool", "bytes", "float", "int", "list", "object", "str"})
 _PLAIN_TYPES = frozenset({None, Any, bool, bytes, dict, float, int, list, object, str, type(None)})
+_JSON_WRAPPERS = ("auth", "encrypted")
 _ADVICE = "annotate the exact class and make its fields serializable, pass plain data, or use the pickle serializer"
 
 
@@ -74,6 +75,12 @@ def _task_codec(annotation: Any, *, only_models: bool, has_pydantic_option: bool
     if has_pydantic_option and _names_base_model(annotation):
         return Codec(annotation, _LeftToOption())
     return codec
+
+
+def _is_left_to(serializer: Serializer, codec: Codec) -> bool:
+    """Return whether a serializer gets values as they are. A custom one may know more types than JSON does."""
+    is_custom = not is_built_in(serializer) and serializer.name not in _JSON_WRAPPERS
+    return is_pickle(serializer) or (is_custom and not codec.names_models)
 
 
 class TaskModels:
@@ -156,6 +163,8 @@ class TaskModels:
         transmit = transmit_with(used)
 
         def dump(name: str, codec: Codec, value: Any) -> Any:
+            if _is_left_to(used, codec):
+                return value
             must_fit = (validates and codec.is_enforced) or (codec.names_models and holds_model(value))
             try:
                 return (codec.dump if must_fit else codec.dump_if_fitting)(value, transmit, name)
@@ -174,7 +183,7 @@ class TaskModels:
 
     def dump_result(self, value: Any, serializer: Serializer) -> Any:
         """Return a result as it is serialized. Raises EncodeError if it would not arrive equal."""
-        if self.result is None or is_pickle(serializer):
+        if self.result is None or _is_left_to(serializer, self.result):
             return value
         try:
             return self.result.dump_if_fitting(value, transmit_with(serializer), "result")

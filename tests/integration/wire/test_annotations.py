@@ -14,7 +14,6 @@ import pydantic
 import pytest
 
 from celeriac import Celeriac, chord, durable, group
-from celeriac.exceptions import EncodeError
 from celeriac.testing import start_worker
 from support.waiting import limit_s
 
@@ -82,8 +81,6 @@ TYPES = {
     "mixed union": (Card | Patch, Patch(owner=None)),
 }
 IN_CI = ("Enum", "int keys", "union", "pydantic")
-REFUSED = {("deque", "in_dataclass"), ("Counter", "in_dataclass")}
-"""msgspec converts a dataclass as a whole, and does not know these classes."""
 
 
 class Positions:
@@ -177,8 +174,8 @@ class Positions:
         return self._after((self._replace.s() | self._first_of.s()).delay())
 
     def stored_schedule(self):
-        entry = self._app.schedules.add(self._take.name, self._take.s(self._value), 3600)
-        return self._after(self._app.send_task(self._take.name, entry.fields["args"]))
+        self._app.schedules.add(self._take.name, self._take.s(self._value), 3600)
+        return self._after(self._app.schedules.trigger(self._take.name))
 
     def result(self):
         return self._give.delay().get(timeout=limit_s(10))
@@ -216,13 +213,8 @@ def positions(tmp_path_factory):
     "name", [pytest.param(name, marks=() if name in IN_CI else pytest.mark.proof) for name in TYPES]
 )
 def test_a_value_arrives_as_its_annotated_type(positions, name, position):
-    send = getattr(positions[name], position)
-    if (name, position) in REFUSED:
-        with pytest.raises((TypeError, EncodeError), match="argument box"):
-            send()
-        return
     _, sent = TYPES[name]
-    received = send()
+    received = getattr(positions[name], position)()
     assert (type(received), received) == (type(sent), sent)
     if isinstance(sent, Patch):
         assert received.model_dump(exclude_unset=True) == sent.model_dump(exclude_unset=True)

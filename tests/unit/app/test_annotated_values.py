@@ -1,6 +1,7 @@
 """The limits of conversion by annotation: what stays as it is, what is refused, and what other readers see."""
 
 import enum
+import marshal
 from collections import OrderedDict
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -13,7 +14,7 @@ import pytest
 from celeriac import chord, durable
 from celeriac.core.keys import key_of
 from celeriac.exceptions import EncodeError
-from celeriac.serialization import register_type
+from celeriac.serialization import register, register_type
 from celeriac.testing import Sandbox
 
 
@@ -143,7 +144,7 @@ def test_the_message_has_every_field_and_names_the_unset_ones(app):
 def test_an_event_keeps_the_unset_fields_of_its_model(app):
     @app.task(durable=True)
     def edit():
-        typed = durable.wait_for("typed", type=Patch)
+        typed = durable.wait_for("typed", Patch)
         return [typed.model_dump(exclude_unset=True), [*durable.wait_for("untyped")]]
 
     with Sandbox(app):
@@ -151,6 +152,16 @@ def test_an_event_keeps_the_unset_fields_of_its_model(app):
         result.notify("typed", PATCH)
         result.notify("untyped", PATCH)
         assert result.get() == [{"title": "new"}, [*PLAIN_PATCH]]
+
+
+def test_a_custom_serializer_gets_values_that_json_would_refuse(app):
+    register("test-marshal", marshal.dumps, marshal.loads, "application/x-test-marshal", "binary")
+    app.conf.accept_content = ["json", "test-marshal"]
+    task, received = echo_task(app, tuple[complex], serializer="test-marshal", ignore_result=True)
+    with Sandbox(app) as sandbox:
+        task.delay((1j,))
+        sandbox.drain()
+    assert received == [(1j,)]
 
 
 def test_a_registered_type_keeps_its_encoding(app):

@@ -42,7 +42,9 @@ Transmit = Callable[[Any], Any]
 """Serializes data and returns what its reader gets. Raises EncodeError."""
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
-_FROM_TEXT = (datetime, date, time, timedelta, Decimal, UUID)
+_TYPED = frozenset({datetime, date, time, Decimal, UUID})
+"""Types that a serializer either keeps or refuses."""
+_FROM_TEXT = (*_TYPED, timedelta)
 """Types that are also read from their usual text, as a person writes them in JSON."""
 _NUMBERS = (float, complex)
 _ARRAYS = (list, tuple, set, frozenset, deque)
@@ -182,7 +184,7 @@ class _Class(Form):
     def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
         if not isinstance(value, self._accepted):
             raise _misfit(self.cls, value, path)
-        if self.cls in _SCALARS:
+        if self.cls in _SCALARS or type(value) in _TYPED:
             return value
         if type(value) not in _BUILT_IN_BASES and has_own_encoding(value):
             with suppress(ValueError, EncodeError):  # readers without the annotation expect that encoding
@@ -195,7 +197,7 @@ class _Class(Form):
 
     def _loadable(self, data: Any, transmit: Transmit, path: str) -> Any:
         """Return data, or raise EncodeError if it does not rebuild the class."""
-        if self.cls not in _ARRAYS and self.cls is not dict:
+        if self.cls not in _ARRAYS and self.cls is not dict and not inspect.isabstract(self.cls):
             try:
                 self.load(transmit(data), path)
             except ValueError:
@@ -301,7 +303,7 @@ class _Tuple(_Class):
     def _dump_instance(self, value: Any, transmit: Transmit, path: str) -> Any:
         forms = self._forms_for(value, path)
         items = tuple(forms[at].dump(item, transmit, f"{path}[{at}]") for at, item in enumerate(value))
-        return self._loadable(items, transmit, path)
+        return items if hasattr(self.cls, "_fields") else self._loadable(items, transmit, path)
 
 
 class _Mapping(_Class):

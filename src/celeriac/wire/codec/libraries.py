@@ -6,6 +6,7 @@ import dataclasses
 import importlib
 import types
 import typing
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from pathlib import PurePath
@@ -121,13 +122,13 @@ def _resolved_copy(cls: Any) -> type:
 
 
 def _build(wanted: Any, data: Any) -> Any:
-    """Build a path, a pydantic model, or the dataclass behind a stand-in as msgspec does, without ``__init__``."""
+    """Build what msgspec does not know. The dataclass behind a stand-in is built as it would, without ``__init__``."""
     if is_pydantic(wanted):
         return pydantic_from_plain(wanted.__pydantic_validator__, data)
-    if isinstance(data, str) and isinstance(wanted, type) and issubclass(wanted, PurePath):
-        return wanted(data)
-    if not isinstance(wanted, _StandIn) or isinstance(data, wanted):
-        return data  # msgspec checks that it is an instance
+    if not isinstance(wanted, _StandIn):
+        return _build_standard(wanted, data)
+    if isinstance(data, wanted):
+        return data
     cls = wanted.original
     instance = object.__new__(cls)
     for name, value in vars(_convert(_resolved_copy(cls), data)).items():
@@ -135,3 +136,15 @@ def _build(wanted: Any, data: Any) -> Any:
     if hasattr(cls, "__post_init__"):
         instance.__post_init__()
     return instance
+
+
+def _build_standard(wanted: Any, data: Any) -> Any:
+    """Build a path or a class of `collections`. For anything else, msgspec checks that the data is an instance."""
+    cls = typing.get_origin(wanted) or wanted
+    first, second, *_ = (*typing.get_args(wanted), Any, Any)
+    if cls is deque:
+        return deque(_convert(types.GenericAlias(list, first), data))
+    if cls in (Counter, OrderedDict):
+        return cls(_convert(types.GenericAlias(dict, (first, second)), data))
+    is_path = isinstance(data, str) and isinstance(cls, type) and issubclass(cls, PurePath)
+    return cls(data) if is_path else data

@@ -89,6 +89,8 @@ def marked_value(value: Any) -> Any:
 def _marked_object(value: Any) -> Any:
     if isinstance(value, PurePath):
         return str(value)
+    if isinstance(value, deque):
+        return list(value)
     data = plain_model(value)
     for model, mapping in _with_mappings(value, data):
         if unset := [name for name in _pydantic_fields(type(model)) if name not in model.model_fields_set]:
