@@ -12,9 +12,9 @@ from celeriac.app.task import Task
 from celeriac.model.errors import DecodeError, EncodeError
 from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.web.security import RequestError
-from celeriac.wire.arguments import pydantic_validators
+from celeriac.wire.arguments import pydantic_validators, transmit_with
 from celeriac.wire.codec.annotations import models_in
-from celeriac.wire.codec.codec import Codec, codec_of, transmit_with
+from celeriac.wire.codec.codec import Codec, codec_of
 from celeriac.wire.codec.forms import form_of
 from celeriac.wire.codec.libraries import Converter, import_pydantic
 from celeriac.wire.serialization.models import is_pydantic

@@ -20,11 +20,11 @@ from celeriac.model.hidden import HiddenArguments
 from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.model.ports import Serializer
 from celeriac.wire.codec.annotations import models_in
-from celeriac.wire.codec.codec import Codec, codec_of, mark_models, transmit_with
+from celeriac.wire.codec.codec import Codec, codec_of, mark_models
 from celeriac.wire.codec.forms import Converted, Form, Transmit
 from celeriac.wire.codec.libraries import Converter, import_pydantic
 from celeriac.wire.serialization.models import by_name_option, holds_model, validate_marked, without_input
-from celeriac.wire.serialization.serializers import PickleSerializer, is_built_in, is_pickle, serializer_named
+from celeriac.wire.serialization.serializers import JSON, PickleSerializer, is_built_in, is_pickle, serializer_named
 from celeriac.wire.serialization.unset import without_marks
 
 Arguments = tuple[Sequence[Any], Mapping[str, Any]]
@@ -75,6 +75,12 @@ def _task_codec(annotation: Any, *, only_models: bool, has_pydantic_option: bool
     if has_pydantic_option and _names_base_model(annotation):
         return Codec(annotation, _LeftToOption())
     return codec
+
+
+def transmit_with(serializer: Serializer) -> Transmit:
+    """Return a serializer's round trip. JSON stands in for a custom one, which may accept only whole messages."""
+    used = serializer if is_built_in(serializer) else JSON
+    return lambda data: used.loads(used.dumps(data))
 
 
 def _is_left_to(serializer: Serializer, codec: Codec) -> bool:

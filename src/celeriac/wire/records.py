@@ -328,8 +328,12 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
         retries=meta.get("retries"),
         queue=meta.get("queue"),
         stamped_headers=stamped,
-        stamps={name: meta[name] for name in stamped if isinstance(name, str) and name in meta} if stamped else {},
+        stamps=_stamps(meta, stamped) if stamped else {},
     )
+
+
+def _stamps(meta: Mapping[str, Any], names: Sequence[Any]) -> dict[str, Any]:
+    return {name: meta[name] for name in names if isinstance(name, str) and name in meta}
 
 
 def _load_meta(payload: bytes, content_type: str, accept: Collection[str]) -> dict[str, Any]:

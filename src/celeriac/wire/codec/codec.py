@@ -11,13 +11,11 @@ from functools import cached_property, lru_cache
 from typing import Any
 
 from celeriac.model.errors import EncodeError
-from celeriac.model.ports import Serializer
 from celeriac.wire.codec.annotations import changes_in_json, models_in
 from celeriac.wire.codec.forms import Form, Transmit, dump_models, form_of
 from celeriac.wire.codec.libraries import is_ambiguous
 from celeriac.wire.serialization.json import has_own_encoding
 from celeriac.wire.serialization.models import holds_model, marked_value
-from celeriac.wire.serialization.serializers import JSON, is_built_in
 
 Dump = Callable[[Any, Transmit], Any]
 """A function such as `Codec.dump_if_fitting`."""
@@ -94,12 +92,6 @@ def codec_of(annotation: Any) -> Codec | None:
 def _cached_codec(annotation: Any, _text: str) -> Codec:
     """The text is part of the key because unions that differ in their order are equal."""
     return Codec(annotation, form_of(annotation))
-
-
-def transmit_with(serializer: Serializer) -> Transmit:
-    """Return a serializer's round trip. JSON stands in for a custom one, which may accept only whole messages."""
-    used = serializer if is_built_in(serializer) else JSON
-    return lambda data: used.loads(used.dumps(data))
 
 
 def mark_models(value: Any, _transmit: Transmit) -> Any:

@@ -94,6 +94,8 @@ def form_of(annotation: Any, *, by_schema: bool = False) -> Form:
         return _ANY
     if by_schema and cls in (bytes, int, float):
         return _SchemaScalar(cls, read)
+    if cls is list and any(map(is_model, typing.get_args(annotation))):
+        return _ModelList(annotation, read)
     return _kind_of(cls)(annotation, read)
 
 
@@ -271,6 +273,22 @@ class _Array(_Class):
             if self._parts[0] is _ANY and not _SCALARS.issuperset(map(type, items)):
                 _require_hashable(transmit(items), path)
         return self._loadable(items, transmit, path)
+
+
+class _ModelList(_Array):
+    """A list of one class of models, which its library converts several times faster as a whole."""
+
+    @cached_property
+    def _convert(self) -> Converter | None:
+        return model_converter(self._annotation)
+
+    def load(self, data: Any, path: str) -> Any:
+        return super().load(data, path) if self._convert is None else _applied(self._convert, data, path)
+
+    def _dump_instance(self, value: Any, transmit: Transmit, path: str) -> Any:
+        if value and isinstance(value[0], self._parts[0].cls) and not has_own_encoding(value[0]):
+            return dump_models(value, partial(self.load, path=path), transmit, path)
+        return super()._dump_instance(value, transmit, path)
 
 
 def _require_hashable(items: Iterable[Any], path: str) -> None:
