@@ -66,7 +66,7 @@ def passed_argument(result: PassedResult, resolved: ResolvedOptions, options: Ma
 
 def _models_of(app: AppLike, name: str) -> TaskModels | None:
     task = app.tasks.get(name)
-    models = None if task is None else task.models()
+    models = None if task is None else task._celeriac.models()
     return models if models is not None and models.has_parameters else None
 
 
@@ -116,11 +116,8 @@ class _Embedded:
         return replace(node, steps=tuple(steps))
 
     def dump_errback(self, node: Node) -> Node:
-        if (
-            isinstance(node, Leaf)
-            and _models_of(self._app, node.task)
-            and self._app.tasks[node.task].takes_errors(node)
-        ):
+        task = self._app.tasks.get(node.task) if isinstance(node, Leaf) else None
+        if isinstance(node, Leaf) and task is not None and task._celeriac.takes_errors(node):
             return self._with_links(self._dump_leaf(node, leading=_ERROR_ARGUMENTS))
         return self.dump(node)
 

@@ -230,7 +230,7 @@ class MessageMatcher:
         args = self._args or ()
         kwargs = self._kwargs or {}
         task = self._tasks.get(sent.task)
-        models = None if task is None else task.models()
+        models = None if task is None else task._celeriac.models()
         if models is not None:
             with suppress(EncodeError):  # a model has a matcher in a field
                 return without_marks(models.dump_arguments(args, kwargs, _serializer_of(sent).name))

@@ -141,6 +141,25 @@ def test_the_message_has_every_field_and_names_the_unset_ones(app):
         assert sandbox.sent[0].fields.args[0] == [{**PLAIN_PATCH, "__unset_fields__": ["owner"]}, PLAIN_PATCH]
 
 
+def test_a_retry_sends_the_data_of_a_union_on(app):
+    @app.task(bind=True)
+    def paint(self, colors: list[Color] | list[str]):
+        if not self.request.retries:
+            raise self.retry(countdown=0)
+        return colors == [Color.RED]
+
+    assert paint.apply([[Color.RED]]).get()
+
+
+@pytest.mark.parametrize("option", ["atomic", "durable"])
+def test_a_result_that_was_recorded_before_a_crash_keeps_its_unset_fields(app, option):
+    task, _ = echo_task(app, tuple[Color, Patch], **{option: True})
+    with Sandbox(app) as sandbox:
+        sandbox.crash_at("after_body")
+        color, patch = task.delay((Color.RED, PATCH)).get()
+    assert (color, patch.model_fields_set) == (Color.RED, {"title"})
+
+
 def test_an_event_keeps_the_unset_fields_of_its_model(app):
     @app.task(durable=True)
     def edit():
@@ -187,5 +206,5 @@ def test_a_registered_type_keeps_its_encoding(app):
 )
 def test_a_dumped_argument_is_the_same_key_as_in_the_first_release(app, annotation, value, in_rc1):
     task, _ = echo_task(app, annotation)
-    (dumped,), _ = task.models().plain([value], {}, "json")
+    (dumped,), _ = task._celeriac.models().plain([value], {}, "json")
     assert key_of(dumped, b"") == key_of(in_rc1, b"")

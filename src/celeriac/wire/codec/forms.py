@@ -125,6 +125,11 @@ def _require_equal(sent: Any, received: Any, path: str) -> None:
         raise EncodeError(changed)
 
 
+def _is_data(value: Any, received: Any) -> bool:
+    """Return whether a value is plain data already, as when a worker sends an argument on. It may become any type."""
+    return type(value) is type(received) and not holds_model(value) and is_same(value, received)
+
+
 def dump_models(value: Any, load: Converter, transmit: Transmit, path: str) -> Any:
     """Let msgspec and pydantic dump a value, and check that `load` rebuilds it. Raises like `Form.dump`."""
     try:
@@ -138,7 +143,7 @@ def dump_models(value: Any, load: Converter, transmit: Transmit, path: str) -> A
             raise
         data = with_plain_keys(data)
         received = transmit(data)
-    is_data = not holds_model(value) and is_same(value, received)  # as when a worker sends it on
+    is_data = _is_data(value, received)
     loaded = load(received)
     if not is_data:
         _require_equal(value, loaded, path)
@@ -465,6 +470,8 @@ class _Union(Form):
             try:
                 data = member.dump(value, transmit, path)
                 received = transmit(data)
+                if _is_data(value, received):
+                    return data
                 chosen = self.load(received, path)
                 if (changed := difference(member.load(received, path), chosen, path)) is None:
                     return data
