@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from celeriac import Celeriac, chord, durable, group
-from celeriac.testing import start_worker
+from celeriac.testing import Sandbox, start_worker
 from support.waiting import limit_s
 
 
@@ -218,3 +218,15 @@ def test_a_value_arrives_as_its_annotated_type(positions, name, position):
     assert (type(received), received) == (type(sent), sent)
     if isinstance(sent, Patch):
         assert received.model_dump(exclude_unset=True) == sent.model_dump(exclude_unset=True)
+
+
+@pytest.mark.parametrize("option", ["atomic", "durable"])
+def test_a_result_that_was_recorded_before_a_crash_keeps_its_types(postgres_url, option):
+    def give() -> tuple[Color, Patch]:
+        return Color.RED, Patch(title="new")
+
+    with Celeriac("crash", broker=postgres_url, set_as_current=False) as app, Sandbox(app) as sandbox:
+        task = app.task(**{option: True})(give)
+        sandbox.crash_at("after_body")
+        color, patch = task.delay().get()
+    assert (color, patch.model_fields_set) == (Color.RED, {"title"})

@@ -151,15 +151,6 @@ def test_a_retry_sends_the_data_of_a_union_on(app):
     assert paint.apply([[Color.RED]]).get()
 
 
-@pytest.mark.parametrize("option", ["atomic", "durable"])
-def test_a_result_that_was_recorded_before_a_crash_keeps_its_unset_fields(app, option):
-    task, _ = echo_task(app, tuple[Color, Patch], **{option: True})
-    with Sandbox(app) as sandbox:
-        sandbox.crash_at("after_body")
-        color, patch = task.delay((Color.RED, PATCH)).get()
-    assert (color, patch.model_fields_set) == (Color.RED, {"title"})
-
-
 def test_an_event_keeps_the_unset_fields_of_its_model(app):
     @app.task(durable=True)
     def edit():
