@@ -54,7 +54,7 @@ class TaskInternalsLike(RunnableInternals, Protocol):
         ...
 
     def models(self) -> TaskModels | None:
-        """Return the converters for the models in the task's annotations, or None if there are none."""
+        """Return the codecs of the task's annotations, or None if there are none."""
         ...
 
     def resolved(self) -> ResolvedOptions:
