@@ -106,3 +106,22 @@ def test_a_task_that_imports_billiard_finds_the_index_of_its_process(project):
     copy = project("started")
     (copy.folder / "late.py").write_text(LATE_BILLIARD)
     assert copy.run_with_worker("late", "python", "-c", "import late; print(late.index.delay().get(40))") == "0\n"
+
+
+ANNOTATED = """
+from dataclasses import make_dataclass
+from celery import Celery
+app = Celery(task_always_eager=True)
+Card, Cash = make_dataclass("Card", ["number"]), make_dataclass("Cash", ["cents"])
+
+@app.task
+def show(pair: tuple[int, int], stock: dict[int, int], means: Card | Cash, card: Card) -> tuple:
+    return [pair, stock, means, card]
+
+print(show.delay((1, 2), {7: 3}, {"cents": 5}, {"number": 4}).get())
+"""
+
+
+def test_only_the_annotation_of_a_model_converts_a_value(tmp_path):
+    printed = Project(PROJECTS / "objects", tmp_path, "memory://", PYTHON).run("python", "-c", ANNOTATED)
+    assert printed.strip() == "[[1, 2], {'7': 3}, {'cents': 5}, Card(number=4)]"

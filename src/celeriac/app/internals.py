@@ -73,6 +73,8 @@ class AppInternals:
         is_broker_none: Whether it was created with ``broker=None``.
     """
 
+    converts_only_models = False
+    """Whether the other annotations of tasks have no effect, as on Celery."""
     is_eager_like_celery = False
     """Whether eager calls log their outcome, raise `Retry` if errors propagate, and raise an earlier step's error."""
 

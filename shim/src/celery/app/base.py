@@ -90,6 +90,7 @@ def _make_configured_backend(conf: Settings) -> Any:
 
 class _Internals(AppInternals):
     app: Celery
+    converts_only_models = True
     is_eager_like_celery = True
 
     def load_tasks(self) -> Any:
