@@ -27,7 +27,7 @@ INTERNALS = {
     "celeriac:Task": "_celeriac",
     "celeriac.app.internals:AppInternals": "is_eager_like_celery load_tasks make_backend worker_config",
     "celeriac.app.task_internals:TaskInternals": """bind_on_use call_through check_arguments checks_arguments
-        end_direct_call perform policy read_options retry_automatically""",
+        end_direct_call perform policy pydantic_options read_options retry_automatically runs_on_loop""",
     "celeriac._state:Proxy": "_get_current_object",
     "celeriac.adapters.base.key_value:KeyValueBackend": "_calling _connect _delete _get _set _translate _write",
     "celeriac.app.control:Inspect": "_ask",

@@ -87,7 +87,6 @@ from celeriac.settings.default_store import django_settings
 from celeriac.settings.django_changes import affects_connections, setting_names, watch_settings
 from celeriac.settings.sources import read_source, resolve
 from celeriac.system.fork import after_fork_each
-from celeriac.wire.arguments import with_pydantic_validation
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -442,9 +441,6 @@ class Celeriac(MissingAttributeHints):
             warn_if_duplicate(self._tasks[name], function, options)
             return self._tasks[name]
         warn_of_task_options(name, base or self.Task, function, options)
-        if options.get("pydantic"):
-            context = {"celery_app": self, "celery_task_name": name}
-            function = with_pydantic_validation(function, options, context, lambda: self.conf["task_hidden_arguments"])
         make_class = partial(task_class, function, name, bind=bind, options=options)
         task = self._register(make_class(base or self.Task)(), options.get("schedule"))
         if base is None:

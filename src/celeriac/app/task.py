@@ -162,9 +162,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         args, kwargs = _call_arguments(self.name, args, kwargs)
         internals = self._celeriac
         resolved = internals.resolved()
-        if not internals.checks_arguments:
-            internals.require_known_positions(args, kwargs)
-        elif kwargs or len(args) not in internals.check_arguments.counts:
+        if internals.checks_arguments and (kwargs or len(args) not in internals.check_arguments.counts):
             internals.check_arguments(args, kwargs)
         if resolved.names_shadow and not shadow:
             shadow = self.shadow_name(args, kwargs, options)

@@ -34,6 +34,7 @@ from celeriac.client.options import (
 from celeriac.client.overrides import with_declared_options
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.seeds import read_id_secret
+from celeriac.core.keys import argument_values
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import backoff_s, retries_automatically
 from celeriac.core.unfit import as_unfit
@@ -53,18 +54,23 @@ from celeriac.model.context import (
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.errors import Retry
 from celeriac.model.ids import new_id
+from celeriac.model.introspection import passes_arguments_on
 from celeriac.model.message import Message, Record
-from celeriac.model.options import TASK_OPTIONS
+from celeriac.model.options import OPTIONS, TASK_OPTIONS
 from celeriac.model.policy import Batching, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.run import JobResult
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.result import AsyncResult as Result
-from celeriac.wire.arguments import TaskModels, may_name_models
+from celeriac.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
     from celeriac.app.task import TaskBase
+
+_PYDANTIC_OPTIONS = ("pydantic", *(name for name, option in OPTIONS.items() if option.needs == "pydantic"))
+_READ_AHEAD = frozenset({"typing", "autoretry_for", "dont_autoretry_for", *_PYDANTIC_OPTIONS})
+"""The options from which only `read_options` derives something."""
 
 
 class TaskInternals:
@@ -87,6 +93,12 @@ class TaskInternals:
         self.batch_buffer: Any = None
         """The `BatchBuffer` of a batch task, from its first item in this process on."""
         self.checks_arguments = False
+        self.hides_signature = False
+        """Whether a decorator stands before the function without listing its parameters, and so may supply some."""
+        self._has_unread_options = False
+        self._pydantic_options: Mapping[str, Any] = {}
+        self._validated_run: Any = None
+        """The wrapper that `_pydantic_options` have made the task's `run`."""
         self.own_hooks: frozenset[str] = frozenset()
         """The names of the hooks that the task or its class overrides.
 
@@ -116,12 +128,65 @@ class TaskInternals:
 
     def bind(self, app: Celeriac) -> None:
         """Bind the task to `app`. Raises TypeError or ValueError for an invalid option."""
-        body = self.task.run
-        call = None if type(self.task).__call__ is self._base.__call__ else self.task.__call__
         self.task.app = app
         self.is_bound = True
-        self.custom_call = None
         self._find_kind()
+        self._read_body()
+        self.read_options()
+        self.task.on_bound(app)
+
+    def _read_body(self) -> None:
+        """Decide how the worker calls the task, and how calls are checked and converted."""
+        task = self.task
+        if vars(task).get("run", False) is self._validated_run:
+            vars(task)["run"] = self._validated_run.__wrapped__
+        body = task.run
+        function = getattr(body, "__func__", body)
+        is_method = function is not body  # its first parameter is the task, not an argument of the call
+        self.hides_signature = self.batching is None and passes_arguments_on(body)
+        self.check_arguments = ArgumentCheck(function, task.name, skip_first=is_method)
+        self._apply_pydantic()
+        self._choose_body()
+        if not self._calls_itself and not self.hides_signature:  # either may inject the values
+            refuse_dependencies(task.name, function)
+        self._models = None
+        self._read_models = None
+        if may_name_models(function):
+            self._read_models = partial(self._make_models, function, is_method=is_method)
+            self._body = self._first_body(self._body)
+
+    def _make_models(self, function: Callable[..., Any], *, is_method: bool) -> TaskModels:
+        only_models = self.task.app._celeriac.converts_only_models
+        return TaskModels(
+            function,
+            self.task.name,
+            is_method,
+            lambda: self.policy.hidden,
+            only_models=only_models,
+            has_pydantic_option=bool(self.option("pydantic")),
+            supplied=self.check_arguments.missing if only_models and self.hides_signature else None,
+        )
+
+    def pydantic_options(self) -> Mapping[str, Any]:
+        """Return the option `pydantic` and those that go with it, or nothing if it is off."""
+        if not self.option("pydantic") or self.batching is not None:
+            return {}
+        return {name: value for name in _PYDANTIC_OPTIONS if (value := self.option(name)) is not None}
+
+    def _apply_pydantic(self) -> None:
+        task = self.task
+        self._pydantic_options = self.pydantic_options()
+        if self._pydantic_options:
+            context = {"celery_app": task.app, "celery_task_name": task.name}
+            self._validated_run = with_pydantic_validation(
+                task.run, self._pydantic_options, context, lambda: task.app.conf["task_hidden_arguments"]
+            )
+            vars(task)["run"] = self._validated_run
+
+    def _choose_body(self) -> None:
+        body = self.task.run
+        call = None if type(self.task).__call__ is self._base.__call__ else self.task.__call__
+        self.custom_call = None
         self._calls_itself = call is not None
         self._body = call or body
         if call is not None and self.batching is not None:
@@ -134,27 +199,6 @@ class TaskInternals:
             self._body = self.custom_call = CustomCall(self.task)
         elif call is not None and inspect.iscoroutinefunction(body):
             warn_of_awaited_wrapper(self.task)
-        function = getattr(body, "__func__", body)
-        if call is None:  # which may inject the values
-            refuse_dependencies(
-                self.task.name, inspect.unwrap(function) if getattr(self.task, "pydantic", False) else function
-            )
-        # A method's first parameter is the task, not an argument of the call.
-        self.check_arguments = ArgumentCheck(function, self.task.name, skip_first=function is not body)
-        self._models = None
-        self._read_models = None
-        if may_name_models(function):
-            self._read_models = lambda: TaskModels(
-                function,
-                self.task.name,
-                function is not body,
-                lambda: self.policy.hidden,
-                only_models=app._celeriac.converts_only_models,
-                has_pydantic_option=bool(getattr(self.task, "pydantic", False)),
-            )
-            self._body = self._first_body(self._body)
-        self.read_options()
-        self.task.on_bound(app)
 
     def bind_on_use(self) -> None:
         """Raise AttributeError for a task that is used without being bound. The compatibility package replaces this."""
@@ -165,6 +209,8 @@ class TaskInternals:
         self._resolved = None
         self._policy = None
         check_task(self.task)
+        if self.pydantic_options() != self._pydantic_options:
+            self._read_body()
         self._find_kind()
         checks = self.task.app.strict_typing if self.task.typing is None else self.task.typing
         self.checks_arguments = checks and not self._calls_itself
@@ -173,6 +219,7 @@ class TaskInternals:
         self.task.throws = error_classes(self.task, "throws")
         self._find_hooks()
         self._find_preload()
+        self._has_unread_options = False
 
     def _find_kind(self) -> None:
         batching = inspect.getattr_static(self.task, "batching", None)
@@ -194,6 +241,8 @@ class TaskInternals:
         """See `Task.annotate`."""
         if not self.is_bound:
             self.bind_on_use()
+        if self._has_unread_options:
+            self.read_options()
         given = self.task.app.conf["task_annotations"]
         if given is self._annotations:
             return
@@ -219,6 +268,7 @@ class TaskInternals:
         elif name in TASK_OPTIONS or name == "apply_async":
             self._resolved = None
             self._policy = None
+            self._has_unread_options |= name in _READ_AHEAD
             self._find_kind()
         elif name in HOOKS:
             self._find_hooks()
@@ -289,26 +339,51 @@ class TaskInternals:
         if self.checks_arguments and type(self.task).apply_async is self._base.apply_async:
             self.check_arguments(args, kwargs)
 
+    def needs_position_check(self) -> bool:
+        """Return whether `require_known_positions` can refuse a call."""
+        keys = self.policy.key_arguments
+        may_be_shifted = self.hides_signature or self.may_change_arguments
+        return any(key.path for key in keys) or (may_be_shifted and bool(keys or self.models()))
+
     def require_known_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raise TypeError if a supplied argument may shift those that are keys or models, so that others are taken."""
-        check = self.check_arguments
-        missing = check.missing(args, kwargs) if args and len(args) not in check.counts else None
-        if not missing or not self.may_change_arguments:
-            return
+        """Raise TypeError if the keys or models of a call cannot be found, as when a supplied argument shifts them."""
         models = self.models()
-        policy = self.policy
-        rules = (policy.lane, policy.unique, policy.debounce)
-        has_keys = any(rule and rule.by for rule in rules) or (policy.limits and policy.limits.key_groups)
-        if has_keys or (models is not None and models.may_be_shifted(args, missing, self.resolved().serializer)):
-            raise TypeError(
-                f"{self.task.name}: the call leaves out {missing}, so it is unclear which parameters its positional arguments "
-                "are for; keys and models are found by name, so pass the arguments by keyword"
-            )
+        left_out = self._maybe_supplied(args, kwargs)
+        if left_out and models is not None:
+            missing = self.check_arguments.missing(args, kwargs)
+            if models.may_be_shifted(args, missing, self.resolved().serializer):
+                raise self._unclear_positions(left_out)
+        self.require_known_keys(args, kwargs)
+
+    def require_known_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Like `require_known_positions`, for the keys alone."""
+        keys = self.policy.key_arguments
+        if left_out := self._maybe_supplied(args, kwargs):
+            positions = [key.position for key in keys if key.position is not None and key.parameter not in kwargs]
+            # Nothing can precede the first parameter. It is in doubt only if it may be supplied itself.
+            if any(positions) or (positions and self.check_arguments.missing(args, kwargs)):
+                raise self._unclear_positions(left_out)
+        argument_values(keys, args, kwargs)
+
+    def _maybe_supplied(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return the parameters that a call leaves out, if as many may be put before its positional arguments."""
+        if args and self.hides_signature:
+            return self.check_arguments.left_out(args, kwargs)
+        if args and self.may_change_arguments:
+            return self.check_arguments.missing(args, kwargs)
+        return []
+
+    def _unclear_positions(self, left_out: Sequence[str]) -> TypeError:
+        return TypeError(
+            f"{self.task.name}: the call leaves out {left_out} and a decorator or the task's class may supply arguments, "
+            "so it is unclear which parameters the positional ones are for; keys and models are found by name, so pass "
+            "the arguments by keyword"
+        )
 
     @property
     def may_change_arguments(self) -> bool:
         """Whether a call that does not fit the function's signature may run nevertheless."""
-        is_enclosed = self._calls_itself or hasattr(self.task.run, "__wrapped__") or "before_start" in self.own_hooks
+        is_enclosed = self._calls_itself or self.hides_signature or "before_start" in self.own_hooks
         return is_enclosed and not self.checks_arguments
 
     def models(self) -> TaskModels | None:
@@ -349,6 +424,8 @@ class TaskInternals:
     def send_through_app(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]) -> Result[Any]:
         """Pass a call to the app's override of `send_task`."""
         resolved = self.resolved()
+        if resolved.check_positions is not None:
+            resolved.check_positions(args, kwargs)
         if resolved.models is not None:
             args, kwargs = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
         options = with_declared_options(resolved, options)

@@ -123,7 +123,7 @@ def _calling_request() -> Context | None:
 def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tuple[Call, Serializer]:
     """Choose the serializer of a call, convert its models, and mask the arguments that must not be shown."""
     is_map = call.task in MAP_TASKS
-    if resolved.models is not None or call.callbacks or call.errbacks or is_map:
+    if resolved.models is not None or resolved.check_positions or call.callbacks or call.errbacks or is_map:
         call = with_models(app, resolved, call)
     embeds_calls = call.callbacks or call.errbacks or call.chain or is_map
     if embeds_calls and embeds_encrypted(app, call):

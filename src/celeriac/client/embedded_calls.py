@@ -43,6 +43,8 @@ def dump_workflow(app: AppLike, workflow: Node) -> Node:
 
 def with_models(app: AppLike, resolved: ResolvedOptions, call: Call) -> Call:
     """Return a call in the form that is sent. Raises like `TaskModels.plain`."""
+    if resolved.check_positions is not None:
+        resolved.check_positions(call.args, call.kwargs)
     if call.callbacks or call.errbacks:
         call = _with_dumped_links(app, call)
     if call.task in MAP_TASKS:

@@ -91,7 +91,8 @@ def has_limit(value: object) -> bool:
 
 
 def _is_hidden(by: tuple[KeyArgument, ...], hidden: HiddenArguments | None) -> bool:
-    return hidden is not None and (hidden.is_all or any(hidden.has_name(one.name) for one in by))
+    names = (name for argument in by for name in argument.name.split("."))
+    return hidden is not None and (hidden.is_all or any(map(hidden.has_name, names)))
 
 
 def make_lane_rule(

@@ -377,6 +377,9 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
     if models is not None and not models.has_parameters:
         models = None
     policy = TaskPolicy(name, hidden=hidden_by_settings(app.conf)) if task is None else task._celeriac.policy
+    check_positions = None
+    if task is not None and task._celeriac.needs_position_check():
+        check_positions = task._celeriac.require_known_positions
     return ResolvedOptions(
         version=app._celeriac.version(),
         send=send,
@@ -384,6 +387,7 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
         retries=_resolve_publish_retries(app),
         serializer=app_serializer(app.conf, send.options["serializer"]),
         models=models,
+        check_positions=check_positions,
         always_eager=task is not None and bool(app.conf["task_always_eager"]),
         names_shadow=task is not None and type(task).shadow_name is not vars(TaskOptions)["shadow_name"],
         own_apply=_is_overridden(type(task).__mro__, "apply"),

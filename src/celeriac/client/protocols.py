@@ -53,6 +53,18 @@ class TaskInternalsLike(RunnableInternals, Protocol):
         """Raise TypeError if `apply_async` would refuse these arguments."""
         ...
 
+    def needs_position_check(self) -> bool:
+        """Return whether `require_known_positions` can refuse a call."""
+        ...
+
+    def require_known_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if the keys or models of a call cannot be found."""
+        ...
+
+    def require_known_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Like `require_known_positions`, for the keys alone."""
+        ...
+
     def models(self) -> TaskModels | None:
         """Return the codecs of the task's annotations, or None if there are none."""
         ...

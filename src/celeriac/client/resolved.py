@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from msgspec import Struct
@@ -28,6 +28,8 @@ class ResolvedOptions(Struct, frozen=True):
     by_name: bool = False
     """Whether the task is sent by name, in which case only the worker checks plain data against the annotations."""
     always_eager: bool = False
+    check_positions: Callable[[Sequence[Any], Mapping[str, Any]], None] | None = None
+    """Raises TypeError if the keys or models of a call cannot be found. None if they always can."""
     names_shadow: bool = False
     """Whether the task's class overrides `shadow_name`."""
     own_apply: bool = False

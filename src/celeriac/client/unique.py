@@ -59,6 +59,7 @@ def call_key(
     secret = key_secret(task.app.conf)
     try:
         if by is not None:
+            task._celeriac.require_known_keys(args, kwargs)
             return f"{kind}:{task.name}:{argument_key(by, args, kwargs, secret)}"
         arguments: object = (args, kwargs)
         # Arguments that do not fit the signature are compared as they were passed.

@@ -60,13 +60,37 @@ def argument_key(
 
 
 def argument_values(arguments: Sequence[KeyArgument], args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
-    """Return the values of these arguments in a call, whether they are passed by position, by name or by default."""
-    return [
-        args[one.position]
-        if one.position is not None and one.position < len(args)
-        else kwargs.get(one.name, one.default)
-        for one in arguments
-    ]
+    """Return the values of these arguments in a call, whether they are passed by position, by name or by default.
+
+    Raises:
+        TypeError: An argument lacks the field that is the key.
+    """
+    values = []
+    for argument in arguments:
+        if argument.path and argument.name in kwargs:  # an operator gives the key itself
+            values.append(kwargs[argument.name])
+            continue
+        if argument.position is not None and argument.position < len(args):
+            value = args[argument.position]
+        else:
+            value = kwargs.get(argument.parameter, argument.default)
+        values.append(_field_of(value, argument) if argument.path else value)
+    return values
+
+
+def _field_of(value: Any, argument: KeyArgument) -> Any:
+    """Follow a path through models or their plain data. The field of None is None."""
+    for field in argument.path:
+        if value is None:
+            break
+        try:
+            if isinstance(value, Mapping):
+                value = value[field.alias if field.alias in value else field.name]
+            else:
+                value = getattr(value, field.name)
+        except (KeyError, AttributeError):
+            raise TypeError(f"the key is {argument.name}, but the argument has no {field.name!r}; add it") from None
+    return value
 
 
 def text_of(value: object) -> str | None:

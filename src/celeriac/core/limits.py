@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from math import inf
-from typing import Any
+from typing import Any, get_args
 
 from msgspec.structs import replace
 
 from celeriac.core.durations import UNITS_S
 from celeriac.core.keys import Key, argument_values, key_of
-from celeriac.model.introspection import signature_of
-from celeriac.model.policy import KeyArgument, SharedLimit, TaskLimits, key_label
+from celeriac.model.introspection import annotated_names, resolved_hints, signature_of
+from celeriac.model.policy import KeyArgument, KeyField, SharedLimit, TaskLimits, key_label
 
 LIMIT_KEYS_HEADER = "celeriac_limit_keys"
 """The header in which a sender passes the digests of `LimitKeys`, for workers that cannot decode the body."""
@@ -168,6 +168,8 @@ def parameter_names(names: object) -> tuple[str, ...]:
 def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgument, ...]:
     """Locate arguments in the calls of `function`. `names` is one parameter name, a sequence of them, or None.
 
+    A name may go on to a field, as in ``request.tenant``.
+
     Raises:
         ValueError: `names` has another type, or the function has no such parameter.
     """
@@ -178,10 +180,37 @@ def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgum
     named = {one.name: one for one in parameters if one.kind not in {one.VAR_POSITIONAL, one.VAR_KEYWORD}}
     positional = [name for name, one in named.items() if one.kind is not one.KEYWORD_ONLY]
     found: list[KeyArgument] = []
-    for name in wanted:
+    for declared in wanted:
+        name, *fields = declared.split(".")
         one = named.get(name)
         if one is None and not any(other.kind is other.VAR_KEYWORD for other in parameters):
             raise ValueError(f"{name!r} is not a parameter of the task; it has {', '.join(named) or 'none'}")
         default = None if one is None or one.default is one.empty else one.default
-        found.append(KeyArgument(name, positional.index(name) if name in positional else None, default))
+        position = positional.index(name) if name in positional else None
+        path = _path_in(resolved_hints(function).get(name), fields) if fields else ()
+        found.append(KeyArgument(declared, position, default, path))
     return tuple(found)
+
+
+def _path_in(annotation: Any, names: Sequence[str]) -> tuple[KeyField, ...]:
+    """Return the path to a nested field. Raises ValueError if an annotated class has no such field in its plain data."""
+    if not names:
+        return ()
+    name, *inner_names = names
+    members = [member for member in get_args(annotation) if member is not type(None)]
+    is_optional = len(members) == 1 and type(None) in get_args(annotation)
+    cls = members[0] if is_optional else annotation
+    hints = resolved_hints(cls) if isinstance(cls, type) else {}
+    if not name or (hints and name not in annotated_names(cls)):
+        raise ValueError(f"{name!r} is not a field of {getattr(cls, '__name__', 'the argument')}")
+    if hasattr(cls, "_field_defaults") or getattr(getattr(cls, "__struct_config__", None), "array_like", False):
+        raise ValueError(f"{cls.__name__} travels as a list, without its field names; pass {name} as a parameter")
+    return (KeyField(name, _alias_of(cls, name)), *_path_in(hints.get(name), inner_names))
+
+
+def _alias_of(cls: Any, name: str) -> str:
+    """Return the name that msgspec or pydantic gives a field in plain data."""
+    if name in getattr(cls, "__struct_fields__", ()):
+        return str(cls.__struct_encode_fields__[cls.__struct_fields__.index(name)])
+    alias = getattr(getattr(cls, "model_fields", {}).get(name), "validation_alias", None)
+    return alias if isinstance(alias, str) else name

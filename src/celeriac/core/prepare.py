@@ -368,11 +368,16 @@ class ArgumentCheck:
                 hint = "; if a decorator adds or removes arguments, give the task typing=False"
             raise TypeError(f"{self._name}{signature}: {exc}{hint}") from None
 
-    def missing(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-        """Return the required parameters that could be passed by position, and that a call leaves out."""
+    def left_out(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return the parameters that could be passed by position, and that a call leaves out."""
         later = [*self._signature.parameters.values()][len(args) :]
-        required = (one.name for one in later if one.kind is one.POSITIONAL_OR_KEYWORD and one.default is one.empty)
-        return [name for name in required if name not in kwargs]
+        names = (parameter.name for parameter in later if parameter.kind is parameter.POSITIONAL_OR_KEYWORD)
+        return [name for name in names if name not in kwargs]
+
+    def missing(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
+        """Return those of `left_out` that have no default."""
+        parameters = self._signature.parameters
+        return [name for name in self.left_out(args, kwargs) if parameters[name].default is inspect.Parameter.empty]
 
     def _bind_hint(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return a hint if the call would fit with the opposite value of the option `bind`."""

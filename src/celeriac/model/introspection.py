@@ -6,7 +6,7 @@ import inspect
 import sys
 import typing
 from collections.abc import Callable
-from types import GenericAlias, SimpleNamespace, UnionType
+from types import FunctionType, GenericAlias, MethodType, SimpleNamespace, UnionType
 from typing import Any
 
 CONVERT_HINTS = "_celeriac_convert_hints"
@@ -39,7 +39,14 @@ else:
 
 def passes_arguments_on(function: Callable[..., Any]) -> bool:
     """Return whether a function is a decorator's wrapper that does not list its own parameters."""
+    if is_function_proxy(function):
+        return not hasattr(function, "_self_adapter")  # with which wrapt declares another signature
     return _is_variadic(function) and hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
+
+
+def is_function_proxy(function: Callable[..., Any]) -> bool:
+    """Return whether an object passes for the function or method that it wraps, as a decorator made with wrapt does."""
+    return type(function) is not function.__class__ and function.__class__ in (FunctionType, MethodType)
 
 
 def is_plain_data(value: object) -> bool:
@@ -52,6 +59,11 @@ def is_plain_data(value: object) -> bool:
 def _is_variadic(function: Callable[..., Any]) -> bool:
     code = getattr(function, "__code__", None)
     return code is None or bool(code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS))
+
+
+def annotated_names(cls: type) -> set[str]:
+    """Return the names that a class or its bases annotate, also where the annotation cannot be resolved."""
+    return {name for base in cls.__mro__ for name in _annotations(base)}
 
 
 def resolved_hints(owner: Any) -> dict[str, Any]:

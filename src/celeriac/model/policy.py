@@ -28,13 +28,29 @@ ISOLATED_CHILDREN_MAX = 80
 """How many children of a pool may run suspect jobs at once: a few, and one more for each whose job waits for results."""
 
 
-class KeyArgument(Struct, frozen=True):
-    """A parameter of a task whose value is part of a key."""
+class KeyField(Struct, frozen=True):
+    """A field of a model, or a key of a mapping."""
 
     name: str
+    alias: str
+    """Its name in plain data."""
+
+
+class KeyArgument(Struct, frozen=True):
+    """A parameter of a task whose value is part of a key, or a field of one."""
+
+    name: str
+    """As it was declared, such as ``tenant`` or ``request.tenant``."""
     position: int | None = None
     """Its index among the positional arguments, or None if it can only be passed by name."""
     default: Any = None
+    path: tuple[KeyField, ...] = ()
+    """The fields that lead from the parameter to the value."""
+
+    @property
+    def parameter(self) -> str:
+        """The name of the parameter."""
+        return self.name.partition(".")[0]
 
 
 class SharedLimit(Struct, frozen=True):
@@ -169,6 +185,14 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     def ends_in_child(self) -> bool:
         """Whether a node must not give the task a final state without running its failure path."""
         return self.is_durable or self.is_atomic
+
+    @property
+    def key_arguments(self) -> tuple[KeyArgument, ...]:
+        """The arguments that decide whether and when a call runs."""
+        groups = [rule.by or () for rule in (self.lane, self.unique, self.debounce) if rule is not None]
+        if self.limits is not None:
+            groups += self.limits.key_groups
+        return tuple(argument for group in groups for argument in group)
 
     @property
     def compares_calls(self) -> bool:

@@ -99,6 +99,8 @@ class TaskModels:
         hidden: Returns the arguments that errors must not show.
         only_models: Whether other annotations have no effect, as on Celery.
         has_pydantic_option: Whether `with_pydantic_validation` takes care of pydantic's models.
+        supplied: Returns the parameters that a decorator supplies in a call. It is given for a program for Celery,
+            whose decorators get plain data unchanged unless it is certain to be for a model.
     """
 
     def __init__(
@@ -110,7 +112,9 @@ class TaskModels:
         *,
         only_models: bool = False,
         has_pydantic_option: bool = False,
+        supplied: Callable[[Sequence[Any], Mapping[str, Any]], Sequence[str]] | None = None,
     ) -> None:
+        self._supplied = supplied
         self._hidden = hidden
         self._name = name
         self._only_models = only_models
@@ -171,7 +175,7 @@ class TaskModels:
         def dump(name: str, codec: Codec, value: Any) -> Any:
             if _is_left_to(used, codec):
                 return value
-            must_fit = (validates and codec.is_enforced) or (codec.names_models and holds_model(value))
+            must_fit = (validates and self._is_enforced(codec)) or (codec.names_models and holds_model(value))
             try:
                 return (codec.dump if must_fit else codec.dump_if_fitting)(value, transmit, name)
             except EncodeError as exc:
@@ -183,6 +187,8 @@ class TaskModels:
 
     def may_be_shifted(self, args: Sequence[Any], missing: Sequence[str], serializer: Serializer) -> bool:
         """Return whether a call leaves out a parameter for a model, or has a model in the position of another."""
+        if self._supplied is not None and missing:
+            return not is_pickle(serializer) and holds_model(args)
         is_left_out = any(self._by_name.get(name) for name in missing)
         others = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
         return self.has_parameters and not is_pickle(serializer) and (is_left_out or holds_model(others))
@@ -224,11 +230,14 @@ class TaskModels:
             return without_marks(args), without_marks(kwargs)
         return self.load_arguments(args, kwargs)
 
+    def _is_enforced(self, codec: Codec) -> bool:
+        return codec.is_enforced and self._supplied is None
+
     def _load(self, name: str, codec: Codec, data: Any) -> Any:
         try:
             return codec.load(data)
         except ValueError as exc:
-            if codec.is_enforced:
+            if self._is_enforced(codec):
                 raise TypeError(self._about_argument(name, exc)) from None
         return data
 
@@ -241,6 +250,8 @@ class TaskModels:
             return convert(keyword or parameter.name, parameter.codec, value)
 
         positions = [*self._by_position, *[self._var_positional] * (len(args) - len(self._by_position))]
+        if self._supplied is not None and self._supplied(args, kwargs):
+            positions = [None] * len(args)
         return (
             [converted(value, parameter) for value, parameter in zip(args, positions, strict=False)],
             {key: converted(value, self._by_name.get(key, self._var_keyword), key) for key, value in kwargs.items()},

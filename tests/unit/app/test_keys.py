@@ -1,16 +1,20 @@
 """Every option that takes a key compares and stores it in the same way."""
 
+import dataclasses
 import subprocess
 import sys
 from functools import wraps
 
+import msgspec
+import pydantic
 import pytest
 
-from celeriac import Celeriac, Limit, uuid
+from celeriac import Celeriac, Limit, group, uuid
 from celeriac.client.unique import call_key
 from celeriac.core.keys import key_of
 from celeriac.core.lanes import lane_of
 from celeriac.exceptions import ImproperlyConfigured
+from celeriac.testing import Sandbox
 
 fernet = pytest.importorskip("cryptography.fernet")
 OLD = fernet.Fernet.generate_key()
@@ -106,3 +110,73 @@ def test_a_key_is_not_taken_from_a_position_that_a_decorator_may_shift(options):
         with pytest.raises(TypeError, match="pass the arguments by keyword"):
             task.delay("acme", "monthly")
         assert task.delay(tenant="acme", text="monthly").id != task.delay(tenant="globex", text="monthly").id
+
+
+WAYS = {
+    "delay": lambda task, *args: task.delay(*args),
+    "send_task": lambda task, *args: task.app.send_task(task.name, args),
+    "group": lambda task, *args: group(task.s(*args), task.s(*args)).delay(),
+    "chain": lambda task, *args: (task.s(*args) | task.si(*args)).delay(),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("options", OPTIONS)
+def test_a_default_does_not_hide_the_shift_and_a_first_parameter_has_none(options, way):
+    def notify(session, tenant, channel="mail"): ...
+    def greet(tenant, channel="mail"): ...
+
+    with Celeriac(uuid(), broker="memory://", set_as_current=False) as app:
+        shifted, first = (app.task(**options)(wraps(body)(lambda *_, **__: None)) for body in (notify, greet))
+        with pytest.raises(TypeError, match="pass the arguments by keyword"):
+            WAYS[way](shifted, "acme", "sms")
+        assert WAYS[way](first, "acme").id
+
+
+@dataclasses.dataclass
+class AsDataclass:
+    tenant_id: str
+    page: int
+
+
+class AsStruct(msgspec.Struct, rename="camel"):
+    tenant_id: str
+    page: int
+
+
+class AsModel(pydantic.BaseModel, populate_by_name=True):
+    tenant_id: str = pydantic.Field(alias="tenant")
+    page: int
+
+
+def task_by_field(app, options, cls, key="request.tenant_id"):
+    def handle(request: cls):
+        pass
+
+    return app.task(**{name: key if value == "tenant" else value for name, value in options.items()})(handle)
+
+
+@pytest.mark.parametrize("cls", [dict, AsDataclass, AsStruct, AsModel])
+@pytest.mark.parametrize("options", OPTIONS)
+def test_a_key_may_name_a_field(options, cls):
+    with Celeriac(uuid(), broker="memory://", set_as_current=False) as app, Sandbox(app) as sandbox:
+        task = task_by_field(app, options, cls)
+        for page, tenant in enumerate(["acme", "globex", "acme"]):
+            task.delay(cls(tenant_id=tenant, page=page))
+        lanes = [sent.message.lane for sent in sandbox.sent]
+        successes = [run for run in sandbox.advance(100) if run.state == "SUCCESS"]
+        if task._celeriac.policy.compares_calls:
+            assert len(successes) == 2
+        else:
+            assert len(successes) == 3
+            assert lanes[0] == lanes[2] != lanes[1]
+            assert lanes[0] == lane_of(task._celeriac.policy, (), {"request.tenant_id": "acme"})
+
+
+@pytest.mark.parametrize("options", OPTIONS)
+def test_a_missing_field_is_refused(options):
+    with Celeriac(uuid(), broker="memory://", set_as_current=False) as app:
+        with pytest.raises(ValueError, match="'tenat' is not a field of AsDataclass"):
+            task_by_field(app, options, AsDataclass | None, "request.tenat")
+        with pytest.raises(TypeError, match="has no 'tenant_id'"):
+            task_by_field(app, options, dict).delay({"page": 1})

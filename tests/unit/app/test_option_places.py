@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 
+import pydantic
 import pytest
 
 from celeriac import Celeriac, Limit, Task
@@ -74,7 +75,8 @@ def declare(place, options, function=body):
     def at(where):
         return options if place == where else {}
 
-    app = Celeriac("places", broker="memory://", set_as_current=False, task_annotations={"job": at("annotation")})
+    annotations = {"job": options} if place == "annotation" else None
+    app = Celeriac("places", broker="memory://", set_as_current=False, task_annotations=annotations)
     if place in {"task_class", "register_task"}:
         cls = type("Job", (Task,), {"name": "job", "run": function, **at("task_class")})
         return app.register_task(cls, **at("register_task"))
@@ -103,6 +105,28 @@ def test_an_option_has_the_same_effect_in_every_place(name):
     effects = {place: derived_from(declare(place, {name: VALUES[name], **others})) for place in PLACES}
     assert effects["decorator"] != derived_from(declare("decorator", others))
     assert effects == dict.fromkeys(PLACES, effects["decorator"])
+
+
+class User(pydantic.BaseModel):
+    age: int
+    source: str = ""
+
+    @pydantic.model_validator(mode="after")
+    def note_source(self, info):
+        self.source = info.context["source"]
+        return self
+
+
+def echo(self, user: User) -> User:
+    return user
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_the_options_of_pydantic_apply_in_every_place(place):
+    options = {"pydantic_context": {"source": "own"}, "pydantic_dump_kwargs": {"exclude": {"age"}}}
+    task = declare(place, {"pydantic": True, "pydantic_strict": True, **options}, echo)
+    assert task.apply([{"age": 7}]).get() == {"source": "own"}
+    assert task.apply([{"age": "7"}]).failed()
 
 
 def reports_of(place, options, function=body):

@@ -16,7 +16,7 @@ from celeriac.app.task_internals import TaskInternals
 from celeriac.client.options import FROM_SETTINGS, TaskOptions, missing_attribute_message
 from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context, queue_of_request
-from celeriac.model.introspection import passes_arguments_on
+from celeriac.model.introspection import is_function_proxy, passes_arguments_on
 from celeriac.model.message import strip_broker_headers
 from celeriac.model.options import ADDED_OPTIONS, CALL_DEFAULTS
 from celery._attributes import derived, extends
@@ -31,6 +31,8 @@ _CALL_OPTIONS = (*CALL_DEFAULTS, "immediate", "mandatory")
 _bind = Task.bind
 _on_replace = Task.on_replace
 _read_options = TaskInternals.read_options
+_pydantic_options = TaskInternals.pydantic_options
+_runs_on_loop = vars(TaskInternals)["runs_on_loop"].fget
 
 
 @extends(Context)
@@ -94,6 +96,15 @@ class _TaskInternals:
         _read_options(self)
         if passes_arguments_on(self.task.run):  # Celery checks against the wrapper, which may supply arguments
             self.checks_arguments = False
+
+    def pydantic_options(self: Any) -> Any:
+        # Celery reads the option only in the decorator. With a class attribute, the body gets plain data.
+        return _pydantic_options(self) if "pydantic" in getattr(self.task, "__task_options__", ()) else {}
+
+    @property
+    def runs_on_loop(self: Any) -> bool:
+        # Celery calls everything as a plain function, so a proxy of a coroutine function may start a loop itself.
+        return _runs_on_loop(self) and not is_function_proxy(self.task.run)
 
     def bind_on_use(self: Any) -> None:
         # As in Celery, a task with a name can be used without having been registered.

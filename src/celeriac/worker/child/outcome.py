@@ -575,8 +575,12 @@ def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str |
         return None
     shown = fields.argsrepr + fields.kwargsrepr
     is_complete = 0 < max(len(fields.argsrepr), len(fields.kwargsrepr)) < _REPR_CUT_CHARS
+    try:
+        values = argument_values(stats_by, fields.args, fields.kwargs)
+    except TypeError:  # an argument lacks the field
+        return None
     texts = []
-    for argument, value in zip(stats_by, argument_values(stats_by, fields.args, fields.kwargs), strict=True):
+    for argument, value in zip(stats_by, values, strict=True):
         text = text_of(value)
         if text is None:
             return None
