@@ -5,7 +5,11 @@ Submodules are imported on first use, through either ``import celery.result`` or
 
 from __future__ import annotations
 
+import sys
 from typing import NamedTuple
+
+if sys.version_info >= (3, 15):
+    __import__("celery._eager_imports")  # a statement could itself be lazy
 
 from celeriac import (
     Signature,

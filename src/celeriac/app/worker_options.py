@@ -205,15 +205,16 @@ def _autoscaler_path(conf: Settings) -> str:
 
 
 def _event_options(conf: Settings, others: dict[str, Any]) -> EventOptions:
-    """Pop task_events, without_heartbeat, heartbeat_interval, gossip and mingle from `others` and combine them."""
+    """Pop the options for events, heartbeats, gossip and mingle from `others` and combine them."""
     silent = others.pop("without_heartbeat", None)
     heartbeat_s = others.pop("heartbeat_interval", None)
+    without_mingle = others.pop("without_mingle", None)
     return EventOptions(
         task_events=bool(_first(others.pop("task_events", None), conf["worker_send_task_events"])),
         heartbeat_s=None if silent else heartbeat_s or EventOptions().heartbeat_s,
         exchange=conf["event_exchange"] or EventOptions().exchange,
         gossip=bool(others.pop("gossip", None)),
-        mingle=bool(others.pop("mingle", None)),
+        mingle=bool(others.pop("mingle", None)) and not without_mingle,
         version=sys.modules["celeriac"].__version__,  # the package imports this module
     )
 

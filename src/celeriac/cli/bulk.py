@@ -20,7 +20,7 @@ from celeriac.system.signals import collect_stop_signals
 
 F = TypeVar("F", bound=Struct)
 
-_PROGRESS_S = 1.0
+PROGRESS_S = 1.0
 """The time between two lines of progress."""
 _SKIPPED_SHOWN_MAX = 20
 
@@ -125,7 +125,7 @@ def _run(action: BulkAction, preview: BulkReport, words: BulkWords) -> BulkRepor
         if stop_signals:
             text = f"Interrupted after {count:,} of {counted(preview.count, words.noun)}."
             raise CommandError(text, "Run the command again for the rest.", EXIT_INTERRUPTED)
-        if time.monotonic() - shown_at >= _PROGRESS_S:
+        if time.monotonic() - shown_at >= PROGRESS_S:
             shown_at = time.monotonic()
             click.echo(f"{words.done} {count:,} of {preview.count:,}...", err=True)
 

@@ -84,11 +84,14 @@ def request_replies(
     limit: int | None = None,
     on_reply: Callable[[Reply], object] | None = None,
     life_s: float = 0.0,
+    *,
+    is_listening: bool = False,
 ) -> ControlReplies:
     """Send a request and collect up to `limit` replies, waiting at most `timeout_s` seconds.
 
     Returns early when every listening node, or every node in `destination`, has replied. The request is valid for
     `timeout_s` or `life_s`, whichever is longer. Raises the same errors as `send_request`.
+    `is_listening` means that the caller is one of the listening nodes, and will not reply.
     """
     bus = channel.bus
     ticket = str(uuid.uuid4())
@@ -100,6 +103,8 @@ def request_replies(
     subscription = bus.subscribe([reply_to])
     try:
         listeners = bus.publish_topic(topic, encoded)
+        if listeners and is_listening:
+            listeners -= 1
         enough = [count for count in (limit, listeners) if count is not None]
         if request.destination is not None:
             enough.append(len(set(request.destination)))

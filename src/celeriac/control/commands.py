@@ -143,6 +143,7 @@ _DECLARED = (
         (
             Argument("from_node", "text", "Name of the starting worker.", is_required=True),
             Argument("revoked", "data", "Revoked ids that it knows."),
+            Argument("stored", "flag", "It reads revocations from the store.", False, is_hidden=True),
         ),
         is_visible=False,
     ),

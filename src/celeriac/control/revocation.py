@@ -17,6 +17,8 @@ from celeriac.model.states import READY_STATES
 
 log = logging.getLogger("celeriac.operations")
 
+REVOKED_MAX = 50_000
+"""How many revoked ids a node remembers and exchanges with others. A Celery worker has the same limit."""
 _STEP_SIZE = 500
 _STEPS_MAX = 10
 """A revocation looks at this many steps of the delayed messages of a queue that has lanes."""

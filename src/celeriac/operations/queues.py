@@ -26,6 +26,7 @@ from celeriac.model.states import REVOKED
 from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
 from celeriac.operations.durable_messages import may_have_waiting_tasks, without_spent_timers
+from celeriac.operations.hand_back import HandBack
 from celeriac.operations.lanes import select_lanes
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
 from celeriac.operations.queue_counts import RateMeter, Rates, SampleCache
@@ -505,6 +506,20 @@ class QueueOperations:
         if (name := self._connections.broker().facts.name) != "redis":
             raise NotImplementedError(f"queues can be flattened only on Redis, not on the {name} broker")
         return Flatten(self._connections, queue, WaitingFilter())
+
+    def handing_back(self, names: str | Sequence[str] = (), *, force: bool = False) -> HandBack:
+        """Return the action that makes delayed, claimed and limited tasks visible to Celery's workers.
+
+        Args:
+            names: The queues. By default, all that the broker knows.
+            force: Include the tasks that Celery cannot run as they were meant, such as durable or ordered ones.
+
+        Raises:
+            NotImplementedError: The broker is not Redis.
+            NotFound: One of the queues is unknown.
+        """
+        queues = [self._connections.queue_name(name) for name in one_or_many(names)]
+        return HandBack(self._connections, self._tasks, queues, force=force)
 
     def deleting(self, queue: str, selection: str | Sequence[str] | WaitingFilter) -> BulkAction:
         """Return the action that deletes waiting tasks of a queue, given by ids or by a filter.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from enum import Enum, auto
 from functools import cached_property, partial
 from typing import Literal, get_args
@@ -346,12 +346,18 @@ class Flatten(_WaitingAction):
     """Takes tasks out of their lanes."""
 
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep"]:
-        is_high = message.priority == "high"  # workers keep such messages with the lanes
-        if not (message.lane or is_high):
-            return "keep"
+        flattened = without_lane(message)
         warnings.update([_UNORDERED] if message.ordered else ())
-        priority = 0 if is_high else message.priority
-        return replace(message, lane="", ordered=False, priority=priority, exchange="", routing_key="")
+        return "keep" if flattened is message else flattened
+
+
+def without_lane(message: Message) -> Message:
+    """Return a message that Redis keeps out of the lanes: the same object, if that is one already."""
+    is_high = message.priority == "high"  # workers keep such messages with the lanes
+    if not (message.lane or is_high):
+        return message
+    priority = 0 if is_high else message.priority
+    return replace(message, lane="", ordered=False, priority=priority, exchange="", routing_key="")
 
 
 class Delete(_WaitingAction):
@@ -501,6 +507,19 @@ class Delete(_WaitingAction):
                 record = encode_failure(make_record_head(app, task_id, request), error, None, now, REVOKED)
                 records.append(replace(record, reply_to=message.reply_to))
         results.backend().write(records)
+
+
+class DeleteMatching(Delete):
+    """Deletes the messages for which a function returns True, whenever they were sent."""
+
+    def __init__(
+        self, connections: Connections, tasks: TaskOperations, queue: str, is_match: Callable[[ScannedMessage], bool]
+    ) -> None:
+        super().__init__(connections, tasks, queue, WaitingFilter())
+        self._is_match = is_match
+
+    def _is_selected(self, scan: _Scan, view: ScannedMessage) -> bool:
+        return self._is_match(view)
 
 
 class Purge(Delete):

@@ -28,9 +28,6 @@ test_worker_stopped = Signal(name="test_worker_stopped", providing_args=["worker
 _GRACE_PART = 0.8
 """Fraction of the shutdown timeout during which running tasks may finish."""
 
-_WITHOUT = ("without_mingle", "without_gossip")
-"""Celery worker options that are ignored, because this worker does not use the features they disable."""
-
 
 @contextmanager
 def start_worker(
@@ -65,8 +62,8 @@ def start_worker(
     if pool not in ("solo", "threads"):
         warn_no_effect(f"pool={pool!r} has no effect: a test worker uses threads; for that pool, run `celeriac worker`")
     importlib.import_module("celeriac.testing.tasks")
-    for name in _WITHOUT:
-        worker.pop(name, None)
+    worker.pop("without_gossip", None)  # it is off anyway
+    worker.setdefault("mingle", False)
     worker.setdefault("grace_s", shutdown_timeout * _GRACE_PART)
     worker.setdefault("without_heartbeat", True)
     worker.setdefault("hostname", app.producer.origin)

@@ -124,7 +124,7 @@ class AttachMain(_Message, frozen=True):
 
 
 class ForwardedSignal(_Message, frozen=True):
-    """A notice from the launcher or the main process that it has received a signal."""
+    """A notice from the launcher, the main process or the node that it has received a signal."""
 
     signum: int
     exit_code: int | None = None
@@ -174,7 +174,9 @@ class WorkerEnded(_Message, frozen=True):
     """If the worker starts again, the variables to add to its environment."""
 
 
-FromNode = Union[SpawnRequest, SignalChild, ShareSlotTable, Ready, PoolsReady, ExitChosen, ShuttingDown]
+FromNode = Union[
+    SpawnRequest, SignalChild, ShareSlotTable, Ready, PoolsReady, ExitChosen, ShuttingDown, ForwardedSignal
+]
 ToNode = Union[ChildSpawned, ChildExited, SignalReceived, NodeCall]
 FromMain = Union[MainExited, ForwardedSignal, PoolEnded, NodeCall]
 ToMain = Union[ServePool, ShuttingDown, QuitMain, WorkerEnded]
@@ -289,6 +291,10 @@ class SupervisorSpawner:
     def pools_ready(self) -> None:
         """Report that this node's pools take tasks. If the supervisor has exited, `receive` reports that."""
         self._channel.send(PoolsReady())
+
+    def forward_signal(self, signum: int, _frame: object) -> None:
+        """Report a signal that this node has received. It is a signal handler."""
+        self._channel.send(ForwardedSignal(signum))
 
     def shutting_down(self, sig: str, how: str, exitcode: int) -> None:
         """Have the main process send `worker_shutting_down`."""

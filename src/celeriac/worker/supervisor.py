@@ -59,6 +59,7 @@ from celeriac.worker.ipc import (
     ChildExited,
     ChildSpawned,
     ExitChosen,
+    ForwardedSignal,
     FromNode,
     PoolsReady,
     ProcessChannel,
@@ -341,6 +342,9 @@ class Supervisor:
         elif isinstance(message, ShuttingDown):
             if self.main is not None:
                 self.main.on_shutting_down(message)
+        elif isinstance(message, ForwardedSignal):
+            if not self._stops:  # a timer that repeats its signal must not turn a warm shutdown into a cold one
+                self.on_signal(message.signum, "node")
         elif isinstance(message, ExitChosen):
             self._is_exit_chosen = True
         elif isinstance(message, ShareSlotTable):

@@ -22,10 +22,10 @@ from msgspec.structs import replace
 
 import celeriac
 from celeriac._state import Forwarded
-from celeriac.adapters.table import backend_row
+from celeriac.adapters.table import backend_row, broker_row
 from celeriac.app.task import TaskBase
 from celeriac.app.task_options import check_task_options
-from celeriac.settings.adapters import backend_url, make_backend
+from celeriac.settings.adapters import backend_url, broker_address, make_backend
 from celeriac.settings.sources import read_source, resolve
 from celeriac.system.machine import SYSTEM_NAME
 from celery._attributes import derived, positional
@@ -47,6 +47,8 @@ DEFAULTS = {
 }
 """The settings that give an app Celery's behaviour where Celeriac's default could break a running program."""
 
+_MINGLING_BROKERS = ("amqp", "redis")
+"""The brokers on which a running Celery worker can say which tasks it has revoked."""
 _DEFAULT_AMQP = "celery.app.amqp:AMQP"
 _DEFAULT_LOADER = "celery.loaders.app:AppLoader"
 _DEFAULT_LOG = "celery.app.log:Logging"
@@ -319,6 +321,8 @@ class Celery(celeriac.Celeriac):
 
     def worker_config(self, **options: Any) -> Any:
         """Return the configuration of one worker. A replaced method for storing runs in the process of the task."""
+        if options.get("mingle") is None:
+            options["mingle"] = broker_row(broker_address(self.conf).url).name in _MINGLING_BROKERS
         config = super().worker_config(**options)
         if stores_through_class(self.conf):
             return replace(config, results=replace(config.results, written_by_task=True))

@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from heapq import heappush, heappushpop
+from itertools import islice
 from typing import NamedTuple, Protocol
 
 from celeriac.adapters.amqp.browse import QueueBrowser
@@ -270,6 +271,10 @@ class AmqpAdmin(BrokerAdmin):
         state.cancel(ids, keep_s)
         for dead_queue_name in self._dead_letter_queues([]):
             self._browser.visit(dead_queue_name, _make_matcher(frozenset(ids)), revive=True)
+
+    def list_cancelled(self, limit: int) -> Iterable[str]:
+        """Yield ids from the state store, in any order."""
+        return islice(self._broker.state.scan_cancelled(), limit)
 
     # ---------------------------------------------------------------- internals
 

@@ -10,7 +10,7 @@ import re
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from celeriac.adapters.base.circuit_breaker import CircuitBreaker
@@ -321,6 +321,14 @@ class BrokerState(OptionalState):
         self._paused.update(
             {queue: (until, flag is not None) for queue, flag in zip(queues, flags, strict=True)},
         )
+
+    def scan_cancelled(self) -> Iterator[str]:
+        """Yield the cancelled ids, if there is a store that can list its keys. Raises StoreUnavailable."""
+        if self._store is None:
+            return
+        prefix = self._store.key("cancelled", "")
+        with suppress(NotImplementedError), self._store.session() as kv:
+            yield from (key.removeprefix(prefix) for key in kv.scan(prefix))
 
     # ---------------------------------------------------------------- changes
 

@@ -95,7 +95,7 @@ class RedisAdmin(BrokerAdmin):
         """Return those of `ids` that no worker holds, or none if there are too many claims to read."""
         kinds = list(self._claims().counts)
         values = self._claims(kinds, CLAIMED_MAX).values if kinds else []
-        claimed = {_claimed("", value).message.id for value in values}
+        claimed = {decode_claimed("", value).message.id for value in values}
         return [task_id for task_id in ids if task_id not in claimed] if len(values) < CLAIMED_MAX else []
 
     def _maybe_ready(self, names: Sequence[str]) -> list[str]:
@@ -149,7 +149,7 @@ class RedisAdmin(BrokerAdmin):
         if limit > len(views) and state in {None, "claimed"}:
             kinds = [kind for kind, queues in self._queues_of(self._claims().counts).items() if queue in queues]
             left = limit - len(views)
-            views += [_claimed(queue, value) for value in self._claims(kinds, left).values] if kinds else []
+            views += [decode_claimed(queue, value) for value in self._claims(kinds, left).values] if kinds else []
         return views
 
     def dead(self, queue: str | None, limit: int) -> list[DeadLetter]:
@@ -191,6 +191,10 @@ class RedisAdmin(BrokerAdmin):
         for some in batched(ids, _IDS_MAX):
             self._shared.eval(script("cancel"), [self._keys.cancelled], [keep_s, *some])
             self._dead_letters.remove("cancelled", some)
+
+    def list_cancelled(self, limit: int) -> list[str]:
+        """Return the ids whose marks expire last."""
+        return [_text(task_id) for task_id in self._shared.call("ZRANGE", self._keys.cancelled, -limit, -1)]
 
     # ---------------------------------------------------------------- internals
 
@@ -345,7 +349,7 @@ def _view(raw: bytes, queue: str, state: MessageState, due_at: float | None = No
     return PeekedMessage(envelope.message, state, due_at, envelope.attempts, envelope.crashes)
 
 
-def _claimed(queue: str, value: bytes) -> PeekedMessage:
+def decode_claimed(queue: str, value: bytes) -> PeekedMessage:
     """Decode a claim from Celery's registry, which is a JSON list of envelope, exchange and routing key."""
     try:
         raw = bytes(_decode_claim(value)[0])

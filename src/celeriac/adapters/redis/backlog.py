@@ -97,18 +97,18 @@ class RedisBacklog(Backlog):
         in_lanes = self._read_lanes(queue, state, cursor, limit)
         if in_lanes is not None:
             entries, after = in_lanes
-            return ScanStep(self._apply(queue, None, 0, _choose(entries, state, change), change.makes_ready), after)
+            return ScanStep(self._apply(queue, None, 0, _choose(entries, state, change), change), after)
         start, entries, after = self._read(queue, state, cursor, limit)
         chosen = _choose(entries, state, change)
         if not start.part:
-            return ScanStep(self._apply(queue, start, len(entries), chosen, change.makes_ready), after)
+            return ScanStep(self._apply(queue, start, len(entries), chosen, change), after)
         if chosen and start.place > DEEP_FROM:
             length = self._shared.call("LLEN", self._list(queue, start))
             if length - start.place > DEEP_FROM:
                 start = start._replace(deep=start.deep + len(chosen))
             if start.deep > _DEEP_REMOVALS_MAX:
                 return ScanStep([], encode_cursor(*_Cursor(start.part, to_rotate=2 * length)))
-        changed = self._apply(queue, start, len(entries), chosen, change.makes_ready)
+        changed = self._apply(queue, start, len(entries), chosen, change)
         gone = {each.stored for each, _ in chosen}
         kept = [each for each in entries if each.stored not in gone]
         has_all = len(changed) == len(chosen)
@@ -279,11 +279,11 @@ class RedisBacklog(Backlog):
         entries = []
         for number, raw in enumerate(raws, int(start.place) + 1):
             cursor = f"{start.part},{number},{_checksum(raw)},{start.deep}"
-            entries.append(_Entry(raw, raw, step, _view(raw, queue, None, now, cursor)))
+            entries.append(_Entry(raw, raw, step, _view(raw, queue, None, now, cursor, is_in_list=True)))
         return entries
 
     def _apply(
-        self, queue: str, start: _Cursor | None, count: int, chosen: Sequence[tuple[_Entry, Any]], makes_ready: bool
+        self, queue: str, start: _Cursor | None, count: int, chosen: Sequence[tuple[_Entry, Any]], change: Change
     ) -> list[ScannedMessage]:
         """Replace or delete the chosen ones among the `count` entries after `start`, and return those that were.
 
@@ -303,13 +303,13 @@ class RedisBacklog(Backlog):
             place = int(start.place)
             source = self._list(queue, start)
             bounds = (max(0, place - _SEARCH_CHUNK), place + count + _SLACK)
-        arguments: list[Argument] = [*bounds, int(makes_ready), queue]
+        arguments: list[Argument] = [*bounds, int(change.makes_ready), queue, int(change.moves_to_list)]
         for entry, new in chosen:
             if new == "delete":
                 arguments += (entry.stored, "", "", "", 0)
                 continue
             old = decode_envelope(entry.raw, queue)
-            raw = encode_envelope(replace(new, eta_at=now) if makes_ready else new, tag=secrets.token_hex(16))
+            raw = encode_envelope(replace(new, eta_at=now) if change.makes_ready else new, tag=secrets.token_hex(16))
             raw = with_counters(raw, old.attempts, old.crashes, old.history)
             raw = with_entry(raw, new, keys.steps) if has_entry(new) else raw
             step = entry.step if entry.step in keys.steps else keys.steps[0]
@@ -342,7 +342,9 @@ def _checksum(raw: bytes) -> int:
     return int.from_bytes(sha1(raw, usedforsecurity=False).digest()[:6], "big") + 1
 
 
-def _view(raw: bytes, queue: str, due_at: float | None, now: float, cursor: str) -> ScannedMessage:
+def _view(
+    raw: bytes, queue: str, due_at: float | None, now: float, cursor: str, *, is_in_list: bool = False
+) -> ScannedMessage:
     envelope = decode_envelope(raw, queue)
     due_at = due_at or envelope.message.eta_at
     later_at = due_at if due_at is not None and due_at > now else None
@@ -355,6 +357,7 @@ def _view(raw: bytes, queue: str, due_at: float | None, now: float, cursor: str)
         crashes=envelope.crashes,
         stored_at=sent_at_of(raw),
         cursor=cursor,
+        is_in_list=is_in_list,
     )
 
 

@@ -63,6 +63,7 @@ TAG_SENDER_CHARS = 16
 TAG_TIME = slice(TAG_SENDER_CHARS + 1, TAG_SENDER_CHARS + 14)
 """A delivery tag begins with its sender, a hyphen and 13 digits of POSIX microseconds, all hexadecimal."""
 _TIME_IN_TAG = re.compile(rb'"delivery_tag": "[0-9a-f]+-([0-9a-f]{13})["-]')
+_CLAIM_TAG = re.compile(r"celeriac:[^:]+:\d+:\d+:(.*)", re.DOTALL)
 _UNSUPPORTED = ("nodes", "gone", "count", "letters:last", "laned:last")
 """One of these exists wherever a version before 0.1.0 has stored a claim, a delayed message, a dead letter or a lane."""
 
@@ -209,6 +210,12 @@ def key_in_tag(tag: str) -> str:
     """Return the claim key in a tag that `claim_tag` has made."""
     _, _, key, _ = tag.split(":", 3)
     return key
+
+
+def queue_in_tag(tag: str) -> str | None:
+    """Return the queue in a tag that `claim_tag` has made, or None for any other tag."""
+    match = _CLAIM_TAG.fullmatch(tag)
+    return None if match is None else match[1]
 
 
 def sent_at_of(envelope: bytes) -> float | None:

@@ -355,7 +355,7 @@ class RedisJanitor:
         requeued = 0
         more = 1
         while more and self._has_time():
-            ((count, more),) = self._requeue_batches([owner])
+            ((count, more),) = requeue_batches(self._shared, self._keys, [owner])
             requeued += count
             self._batches -= bool(count or more)
         return requeued
@@ -363,7 +363,7 @@ class RedisJanitor:
     def _drain_inboxes(self, work: _Work) -> int:
         if not work.dead_owners:
             return 0
-        return sum(count for count, _ in self._requeue_batches(_names(work.dead_owners)))
+        return sum(count for count, _ in requeue_batches(self._shared, self._keys, _names(work.dead_owners)))
 
     def _restore(self, work: _Work) -> int:
         requeued = 0
@@ -405,14 +405,19 @@ class RedisJanitor:
                 self._dead_letters_at = 0.0
         return 0
 
-    def _requeue_batches(self, owners: Sequence[str]) -> list[tuple[int, int]]:
-        """Requeue one batch per expired owner. Return, for each, the number requeued and whether more remain."""
-        keys = self._keys
-        requeue = script("requeue_claims")
-        names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
-        rest: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, *keys.steps]
-        replies = check_replies(self._shared.run([requeue.command(names, [owner, *rest]) for owner in owners]))
-        return [(int(count), int(more)) for count, more in replies]
+
+def requeue_batches(
+    shared: SharedRedisConnection, keys: RedisKeys, owners: Sequence[str], *, avoids_lists: bool = False
+) -> list[tuple[int, int]]:
+    """Requeue one batch per expired owner. Return, for each, the number requeued and whether more remain.
+
+    With `avoids_lists`, the messages go to the due sets.
+    """
+    requeue = script("requeue_claims")
+    names = [keys.own_prefix, keys.prefix, keys.unacked, keys.unacked_index]
+    rest: list[str | float] = [keys.sep, _RETURN_MAX, _INBOX_FOR_S, _PAUSE_AFTER_CRASH_S, int(avoids_lists)]
+    replies = check_replies(shared.run([requeue.command(names, [owner, *rest, *keys.steps]) for owner in owners]))
+    return [(int(count), int(more)) for count, more in replies]
 
 
 _janitors = after_fork_each(RedisJanitor.reset_after_fork)

@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of
+from celeriac.adapters.redis.admin import decode_claimed
 from celeriac.adapters.redis.chords import CHORD_KEY, RedisChordStore
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
@@ -21,19 +22,21 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.dead_letters import index_arguments, parse_dead_letter
 from celeriac.adapters.redis.exchanges import scan_bindings
-from celeriac.adapters.redis.keys import RedisKeys, escape_glob
+from celeriac.adapters.redis.keys import RedisKeys, escape_glob, queue_in_tag
 from celeriac.adapters.redis.kv import KV_PREFIX, expiry_arguments
 from celeriac.adapters.redis.lease_scripts import BuryVerdict
 from celeriac.adapters.redis.placeholders import is_placeholder
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.results import RecordLayout, milliseconds
+from celeriac.adapters.redis.sweep import requeue_batches
 from celeriac.model.message import Bury, Priority, Record
 from celeriac.model.ports import Backend
+from celeriac.model.ports.backlog import ScannedMessage
 from celeriac.model.ports.transfer import (
     BackendTransfer,
-    BrokerTransfer,
     Inventory,
     Role,
+    SharedBrokerTransfer,
     StoredChord,
     StoredKey,
     StoredMessage,
@@ -109,7 +112,7 @@ class _RedisTransfer(Transfer):
                 self._shared.call("UNLINK", *keys)
 
 
-class RedisBrokerTransfer(_RedisTransfer, BrokerTransfer):
+class RedisBrokerTransfer(_RedisTransfer, SharedBrokerTransfer):
     """The queues of one store."""
 
     def __init__(self, shared: SharedRedisConnection, keys: RedisKeys, publisher: RedisPublisher) -> None:
@@ -232,6 +235,27 @@ class RedisBrokerTransfer(_RedisTransfer, BrokerTransfer):
         """Yield all cancellations."""
         now = self._shared.server_time()
         return ((task_id.decode(), until_at - now) for task_id, until_at in self._scored(self._keys.cancelled))
+
+    def has_consumers(self) -> bool:
+        """Return whether a lease has not expired."""
+        return bool(self._shared.call("ZCOUNT", self._keys.leases, self._shared.server_time(), "+inf"))
+
+    def claims(self) -> Iterator[ScannedMessage]:
+        """Yield Celeriac's claims in Celery's registry."""
+        for tag in set(chain.from_iterable(self._pages(self._keys.unacked_index))):
+            queue = queue_in_tag(tag.decode("utf-8", "replace"))
+            if queue is not None and (value := self._shared.call("HGET", self._keys.unacked, tag)):
+                view = decode_claimed(queue, value)
+                yield ScannedMessage(view.message, view.state, attempt=view.attempt, crashes=view.crashes)
+
+    def withdraw_claims(self) -> None:
+        """Move the claims and inboxes of dead owners to the due sets."""
+        keys = self._keys
+        names = self._run([("ZRANGE", key, 0, -1) for key in (keys.leases, f"{keys.own_prefix}dead-owners")])
+        owners = [name.decode("utf-8", "replace") for name in chain.from_iterable(names)]
+        while owners:
+            replies = requeue_batches(self._shared, keys, owners, avoids_lists=True)
+            owners = [owner for owner, (moved, has_more) in zip(owners, replies, strict=True) if moved or has_more]
 
     def level_of(self, priority: Priority) -> int:
         """Return the level of a priority."""

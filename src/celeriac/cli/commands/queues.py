@@ -14,6 +14,7 @@ from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import LANE_OPTION, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
+from celeriac.cli.hand_back import run_hand_back
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
@@ -44,6 +45,7 @@ Examples:
   celeriac -A proj queues resume mail
   celeriac -A proj queues pause celery --lane tenant=acme
   celeriac -A proj queues pause --task proj.reindex
+  celeriac -A proj queues hand-back --dry-run  preview going back to Celery
 
 \b
 ready    could start now, and waits for a worker
@@ -342,6 +344,20 @@ def flatten(invocation: Invocation, /, queue: str, **params: Any) -> int:
     except NotImplementedError as exc:
         raise CommandError(f"Nothing was changed: {exc}.", "Let the lanes drain instead.", EXIT_UNAVAILABLE) from exc
     return run_bulk(action, BulkWords("Flatten", "Flattened", "task"), params)
+
+
+@queues.command("hand-back", cls=CliCommand)
+@click.option("-Q", "--queues", "names", type=cli_params.NAMES, metavar="A,B", help="Only these queues.")
+@click.option("--dry-run", is_flag=True, help="Only show what would happen. Workers may be running.")
+@click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--force", is_flag=True, help="Also hand back the tasks that Celery cannot run as they were meant.")
+@_AS_JSON
+@click.pass_obj
+def hand_back(invocation: Invocation, /, **params: Any) -> int:
+    """On Redis, return delayed, claimed and limited tasks to Celery's queues."""
+    app = load_app(invocation)
+    load_tasks(app)
+    return run_hand_back(open_operations(app), params)
 
 
 @queues.command("run-now", cls=CliCommand)

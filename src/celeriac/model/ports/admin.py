@@ -129,6 +129,10 @@ class BrokerAdmin(ABC):
             keep_s: Seconds to keep the mark after the message has left the store, or from now if there is no message.
         """
 
+    def list_cancelled(self, limit: int) -> Iterable[str]:
+        """Return up to `limit` cancelled ids, for Celery's workers. A broker on which they do not mingle needs none."""
+        return ()
+
     def find_unclaimed(self, ids: Sequence[str]) -> Sequence[str]:
         """Return those of `ids` that certainly no worker holds. It needs ``facts.admin_sees_all`` or `finds_delayed`."""
         claimed: set[str] = set()

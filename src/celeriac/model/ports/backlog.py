@@ -16,6 +16,8 @@ class ScannedMessage(PeekedMessage, frozen=True, gc=False):
     """When the broker accepted the message, if it records that."""
     cursor: str = ""
     """Continues a scan after this message."""
+    is_in_list: bool = False
+    """On Redis, whether it waits in a list of its queue, where Celery's workers see it."""
 
 
 class ScanStep(NamedTuple):
@@ -36,6 +38,8 @@ class Change(NamedTuple):
     makes_ready: bool = False
     """Whether the replacement is due now. Otherwise it keeps the due time, and must name another queue.
     On Redis, it may stay in its queue if it leaves its lane."""
+    moves_to_list: bool = False
+    """On Redis, whether a delayed replacement without a lane goes to its queue's list, as if it had just been sent."""
 
 
 class QueueMeasure(NamedTuple):

@@ -11,6 +11,7 @@ from typing import Literal, NamedTuple
 
 from celeriac.model.chords import ChordHeader, HeaderResult
 from celeriac.model.message import Bury, Message, Priority, Record
+from celeriac.model.ports.backlog import ScannedMessage
 
 Role = Literal["broker", "result store", "state store"]
 """What an app uses a store for."""
@@ -137,6 +138,22 @@ class BrokerTransfer(Transfer):
     def load_completions(self, completions: Sequence[StoredCompletion]) -> None:
         """Add or replace records of atomic tasks. It is called only if the broker has `Broker.transactions`."""
         raise NotImplementedError
+
+
+class SharedBrokerTransfer(BrokerTransfer):
+    """The transfer of a broker whose queues Celery's workers share, although they cannot recover Celeriac's claims."""
+
+    @abstractmethod
+    def has_consumers(self) -> bool:
+        """Return whether one of Celeriac's consumers has a lease that has not expired."""
+
+    @abstractmethod
+    def claims(self) -> Iterator[ScannedMessage]:
+        """Iterate over the messages that Celeriac's consumers have claimed, each once."""
+
+    @abstractmethod
+    def withdraw_claims(self) -> None:
+        """Turn the claims whose lease has expired into delayed messages that are due. Celery's workers see none."""
 
 
 class BackendTransfer(Transfer):

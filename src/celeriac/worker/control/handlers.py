@@ -6,6 +6,7 @@ Each handler takes validated arguments and returns a reply in Celery's format.
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
@@ -14,7 +15,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from celeriac.control.commands import BadArguments
-from celeriac.control.revocation import can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
+from celeriac.control.revocation import REVOKED_MAX, can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TasksTerminatedToKeep, TimeLimitsChanged
 from celeriac.core.limits import rate_interval_s
@@ -25,7 +26,7 @@ from celeriac.model.entities import Exchange, Queue
 from celeriac.model.errors import CeleriacError
 from celeriac.model.inspection import decode_log
 from celeriac.model.message import Head, Message
-from celeriac.model.ports import Backend, Broker
+from celeriac.model.ports import Backend, Broker, BrokerAdmin
 from celeriac.model.run import Runnable
 from celeriac.model.states import REVOKED
 from celeriac.pools.inspection import InspectedChild
@@ -58,9 +59,8 @@ from celeriac.worker.stacks import read_task_stack
 
 log = logging.getLogger("celeriac.worker")
 
-REVOKED_MAX = 10_000
-"""The number of most recently revoked ids that are remembered. Durable revocations are in the store."""
-
+_LIST_CANCELLED_S = 0.5
+"""Half of the time for which a starting worker waits for replies."""
 _QUEUE_CHARS_MAX = 255
 _QUEUES_MAX = 1000
 """The maximum number of queues that a node consumes from, since each adds to the cost of every poll."""
@@ -323,15 +323,32 @@ class CommandHandlers:
             return None
         received = arguments["revoked"]
         new_ids = [task_id for task_id in received or () if isinstance(task_id, str) and task_id not in self._revoked]
-        if new_ids:
-            del new_ids[REVOKED_MAX:]
-            if self._broker.admin is not None:
-                self._broker.admin.cancel(new_ids)
-            self.adopt_revoked(new_ids)
-        known = list(self._revoked)
+        self.store_revoked(new_ids[-REVOKED_MAX:])
+        known = RecentSet[str](REVOKED_MAX)
+        if not arguments["stored"]:
+            known.update(self._list_cancelled())
+        known.update(self._revoked)
         at = time.monotonic()
-        revoked: Any = {task_id: [at, task_id] for task_id in known} if isinstance(received, Mapping) else known
-        return {"revoked": revoked, "clock": self._worker_app.clock.forward()}
+        revoked = {task_id: [at, task_id] for task_id in known} if isinstance(received, Mapping) else list(known)
+        reply = {"revoked": revoked, "clock": self._worker_app.clock.forward()}
+        return {**reply, "stored": self._broker.facts.cancels} if arguments["stored"] else reply
+
+    def _list_cancelled(self) -> list[str]:
+        """Return the revoked ids that the store yields in time. They include those from before this node's start."""
+        ids: list[str] = []
+
+        def read(admin: BrokerAdmin) -> None:
+            try:
+                for task_id in admin.list_cancelled(REVOKED_MAX):
+                    ids.append(task_id)  # noqa: PERF402 - the caller reads the list meanwhile
+            except CeleriacError as error:
+                log_server_error("mingle_failed", f"could not read the revoked ids for a starting worker: {error}")
+
+        if self._broker.admin is not None:
+            reader = threading.Thread(target=read, args=(self._broker.admin,), name="revoked-ids", daemon=True)
+            reader.start()
+            reader.join(_LIST_CANCELLED_S)
+        return ids.copy()
 
     def _revoke_stamps(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
         headers: dict[str, list[Any]] = arguments["headers"]
@@ -461,6 +478,18 @@ class CommandHandlers:
         if ids:
             self._post(TasksCancelled(tuple(ids)))
             self._note_revoked(ids)
+
+    def store_revoked(self, ids: Sequence[str]) -> bool:
+        """Adopt revoked ids and record them in the store. If that fails, log the error and return False."""
+        try:
+            if ids and self._broker.admin is not None:
+                self._broker.admin.cancel(ids)
+        except CeleriacError as error:
+            log_server_error("revocation_not_stored", f"could not store the ids that were revoked elsewhere: {error}")
+            return False
+        finally:  # after the store, or else a task could be claimed in between
+            self.adopt_revoked(ids)
+        return True
 
     def _note_revoked(self, ids: Sequence[str]) -> None:
         """Remember task ids for the `revoked` and `hello` commands, and in the state file."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac.control.revocation import REVOKED_MAX
 from celeriac.core.engine.events import TasksCancelled
 from celeriac.core.engine.state import EngineState
 from celeriac.model.errors import CeleriacError
@@ -20,8 +21,6 @@ from celeriac.wire.protocol2 import decode_stamps
 
 STAMPS_MAX = 10_000
 """The number of most recently revoked stamp values that are remembered."""
-IDS_MAX = 50_000
-"""The number of revoked ids remembered if no store keeps them. A Celery worker has the same limit."""
 
 
 class SetQueues(Struct, frozen=True):
@@ -69,7 +68,7 @@ class RevokedTasks:
         self._store = store
         self._stamps = RevokedStamps()
         self._keeps_ids = keeps_ids
-        self._ids = RecentSet[str](IDS_MAX)
+        self._ids = RecentSet[str](REVOKED_MAX)
         self.any = False
         """Whether any revocation is remembered here."""
 

@@ -5,23 +5,29 @@ The node's own thread only provides a snapshot of its state.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from celeriac.control.client import ControlChannel
-from celeriac.control.messages import control_topic
+from celeriac.control.client import ControlChannel, request_replies
+from celeriac.control.messages import Request, control_topic
+from celeriac.control.revocation import REVOKED_MAX
 from celeriac.logs.errors import log_server_error
 from celeriac.logs.setup import file_name_of
+from celeriac.model.errors import CeleriacError
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.control.handlers import REVOKED_MAX, CommandHandlers
+from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.responder import ControlRequest, ControlResponder, UserCode
 from celeriac.worker.control.state_file import StateFile
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.threads import ControlListener
 
+log = logging.getLogger("celeriac.worker")
+
 _JOIN_S = 5.0
+_MINGLE_S = 1.0
 
 
 class ControlService:
@@ -42,11 +48,14 @@ class ControlService:
         shut_down: Callable[[], object],
     ) -> None:
         self._context = context
+        self._channel = channel
+        self._commands = commands
         name = context.config.hostname
         clock = context.clock
         subscription = None
         with suppress(*UNAVAILABLE_ERRORS, OSError):
             subscription = channel.bus.subscribe([control_topic(channel.name)])
+        self._has_subscribed = subscription is not None
         self._listener = ControlListener(
             channel, node=name, mailbox=context.mailbox, clock=clock, report=log_server_error, subscription=subscription
         )
@@ -57,6 +66,27 @@ class ControlService:
             name, commands, channel, shut_down=shut_down, wall=clock.wall, user_code=user_code
         )
         """Answers ``stack``, whose wait for a child must not delay other commands. It starts on first use."""
+
+    def mingle(self) -> None:
+        """Learn the ids that running workers have revoked. Call it before `start`. Errors are only logged.
+
+        It takes a second if a worker does not reply, or if the broker cannot count its listeners.
+        """
+        arguments: dict[str, object] = {"from_node": self._context.config.hostname, "revoked": []}
+        if self._context.broker.facts.cancels:
+            arguments["stored"] = True
+        try:
+            request = Request("hello", arguments)
+            replies = request_replies(self._channel, request, _MINGLE_S, is_listening=self._has_subscribed).replies
+        except CeleriacError as exc:
+            log.warning("could not ask other nodes for their revoked tasks: %s", exc, extra={"action": "mingle_failed"})
+            return
+        answers = [reply.answer for reply in replies if isinstance(reply.answer, dict)]
+        # To store an id again at every start would keep it from ever expiring.
+        self._commands.adopt_revoked(_revoked_in([answer for answer in answers if answer.get("stored")]))
+        unstored = _revoked_in([answer for answer in answers if not answer.get("stored")])
+        self._commands.store_revoked(unstored)
+        log.info("mingled with %d nodes", len(answers), extra={"action": "mingled", "data": {"revoked": len(unstored)}})
 
     def start(self) -> None:
         """Start both threads."""
@@ -83,6 +113,20 @@ class ControlService:
         self._responder.close()
         self._stacks.close()
         self._listener.join(timeout=_JOIN_S)
+
+
+def _revoked_in(answers: Sequence[dict[str, object]]) -> list[str]:
+    """Return the distinct ids in replies to ``hello``. Celery before 5.7 sends them as the keys of a mapping."""
+    collections = [ids for answer in answers if isinstance(ids := answer.get("revoked"), (list, dict))]
+    return list(dict.fromkeys(str(task_id) for ids in collections for task_id in ids))
+
+
+def load_state(state_file: StateFile, commands: CommandHandlers) -> None:
+    """Revoke the ids in a node's state file, and in Celery's file of the same name. Raises ImproperlyConfigured."""
+    from celeriac.worker.control.celery_state import import_revoked  # few workers need its imports
+
+    commands.adopt_revoked(state_file.ids)
+    import_revoked(state_file.name, commands.store_revoked)
 
 
 def open_state_file(config: WorkerConfig) -> StateFile | None:

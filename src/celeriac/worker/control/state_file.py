@@ -27,6 +27,7 @@ class StateFile:
     """
 
     def __init__(self, name: str, ids_max: int) -> None:
+        self.name = name
         self._path = Path(f"{name}.jsonl")
         self._ids_max = ids_max
         try:

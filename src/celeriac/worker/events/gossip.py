@@ -1,8 +1,6 @@
-"""Mingle and gossip: a node's optional exchanges with other workers.
+"""Gossip: a node may listen to the events of other workers.
 
-With mingle, a node asks the others for their revoked tasks at startup. With gossip, it listens to their events.
-Celeriac needs neither if the store records revocations, and leases recover the work of dead nodes. Both exist for
-fleets whose other workers rely on them, and for brokers without such a store.
+Celeriac does not need that, because leases recover the work of dead nodes. It exists for fleets whose other workers do.
 """
 
 from __future__ import annotations
@@ -12,45 +10,19 @@ import threading
 import time
 from collections.abc import Callable, Collection
 
-from celeriac.control.client import ControlChannel, request_replies
-from celeriac.control.messages import Request
 from celeriac.events.messages import Event
 from celeriac.events.receiver import Receiver
 from celeriac.events.state import State, Worker
-from celeriac.model.errors import CeleriacError
 from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.ports import BrokerAdmin, Bus
+from celeriac.model.ports import Bus
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.observers.base import NodeObserver
 
 log = logging.getLogger("celeriac.worker")
 
-_MINGLE_S = 1.0
-_REVOKED_MAX = 50_000
-"""The maximum number of revoked ids adopted. A Celery worker remembers the same number."""
 _POLL_S = 5.0
 """How often to check for missed heartbeats."""
-
-
-def mingle(config: WorkerConfig, channel: ControlChannel, admin: BrokerAdmin | None) -> list[str]:
-    """Fetch the ids that other nodes have revoked, record them in the store and return them.
-
-    Errors are logged and do not prevent startup.
-    """
-    try:
-        answers = request_replies(channel, Request("hello", {"from_node": config.hostname, "revoked": {}}), _MINGLE_S)
-        replies = [reply.answer for reply in answers.replies if isinstance(reply.answer, dict)]
-        # A list of ids or, from older releases of Celery, a mapping with the ids as keys.
-        ids = {task_id for answer in replies for task_id in answer.get("revoked") or () if isinstance(task_id, str)}
-        revoked = sorted(ids)[:_REVOKED_MAX]
-        if revoked and admin is not None:
-            admin.cancel(revoked)
-    except CeleriacError as exc:
-        log.warning("could not ask other nodes for their revoked tasks: %s", exc, extra={"action": "mingle_failed"})
-        return []
-    log.info("mingled with %d nodes", len(replies), extra={"action": "mingled", "data": {"revoked": len(revoked)}})
-    return revoked
 
 
 class Gossip(NodeObserver):

@@ -31,9 +31,9 @@ from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.bootsteps.lifecycle import UserComponents
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, ProbeOptions, WorkerConfig
 from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
-from celeriac.worker.control.service import ControlService, open_state_file
+from celeriac.worker.control.service import ControlService, load_state, open_state_file
 from celeriac.worker.events.emitter import EventEmitter
-from celeriac.worker.events.gossip import Gossip, mingle
+from celeriac.worker.events.gossip import Gossip
 from celeriac.worker.node.blocking_consumer import BlockingConsumer
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
@@ -194,7 +194,7 @@ def _assemble(
     scaling = PoolScaling(size, context.state.default_pool.policy, config.autoscaler)
     emitter, gossip, channel = _make_broadcasts(worker, context)
     events = None if emitter is None else EventObserver(context, emitter)
-    state_file = None if channel is None else open_state_file(config)
+    state_file = open_state_file(config)
     targets = ControlTargets(post, events, scaling, worker.reloader, state_file, context.pool.inspected.get)
     pauses = _make_pause_watch(worker, context, stores)
     if pauses is not None:
@@ -202,11 +202,13 @@ def _assemble(
     commands = CommandHandlers(config, app, context.tasks, broker, context.backend, targets)
     components = UserComponents(worker, context, scaling, commands, emitter, host.end_worker, host.notify_main)
     worker.node = components
+    if state_file is not None:
+        load_state(state_file, commands)
     control = None
     if channel is not None:
         control = ControlService(context, channel, commands, components, host.end_worker)
-        commands.adopt_revoked(() if state_file is None else state_file.ids)
-        commands.adopt_revoked(mingle(config, channel, broker.admin) if config.events.mingle else ())
+        if config.events.mingle:
+            control.mingle()
     presence = (
         make_presence(app, lambda: context.record(consumer.status().queues, consumer.outage))
         if broker.facts.shared

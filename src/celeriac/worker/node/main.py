@@ -28,7 +28,7 @@ from celeriac.worker.config import WorkerConfig
 from celeriac.worker.ipc import SupervisorSpawner
 from celeriac.worker.main_signals import request_warm_stop
 from celeriac.worker.node.build import NodeHost, build_node
-from celeriac.worker.process import adopt_multiprocessing, reset_signals_in_forks
+from celeriac.worker.process import STOP_SIGNALS, adopt_multiprocessing, reset_signals_in_forks
 from celeriac.worker.stacks import log_stacks
 
 log = logging.getLogger("celeriac.worker")
@@ -55,6 +55,8 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
     adopt_multiprocessing("Node")
     set_gc_threshold(_GC_THRESHOLD)
     spawner = SupervisorSpawner(fd, parent_pid, lambda call_fd: worker.hub.call_soon(answer_call, worker.node, call_fd))
+    for signum in STOP_SIGNALS:  # receivers and steps run here, and take this process for the worker
+        set_handler(signum, spawner.forward_signal)
     host = NodeHost(
         partial(make_pool, config, spawner, selectors.DefaultSelector()),
         {name: task.policy for name, task in tasks.items()},

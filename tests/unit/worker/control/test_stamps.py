@@ -7,11 +7,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from celeriac.control.revocation import REVOKED_MAX
 from celeriac.core.engine.events import TasksCancelled
 from celeriac.core.engine.state import EngineState
 from celeriac.model.message import Message
 from celeriac.model.policy import EnginePolicy
-from celeriac.worker.control.revoked import IDS_MAX, STAMPS_MAX, RevokedStamps, RevokedTasks, StampsRevoked, stamps_of
+from celeriac.worker.control.revoked import STAMPS_MAX, RevokedStamps, RevokedTasks, StampsRevoked, stamps_of
 
 
 def message(**headers: Any) -> Message:
@@ -62,7 +63,7 @@ def test_a_node_remembers_the_newest_revoked_ids_if_no_store_keeps_them():
     word = TasksCancelled(("id", "other"), terminate=True)
     assert barred.note(word, empty) is word
     assert barred.covers(message())
-    barred.note(TasksCancelled(tuple(f"n{number}" for number in range(IDS_MAX))), empty)
+    barred.note(TasksCancelled(tuple(f"n{number}" for number in range(REVOKED_MAX))), empty)
     assert not barred.covers(message())
 
 

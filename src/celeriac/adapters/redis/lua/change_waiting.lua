@@ -1,8 +1,8 @@
 -- Delete or replace waiting messages of one list or due set, or of the lanes of a queue. One that is no longer there is left alone.
 -- KEYS: the prefix of Celeriac's own keys; the list, the due set or the ready messages of the lanes.
 -- ARGV: for a list, the distances from its front between which the messages are, for a due set -1 twice, and for
--- lanes -2 twice; 1 to make them ready; the queue; and for each message: its envelope, member or entry,
--- the new envelope or '', the new queue, its list and its step.
+-- lanes -2 twice; 1 to make them ready; the queue; 1 to put delayed ones into their list; and for each message:
+-- its envelope, member or entry, the new envelope or '', the new queue, its list and its step.
 -- Returns the positions of the messages that were changed.
 --@include envelopes
 --@include maxmemory
@@ -13,6 +13,7 @@ local near = tonumber(ARGV[1])
 local far = tonumber(ARGV[2])
 local makes_ready = ARGV[3] == '1'
 local source_queue = ARGV[4]
+local moves_to_list = ARGV[5] == '1'
 local is_due_set = far == -1
 local is_lanes = far == -2
 local REMOVED = 'celeriac: removed'
@@ -32,7 +33,7 @@ local removals = {}
 local lists = {}
 local left = {}
 local shift = 0 -- the messages that were pushed to the front of the same list
-for at = 5, #ARGV, 5 do
+for at = 6, #ARGV, 5 do
   local old, new, queue, list, step = unpack(ARGV, at, at + 4)
   local score = is_due_set and redis.call('ZSCORE', source, old)
   if score or indexes[old] or (is_lanes and redis.call('HEXISTS', source, old) == 1) then
@@ -56,7 +57,7 @@ for at = 5, #ARGV, 5 do
         if was_pushed and list == source and not entry then
           shift = shift + 1
         end
-      elseif score then
+      elseif score and not moves_to_list then
         put_due(own, queue, step, new, score)
       elseif entry and is_plain_high(entry) then
         push_high(own, list, queue, (as_last(own, new)))
@@ -67,7 +68,7 @@ for at = 5, #ARGV, 5 do
       end
       lists[list] = true
     end
-    changed[#changed + 1] = (at - 5) / 5
+    changed[#changed + 1] = (at - 6) / 5
     removals[#removals + 1] = score and old or indexes[old]
     indexes[old] = nil
   end

@@ -2,7 +2,8 @@
 -- Each claim that it had reported as running counts one more crash.
 -- KEYS: the prefix of Celeriac's own keys; the global prefix; Celery's claim registry; its index.
 -- ARGV: the owner; the priority separator; the maximum number of claims; the seconds for which its inboxes are still
--- checked; the delay in seconds after a second crash; the steps.
+-- checked; the delay in seconds after a second crash; 1 to requeue into the due sets, which Celery's workers do not
+-- read; the steps.
 -- Returns the number of messages requeued, and 1 if more remain.
 --@include clock
 --@include envelopes
@@ -17,7 +18,8 @@ local sep = ARGV[2]
 local limit = tonumber(ARGV[3])
 local inbox_for_s = tonumber(ARGV[4])
 local crash_delay_s = tonumber(ARGV[5])
-local steps = {unpack(ARGV, 6)}
+local avoids_lists = ARGV[6] == '1'
+local steps = {unpack(ARGV, 7)}
 local now = server_time()
 local owner_key = own .. 'owner:' .. owner
 local lease_end = redis.call('ZSCORE', own .. 'leases', owner)
@@ -33,11 +35,11 @@ for _, field in ipairs(redis.pcall('HKEYS', owner_key)) do
     local inbox = own .. 'inbox:' .. owner .. ':' .. step .. ':' .. queue
     local list = list_key(prefix, sep, queue, known_step(steps, step))
     while requeued < limit do
-      local reply = redis.pcall('LMOVE', inbox, list, 'LEFT', 'RIGHT')
-      if is_bad_key(reply, list) then
+      local reply = avoids_lists or redis.pcall('LMOVE', inbox, list, 'LEFT', 'RIGHT')
+      if avoids_lists or is_bad_key(reply, list) then
         local raw = redis.pcall('LPOP', inbox)
         if type(raw) == 'string' then
-          put_due(own, queue, known_step(steps, step), raw, now + RETRY_DELAY)
+          put_due(own, queue, known_step(steps, step), raw, avoids_lists and math.max(due_of(raw) or 0, now) or now + RETRY_DELAY)
         end
         reply = type(raw) == 'string'
       end
@@ -95,7 +97,9 @@ for place = 1, math.min(#claims, limit) do
     history = (math.floor(history / 16) + 1) * 16 + (running[key] and 1 or 2)
     raw = with_marker(raw, eta, deliveries + 1, crashes, history)
     local list = list_key(prefix, sep, queue, step)
-    if running[key] and crashes == 2 then
+    if avoids_lists then
+      put_due(own, queue, step, raw, now - place * 1e-6) -- the oldest first
+    elseif running[key] and crashes == 2 then
       put_due(own, queue, step, raw, now + crash_delay_s)
     elseif requeue(own, list, queue, step, raw) then
       notify_pollers(own, list)
