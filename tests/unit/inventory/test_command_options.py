@@ -118,7 +118,7 @@ EFFECTS: dict[str, dict[str, Effect]] = {
         "--time-limit": Effect("77", " time_limit_s=77"),
         "--without-gossip": NOT_NEEDED,
         "--without-heartbeat": Effect("", "heartbeat_s=None"),
-        "--without-mingle": NOT_NEEDED,
+        "--without-mingle": Effect("", "mingle=False", "--mingle"),
     },
 }
 """By command, and by one spelling of each option."""
