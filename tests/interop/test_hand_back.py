@@ -13,6 +13,7 @@ import pytest
 import redis
 
 from celeriac import Celeriac
+from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.cli import main
 from celeriac.control.worker_registry import WorkerRegistry
 from support.paths import APPS, celery_python
@@ -127,7 +128,7 @@ def test_what_celery_cannot_honour_stays_and_is_listed_until_it_is_forced(site, 
     send(site, "note", "plain", countdown=7200)
     finished = send(site, "waiter", "spent-timer")
     eventually(lambda: (queues.get("celery").delayed, queues.get("celery").parked) == (7, 2))
-    finished.send_event("approval")
+    finished.notify("approval")
     finished.get(timeout=10 * SCALE)
     assert ours.stop() == 0
     send(site, "ordered", "ordered")
@@ -164,6 +165,19 @@ def test_tasks_in_the_list_keep_their_places_unless_they_are_revoked_or_supersed
     assert done.returncode == 1
     assert "1 call of returned_jobs.note in celery, offloaded" in done.stderr
     assert "Celery's workers can see 1 already" in done.stderr
+
+
+def test_the_inbox_of_a_dead_worker_is_judged_before_anything_enters_the_list(site, server):
+    keys = RedisKeys()
+    server.hset(keys.owner("dead"), "inbox:0:celery", 1)
+    server.zadd(keys.leases, {"dead": time.time() + 600})
+    send(site, "note", "plain")
+    send(site, "secret", "encrypted")
+    server.rename("celery", keys.inbox("dead", 0, "celery"))
+    assert site.cli("queues", "hand-back", "--yes").returncode == EXIT_REFUSED
+    server.zadd(keys.leases, {"dead": time.time() - 1})
+    assert [call["id"] for call in hand_back(site, "--yes", code=1)["kept"]] == ["encrypted"]
+    assert listed_ids(server) == ["plain"]
 
 
 def test_a_killed_run_is_completed_by_the_next(site, server):
