@@ -20,6 +20,7 @@ from celeriac.model.call import Call
 from celeriac.model.context import peek_run
 from celeriac.model.entities import Queue
 from celeriac.model.errors import DecodeError, EncodeError
+from celeriac.model.options import header_values
 from celeriac.model.shield import shielded
 from celeriac.runtime.dispatch import Signal
 from celeriac.runtime.off_loop import call_with_queries, refuses_queries
@@ -81,7 +82,7 @@ def before_publish(
         )
         _send_in(context, before, before_task_publish)
         try:
-            call = _with_properties(call, properties, app.router().priority_max)
+            call = _with_properties(call, properties, app._celeriac.router().priority_max)
             if protocol == 1:
                 call = replace(call, args=body["args"], kwargs=body["kwargs"], headers=headers)
             else:
@@ -105,7 +106,7 @@ def before_publish(
 def _send_in(context: Context, send: Callable[[], object], *signals: Signal) -> None:
     """Call `send`, which sends `signals`. In a coroutine task, do that where the user's receivers can make queries."""
     run = peek_run()
-    is_on_loop = run is not None and refuses_queries() and (run.is_on_loop or run.task.runs_on_loop)
+    is_on_loop = run is not None and refuses_queries() and (run.is_on_loop or run.task._celeriac.runs_on_loop)
     if is_on_loop and not all(each.is_internal for signal in signals for each in signal.receivers):
         call_with_queries(send, context)
     else:
@@ -139,21 +140,12 @@ def _with_headers(call: Call, given: Mapping[str, Any], headers: Mapping[str, An
     return replace(
         call,
         headers=custom,
-        shadow=fields.shadow,
         eta=parse_header_datetime(fields.eta, "eta"),
         expires=parse_header_datetime(fields.expires, "expires"),
-        group=fields.group,
-        group_index=fields.group_index,
-        retries=fields.retries or 0,
         time_limit_s=time_limit_s,
         soft_time_limit_s=soft_time_limit_s,
-        root_id=fields.root_id,
-        parent_id=fields.parent_id,
-        argsrepr=fields.argsrepr or "",
-        kwargsrepr=fields.kwargsrepr or "",
         origin=fields.origin or "",
-        ignore_result=fields.ignore_result,
-        replaced_task_nesting=fields.replaced_task_nesting or 0,
         stamped_headers=fields.stamped_headers,
         stamps=fields.stamps or {},
+        **header_values(fields),
     )

@@ -12,11 +12,13 @@ from celeriac import Task
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.app.retry import raise_original
-from celeriac.client.options import FROM_SETTINGS
+from celeriac.app.task_internals import TaskInternals
+from celeriac.client.options import FROM_SETTINGS, TaskOptions, missing_attribute_message
 from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context, queue_of_request
 from celeriac.model.introspection import passes_arguments_on
 from celeriac.model.message import strip_broker_headers
+from celeriac.model.options import ADDED_OPTIONS, CALL_DEFAULTS
 from celery._attributes import derived, extends
 from celery._state import RequestStack
 from celery._values import convert_task_options
@@ -25,13 +27,10 @@ _SAME_NAME = (
     "root_id", "parent_id", "group_index", "shadow", "chord", "chain", "expires", "reply_to", "retries",
     "replaced_task_nesting", "origin",
 )  # fmt: skip
-_CALL_OPTIONS = (
-    "queue", "routing_key", "exchange", "priority", "expires", "serializer", "delivery_mode", "compression",
-    "time_limit", "soft_time_limit", "immediate", "mandatory",
-)  # fmt: skip
-_SET_BY_BINDING = frozenset({"_resolved", "_policy", "_checks_arguments", "_read_models", "_autoretry_for"})
-_bind, _on_replace, _from_settings = Task.bind, Task.on_replace, Task._from_settings  # noqa: SLF001 - extended below
-_read_options = Task._read_options  # noqa: SLF001 - extended below
+_CALL_OPTIONS = (*CALL_DEFAULTS, "immediate", "mandatory")
+_bind = Task.bind
+_on_replace = Task.on_replace
+_read_options = TaskInternals.read_options
 
 
 @extends(Context)
@@ -88,6 +87,24 @@ def _bind_class(cls: Any, app: Celeriac) -> Any:
     return app
 
 
+@extends(TaskInternals)
+class _TaskInternals:
+    def read_options(self: Any) -> None:
+        convert_task_options(self.task)
+        _read_options(self)
+        if passes_arguments_on(self.task.run):  # Celery checks against the wrapper, which may supply arguments
+            self.checks_arguments = False
+
+    def bind_on_use(self: Any) -> None:
+        # As in Celery, a task with a name can be used without having been registered.
+        if not self.task.name:
+            raise AttributeError(missing_attribute_message(self.task, "name"))
+        self.bind(self.task.app)
+
+    def end_direct_call(self: Any, exc: BaseException | None, current: BaseException | None) -> None:
+        raise_original(exc, None if exc is None else current)  # without `exc`, Retry also while an error is handled
+
+
 @extends(Task)
 class _Task:
     name = _app = __trace__ = None
@@ -110,23 +127,7 @@ class _Task:
     @derived
     def __header__(self: Any) -> Callable[..., None]:
         """A function that raises TypeError for arguments that the task does not take."""
-        return lambda *args, **kwargs: self._check_arguments(args, kwargs)
-
-    def _read_options(self: Any) -> None:
-        convert_task_options(self)
-        _read_options(self)
-        if passes_arguments_on(self.run):  # Celery checks against the wrapper, which may supply arguments
-            self._checks_arguments = False
-
-    def _from_settings(self: Any, name: str) -> Any:
-        # As in Celery, a task with a name can be used without having been registered.
-        if name in _SET_BY_BINDING and self.name and "_body" not in vars(self):
-            _bind(self, self.app)
-            return getattr(self, name)
-        return _from_settings(self, name)
-
-    def _end_direct_call(self: Any, exc: BaseException | None, current: BaseException | None) -> None:
-        raise_original(exc, None if exc is None else current)  # without `exc`, Retry also while an error is handled
+        return lambda *args, **kwargs: self._celeriac.check_arguments(args, kwargs)
 
     def on_replace(self: Any, sig: Any) -> Any:
         """Perform the replacement for `replace`. As in Celery, it has only its own stamps, not those of this task."""
@@ -164,3 +165,7 @@ class _Task:
 
 for _option, _setting in FROM_SETTINGS.items():
     setattr(Task, _option, _Setting(_setting))
+
+# The default of an option that Celery lacks would hide a mixin's attribute, and mislead ``hasattr(self, "pool")``.
+for _option in {*ADDED_OPTIONS, "batching"}.intersection(vars(TaskOptions)):
+    delattr(TaskOptions, _option)
