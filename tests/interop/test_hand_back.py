@@ -97,7 +97,7 @@ def test_celery_runs_each_kind_of_task_once_and_no_revoked_or_superseded_one(sit
     program = ("-m", "celery", "-A", MODULE.stem)
     theirs = site.start_worker("-P", "solo", "--without-mingle", program=program, python=celery_python())
     eventually(lambda: site.app.control.ping(limit=1))
-    with closing(site.app.make_state_store("this test")) as store:
+    with closing(site.app._celeriac.make_state_store("this test")) as store:
         store.open()
         WorkerRegistry(store.kv).remove(["ours@h"])  # in place of waiting until it counts as lost
     eventually(lambda: not server.zcount("celeriac:1:leases", time.time(), "+inf"))

@@ -99,7 +99,7 @@ class HandBack:
 
     def require_no_workers(self) -> None:
         """Raise WorkersRunning if a worker of Celeriac uses the broker."""
-        records = WorkerRegistry(self._connections.app.state_store.open("the list of workers")).read()
+        records = WorkerRegistry(self._connections.app._celeriac.state_store.open("the list of workers")).read()
         names = [record.name for record in records if record.is_alive(time.time() - LOST_S)]
         if names or self._transfer.has_consumers():
             raise WorkersRunning(f"the broker is in use by {', '.join(names) or 'a worker'}")
@@ -202,8 +202,8 @@ class _Rules:
         self._connections = connections
         self._revoked = revoked
         self._force = force
-        self._tasks = app.load_tasks()
-        self._paused_tasks = LimitTable(app.state_store.open("paused tasks")).paused_tasks()
+        self._tasks = app._celeriac.load_tasks()
+        self._paused_tasks = LimitTable(app._celeriac.state_store.open("paused tasks")).paused_tasks()
         self._paused_queues = {depth.queue for depth in connections.admin().depth(queues) if depth.paused}
         self._paused_lanes = {queue: lanes.paused_lanes(queue) for queue in queues}
 
@@ -234,7 +234,7 @@ class _Rules:
     def _is_superseded(self, view: ScannedMessage) -> bool:
         """Return whether this repeats a debounced call after a later one. Other superseded calls are revoked."""
         task = self._tasks.get(view.message.task)
-        if task is None or task.policy.debounce is None or task.policy.ends_in_child:
+        if task is None or task._celeriac.policy.debounce is None or task._celeriac.policy.ends_in_child:
             return False
         call = request_of(view.message, self._connections.message_formats())
         if call is None or not (call.retries or view.attempt):
@@ -245,7 +245,7 @@ class _Rules:
         task = self._tasks.get(message.task)
         if task is None:
             return "unknown"
-        policy = task.policy
+        policy = task._celeriac.policy
         applies: dict[Obstacle, bool] = {
             "durable": policy.is_durable or is_durable(message) or message.task == NOTIFY_TASK,
             "atomic": policy.is_atomic,
