@@ -173,9 +173,10 @@ def test_a_worker_calls_the_hooks_of_the_loader(shop):
 
 
 RARE_HELPERS = """
-import io, logging, threading, time
+import argparse, io, logging, threading, time
 from celery.contrib.testing.mocks import TaskMessage
 from celery.events.dumper import evdump
+from celery.utils.collections import DictAttribute
 from celery.worker.request import Request
 from kombu import Exchange
 from shop import app, work
@@ -200,8 +201,22 @@ address = connection.broker_address
 while connection.hostname != "second":
     connection.maybe_switch_next()
 assert connection.broker_address is address is not None
+
+settings = DictAttribute(argparse.Namespace(own=1))
+size = len(settings)
+del settings["own"]
+assert len(settings) == size - 1
+app.integration = "own"
+assert app.integration == "own" and work.apply().get() == "done"
 """
 
 
 def test_the_helpers_for_requests_events_settings_and_failover(shop):
     shop("app = Celery(backend='sqlite:///store.db')").run("python", "-c", RARE_HELPERS)
+
+
+def test_an_error_in_a_background_thread_is_logged_and_ends_the_process(shop):
+    program = (
+        "import logging, sys, celery; logging.basicConfig(stream=sys.stdout); celery.utils.threads.bgThread().run()"
+    )
+    assert "must override body()" in shop("").run("python", "-c", program, code=1)

@@ -276,6 +276,4 @@ def native_worker_options(options: Mapping[str, Any]) -> dict[str, Any]:
         value = native.pop(alias, None)
         if value is not None and native.get(name) is None:
             native[name] = value
-    if native.pop("without_mingle", False):
-        native["mingle"] = False
     return native

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 import celeriac
 from celeriac._state import Forwarded
+from celeriac.adapters.table import broker_row
 from celeriac.app.integration import Integration
 from celeriac.app.internals import AppInternals
 from celeriac.app.task import TaskBase
@@ -29,7 +30,7 @@ from celeriac.app.task_options import check_task_options
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.result.backend import STORE_CLASSES, DisabledBackend, ResultStore
 from celeriac.settings import Settings
-from celeriac.settings.adapters import make_backend, result_formats
+from celeriac.settings.adapters import broker_address, make_backend, result_formats
 from celeriac.settings.sources import read_source, resolve
 from celeriac.system.machine import SYSTEM_NAME
 from celery._attributes import derived, positional
@@ -53,6 +54,8 @@ DEFAULTS = {
 }
 """The settings that give an app Celery's behaviour where Celeriac's default could break a running program."""
 
+_MINGLING_BROKERS = ("amqp", "redis")
+"""The brokers on which a running Celery worker can say which tasks it has revoked."""
 _DEFAULT_AMQP = "celery.app.amqp:AMQP"
 _DEFAULT_LOADER = "celery.loaders.app:AppLoader"
 _DEFAULT_LOG = "celery.app.log:Logging"
@@ -120,6 +123,8 @@ class _Internals(AppInternals):
 
     def worker_config(self, **options: Any) -> Any:
         """Return the configuration of one worker. A replaced method for storing runs in the process of the task."""
+        if options.get("mingle") is None:
+            options["mingle"] = broker_row(broker_address(self.app.conf).url).name in _MINGLING_BROKERS
         config = super().worker_config(**native_worker_options(options))
         if self._chooses_backend():
             is_disabled = not self.result_consumer.keeps_results()
