@@ -131,7 +131,7 @@ class BuiltInRedisBackend(RedisBackend):
     store_result, get_task_meta, forget = ResultStore.store_result, ResultStore.get_task_meta, ResultStore.forget  # type: ignore[assignment]
     save_group, restore_group = ResultStore.save_group, ResultStore.restore_group
     delete_group, as_uri = ResultStore.delete_group, ResultStore.as_uri
-    get_group_meta = ResultStore.get_group_meta  # type: ignore[attr-defined]
+    get_group_meta = vars(ResultStore)["get_group_meta"]  # added by `celery.backends.base`
     _meta = ResultStore._meta  # noqa: SLF001 - the inherited one calls `get_task_meta`, which calls this
 
     def decode_result(self, payload: Any) -> Any:
