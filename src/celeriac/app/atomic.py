@@ -74,7 +74,7 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
                 transaction.record(control.encode(value, run.check_result))
             phase = "commit"
             transaction.commit()
-            sends.is_committed = True
+            sends.awaits_commit = False
             return value
         _end_interrupts(run)
     except BaseException as error:
@@ -234,7 +234,7 @@ def _perform_unrecorded(app: AppLike, run: Run, body: Callable[[], Any]) -> Any:
                 with nullcontext() if is_simulated else sends.collecting(), _inside(run, transaction):
                     value = body()
                 transaction.commit()
-                sends.is_committed = True
+                sends.awaits_commit = False
             except BaseException:
                 transaction.rollback()
                 raise

@@ -130,10 +130,10 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
     check_message(producer, message)
     if call.chord is not None:
         check_chord(app, options)
-    if message.ordered or app.producer.is_in_transaction():
+    if message.ordered or task.policy.compares_calls or app.producer.is_in_transaction():
         raise BrokerRejected(
-            f"connection: {task.name} is ordered or in a transaction, so its retry cannot go to another broker; "
-            "leave the option out"
+            f"connection: {task.name} is unique, debounced, ordered or in a transaction, so its retry cannot go "
+            "to another broker; leave the option out"
         )
     producer.send_now(message, task.resolved().retries)
 

@@ -8,19 +8,26 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
-from celeriac.client.calls import make_call, record_child, send_debounced, send_unique
-from celeriac.client.debounce import is_debounced
+from celeriac.client.calls import EncodedCall, make_call, record_child
+from celeriac.client.debounce import check_times, send_last
 from celeriac.client.other_brokers import check_chord, check_message, check_task, producer_for
+from celeriac.client.producer import MessageProducer
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
+from celeriac.client.unique import call_key, send_once
+from celeriac.core.equal_calls import ComparedCall
 from celeriac.model.context import is_in_dry_run, peek_run
 from celeriac.model.durable import cancelled_id_error
+from celeriac.model.equal_calls import SendStamp
 from celeriac.model.errors import BackendError, ImproperlyConfigured, JournalLost
-from celeriac.model.policy import TaskPolicy
+from celeriac.model.ids import new_id
+from celeriac.model.policy import Uniqueness
 from celeriac.model.ticks import TICK_HEADER
-from celeriac.model.tolerance import warn_no_effect
 from celeriac.result import AsyncResult
 from celeriac.wire.serialization.models import holds_model
+
+_NEEDS_OWN_MESSAGE = ("task_id", "link", "link_error", "chain", "chord", "group_id", "retries")
+"""The options of a call that its sender must not drop or cancel, because something depends on it."""
 
 
 def publish_call(
@@ -33,38 +40,35 @@ def publish_call(
 ) -> AsyncResult[Any]:
     """Encode and publish a call, and return its result. `task` is None if the task is known only by name.
 
-    For a duplicate of a unique call, nothing is published, and the result is that of the earlier call.
+    The call is checked, sent in the first way that applies, and given its result. `MessageProducer.send` then finds the
+    caller's batch or transaction. For a dropped duplicate of a unique call, the result is that of the earlier call.
     """
-    debounce = resolved.policy.debounce
-    # Tested by name, because every member of a group comes here with options.
-    may_choose_broker = options and ("connection" in options or "producer" in options or "publisher" in options)
+    policy = resolved.policy
     is_in_task = peek_run() is not None
+    producer = app.producer
+    # Tested by name, because every member of a group comes here with options.
+    if options and ("connection" in options or "producer" in options or "publisher" in options):
+        producer = producer_for(app, options)
+    if options and task is not None and (policy.is_durable or policy.debounce is not None):
+        _refuse_if_futile(task, options)
+
+    first_id = None
     if is_in_task and is_in_dry_run():
         encoded = make_call(app, resolved, args, kwargs, options, task, is_sent=False)
-        task_id = encoded.message.id
-    elif may_choose_broker and (producer := producer_for(app, options)) is not app.producer:
-        check_task(resolved)
-        if options.get("chord"):
-            check_chord(app, options)
+    elif producer is not app.producer:
         encoded = make_call(app, resolved, args, kwargs, options, task)
-        check_message(producer, encoded.message)
-        app.producer.send_through(producer, encoded.message, encoded.retries, encoded.on_published)
-        task_id = encoded.message.id
-    elif debounce is not None and task is not None and is_debounced(task, debounce, options):
-        encoded = send_debounced(task, resolved, args, kwargs, options)
-        task_id = encoded.message.id
+        _send_to_other_broker(app, producer, resolved, encoded, options)
+    elif policy.debounce is not None and task is not None and _sender_may_decide(app, options):
+        encoded = _send_debounced(task, resolved, args, kwargs, options)
+    elif policy.unique is not None and task is not None and _sender_may_decide(app, options):
+        encoded = make_call(app, resolved, args, kwargs, options, task)
+        first_id = _send_unique(task, policy.unique, encoded, args, kwargs)
     else:
-        if resolved.policy.is_durable and options.get("task_id"):
-            _refuse_cancelled_id(app, resolved.policy.name, options)
-        if options:
-            _warn_if_in_group(resolved.policy, options)
         encoded = make_call(app, resolved, args, kwargs, options, task)
-        if task is None or resolved.policy.unique is None:
-            app.producer.send(encoded.message, encoded.retries, encoded.on_published)
-            task_id = encoded.message.id
-        else:
-            task_id = send_unique(task, encoded, args, kwargs, options)
+        producer.send(encoded.message, encoded.retries, encoded.on_published)
+
     message = encoded.message
+    task_id = first_id or message.id
     result = AsyncResult(task_id, task_name=message.task, app=app, ignored=encoded.ignores_result, sent=True)
     if task_id == message.id and not message.exchange:  # with an exchange, the queue is only a label
         result.destination = (message.queue, message.eta_at)
@@ -73,23 +77,91 @@ def publish_call(
     return result
 
 
-def _warn_if_in_group(policy: TaskPolicy, options: Mapping[str, Any]) -> None:
-    """Warn of a member of a group, which unlike other workflows is often just a way to send many calls."""
-    if policy.compares_calls and options.get("group_index") is not None and not options.get("chord"):
-        warn_no_effect(f"{policy.name}: unique_for and debounce have no effect in a group; use `app.batch()` instead")
+def _refuse_if_futile(task: TaskLike, options: Mapping[str, Any]) -> None:
+    """Raise the error of a debounced or durable call that a worker would not run as requested."""
+    is_in_workflow = any(map(options.get, ("chain", "chord", "group_id"))) or not options.get("add_to_parent", True)
+    if is_in_workflow or is_in_dry_run():
+        return  # a worker has to end what depends on a step, and a dry run sends nothing
+    policy = task.policy
+    if policy.debounce is not None and not options.get("retries"):
+        check_times(task, policy.debounce, options)
+    if policy.is_durable and options.get("task_id") and TICK_HEADER not in (options.get("headers") or ()):
+        _refuse_cancelled_id(task.app, task.name, options["task_id"])
 
 
-def _refuse_cancelled_id(app: AppLike, name: str, options: Mapping[str, Any]) -> None:
-    """Raise TaskRevokedError if a worker would not run this call of a durable task."""
+def _refuse_cancelled_id(app: AppLike, name: str, task_id: str) -> None:
+    """Raise TaskRevokedError if a durable task with this id was cancelled."""
     from celeriac.client.journals.store import find_stored  # imported lazily: not every app needs it
 
-    is_in_workflow = any(map(options.get, ("chain", "chord", "group_id"))) or not options.get("add_to_parent", True)
-    if is_in_workflow or TICK_HEADER in (options.get("headers") or ()):
-        return  # a worker has to end what depends on it
-    task_id = options["task_id"]
     with suppress(BackendError, ImproperlyConfigured, JournalLost):  # the worker checks it too
         if find_stored(app, task_id, name).journal.is_cancelled:
             raise cancelled_id_error(name, task_id)
+
+
+def _send_to_other_broker(
+    app: AppLike, producer: MessageProducer, resolved: ResolvedOptions, encoded: EncodedCall, options: Mapping[str, Any]
+) -> None:
+    check_task(resolved)
+    if options.get("chord"):
+        check_chord(app, options)
+    check_message(producer, encoded.message)
+    app.producer.send_through(producer, encoded.message, encoded.retries, encoded.on_published)
+
+
+def _sender_may_decide(app: AppLike, options: Mapping[str, Any]) -> bool:
+    """Return whether a sender may compare a call with equal ones, which saves workers from doing so."""
+    return not any(map(options.get, _NEEDS_OWN_MESSAGE)) and app.producer.publishes_at_once()
+
+
+def _send_unique(
+    task: TaskLike, uniqueness: Uniqueness, encoded: EncodedCall, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> str:
+    """Publish a call unless an equal one was sent, and return the id of the first of them."""
+    message = encoded.message
+    publish = partial(task.app.producer.send_now, message, encoded.retries)
+    key = call_key("unique_for", uniqueness.by, task, args, kwargs)
+    if key is None:
+        publish()
+        first_id = message.id
+    else:
+        first_id = send_once(task.app, key, uniqueness.for_s, message, publish)
+    if encoded.on_published is not None and first_id == message.id:
+        encoded.on_published()
+    return first_id
+
+
+def _send_debounced(
+    task: TaskLike,
+    resolved: ResolvedOptions,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+) -> EncodedCall:
+    """Publish a call with its delay, and cancel the call that it supersedes."""
+    app = task.app
+    debounce = resolved.policy.debounce
+    assert debounce is not None
+    sent: list[EncodedCall] = []
+
+    def publish(delay_s: float) -> ComparedCall:
+        stamp = SendStamp(new_id(), app.times.wall(), is_debounced_by_sender=True)
+        encoded = make_call(app, resolved, args, kwargs, {**options, "countdown": delay_s}, task, stamp=stamp)
+        app.producer.send_now(encoded.message, encoded.retries)
+        sent.append(encoded)
+        return ComparedCall(encoded.message.id, stamp)
+
+    arguments = (args, kwargs)
+    if resolved.models is not None:  # workers look for the key of the arguments in the message
+        arguments = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
+    key = call_key("debounce", debounce.by, task, *arguments)
+    if key is None:
+        publish(debounce.wait_s)
+    else:
+        send_last(task, debounce, key, publish)
+    (published,) = sent
+    if published.on_published is not None:
+        published.on_published()
+    return published
 
 
 def call_with_copies(

@@ -26,8 +26,7 @@ from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
-from celeriac.client.calls import can_roll_back, make_follow_ups
-from celeriac.client.debounce import is_repeat_superseded
+from celeriac.client.calls import make_follow_ups
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -66,6 +65,7 @@ from celeriac.model.context import (
     leave_run,
 )
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
+from celeriac.model.equal_calls import CallGate
 from celeriac.model.errors import BackendUnavailable, Retry
 from celeriac.model.hidden import hides_all
 from celeriac.model.ids import as_text, new_id
@@ -307,11 +307,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             args, kwargs = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
         options = with_declared_options(resolved, options)
         options.update(result_cls=self.AsyncResult, task_type=self)
-        result = self.app.send_task(self.name, args, kwargs, **options)
-        is_stored = type(result) is Result and not result._sent  # noqa: SLF001 - our own class
-        if is_stored and resolved.policy.compares_calls and options["task_id"] is None:
-            warn_no_effect(f"{self.name}: unique_for and debounce have no effect, because send_task() stores the call")
-        return result
+        return self.app.send_task(self.name, args, kwargs, **options)
 
     @typed_as(aapply_async_signature)
     @logged_unless_awaited
@@ -363,7 +359,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             from celeriac.app.django_commit import send_on_commit  # imported lazily: it imports Django
 
             transactions = None if is_elsewhere else self.app.producer.transactions()
-            if transactions is not None and transactions.is_default and can_roll_back(self, transactions):
+            if transactions is not None and transactions.is_default and not self.resolved().always_eager:
                 send()
             else:
                 send_on_commit(send)
@@ -790,9 +786,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         return self.app.state_store.open(needed_by)
 
-    def is_superseded(self, fields: RequestFields) -> bool:
-        """Return whether a debounced call that has run before must give way to a later one. Asks the state store."""
-        return is_repeat_superseded(self, fields.id, fields.args, fields.kwargs)
+    def open_gate(self, fields: RequestFields) -> CallGate:
+        """Return what decides whether a delivery of a unique or debounced task runs."""
+        from celeriac.client.call_gate import StoredGate  # imported lazily: only workers need it
+
+        return StoredGate(self, fields)
 
     def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
         """Claim the journal of a durable task for the current run, or return how to settle its message instead."""

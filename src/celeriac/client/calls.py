@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.debounce import send_last
 from celeriac.client.embedded_calls import with_models
 from celeriac.client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac.client.hidden import with_hidden
@@ -24,18 +22,18 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import PublishRetries
 from celeriac.client.signals import before_publish, has_publish_receivers
-from celeriac.client.unique import OWN_IDENTITY, call_key, send_once
 from celeriac.core.options import override_route
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import Context, get_current_run, get_worker_run, peek_run
 from celeriac.model.durable import SENT_PROPERTY
-from celeriac.model.errors import BrokerRejected, EncodeError
+from celeriac.model.equal_calls import STAMP_PROPERTY, SendStamp
+from celeriac.model.errors import EncodeError
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
-from celeriac.model.ports import ImplicitTransactions, Serializer
+from celeriac.model.ports import Serializer
 from celeriac.model.shield import shield
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.runtime.off_loop import call_with_queries
@@ -64,11 +62,13 @@ def make_call(
     task: TaskLike | None,
     *,
     is_sent: bool = True,
+    stamp: SendStamp | None = None,
 ) -> EncodedCall:
     """Prepare and encode one call without sending it.
 
     The caller publishes the message with `MessageProducer.send`, then calls `record_child`. `task` is None if the
     task is known only by name. `is_sent` is False for a message that runs eagerly, which causes no publish signals.
+    `stamp` replaces the one that a call of a unique or debounced task gets by default.
     """
     defaults = resolved.send
     parent = None
@@ -92,6 +92,9 @@ def make_call(
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
         if resolved.policy.is_durable:
             call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
+        if resolved.policy.unique is not None or resolved.policy.debounce is not None:
+            stamp = stamp or SendStamp(new_id(), app.times.wall(), is_transactional=app.producer.is_in_transaction())
+            call = replace(call, properties={**call.properties, STAMP_PROPERTY: stamp.encode()})
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
             call = with_lane(app, resolved.policy, call, options, is_sent)
         message = encode_call(call, serializer, resolved.protocol)
@@ -165,77 +168,6 @@ def _ready_to_publish(
         retries = publish_retries_for_call(options, retries)
     ignores_result = resolved.policy.ignore_result if call.ignore_result is None else call.ignore_result
     return EncodedCall(message, retries, ignores_result, on_published)
-
-
-def send_unique(
-    task: TaskLike,
-    encoded: EncodedCall,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    options: Mapping[str, Any],
-) -> str:
-    """Publish the message of a task with `unique_for`, unless an equal call was sent. Return the id of the one task."""
-    app = task.app
-    message = encoded.message
-    retries = encoded.retries
-    on_published = encoded.on_published
-    uniqueness = task.policy.unique
-    key = None
-    if uniqueness is not None and not any(options.get(name) for name in OWN_IDENTITY):
-        key = call_key("unique_for", uniqueness.by, task, args, kwargs)
-    if uniqueness is None or key is None:
-        app.producer.send(message, retries, on_published)
-        return message.id
-    transactions = app.producer.open_transaction()
-    if transactions is not None and not can_roll_back(task, transactions):
-        raise BrokerRejected(
-            f"{message.task} has unique_for, which a rollback cannot undo because the state store is not in the broker's "
-            "database; send it with delay_on_commit, or set state_backend to broker_url"
-        )
-    with nullcontext() if transactions is None else transactions.joined():
-        # Not in the caller's batch, because equal calls of other senders wait until this one is published.
-        task_id = send_once(app, key, uniqueness.for_s, message, partial(app.producer.send_now, message, retries))
-    if on_published is not None and task_id == message.id:
-        on_published()
-    return task_id
-
-
-def send_debounced(
-    task: TaskLike,
-    resolved: ResolvedOptions,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    options: Mapping[str, Any],
-) -> EncodedCall:
-    """Publish a call of a task with `debounce`, also inside a batch, and cancel the call that it supersedes."""
-    app = task.app
-    debounce = resolved.policy.debounce
-    assert debounce is not None
-    sent: list[EncodedCall] = []
-
-    def publish(delay_s: float) -> str:
-        delayed = {**options, "countdown": delay_s + (options.get("countdown") or 0)}
-        encoded = make_call(app, resolved, args, kwargs, delayed, task)
-        app.producer.send_now(encoded.message, encoded.retries)
-        sent.append(encoded)
-        return encoded.message.id
-
-    if (key := call_key("debounce", debounce.by, task, args, kwargs)) is None:
-        publish(debounce.wait_s)
-    else:
-        send_last(task, debounce, key, options.get("task_id"), publish)
-    (published,) = sent
-    if published.on_published is not None:
-        published.on_published()
-    return published
-
-
-def can_roll_back(task: TaskLike, transactions: ImplicitTransactions) -> bool:
-    """Return whether a rollback undoes everything that sending `task` does."""
-    if task.resolved().always_eager or task.policy.debounce is not None:
-        return False
-    needed_by = f"option unique_for of task {task.name}"
-    return task.policy.unique is None or transactions.includes(task.app.state_store.open(needed_by).unscoped())
 
 
 def record_child(result: object, resolved: ResolvedOptions, options: Mapping[str, Any]) -> None:

@@ -1,4 +1,6 @@
-"""Sending of debounced tasks: every call is published with a delay, and then cancels the call before it.
+"""The sender's shortcut for debounced tasks: a call that nothing depends on is delayed, and cancels the one before it.
+
+Workers decide about all other calls (`celeriac.client.call_gate`). ``debounce-sent:<key>`` shows them the last one from here.
 
 ``debounce:<task>:<key>`` holds the burst that is in progress, and expires when its last call is due. A sender takes a
 ticket from the key's counter, publishes, and only then enters its call. Of two calls, the one with the lower ticket is
@@ -25,7 +27,8 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.client.unique import OWN_IDENTITY, call_key
+from celeriac.client.unique import call_key
+from celeriac.core.equal_calls import ComparedCall
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
 from celeriac.model.ids import new_id
 from celeriac.model.policy import Debounce
@@ -48,6 +51,7 @@ _MARGIN_S = 1.0
 _COUNTER_DIGITS = 2
 """Keys whose digests end alike share a counter. Counters never expire, because a ticket is taken before its burst is known."""
 _CALL_KEY = "debounce-call:"
+SENT_KEY = "debounce-sent:"
 _LAST_KEY = "debounce-last:"
 _REPEAT_KEY = "debounce-repeat:"
 _warnings = LogThrottle(1, 60.0)
@@ -76,15 +80,9 @@ class _LaterCall(msgspec.Struct, frozen=True):
     task_id: str
 
 
-def is_debounced(task: TaskLike, debounce: Debounce, options: Mapping[str, Any]) -> bool:
-    """Return False if others depend on a call, so that it is sent as it is.
-
-    Raises:
-        ValueError: The call has a time of its own, would expire while it waits, or is part of a transaction.
-    """
-    is_tick = TICK_HEADER in (options.get("headers") or ())  # its id and countdown are those of a scheduler or gateway
-    if any(options.get(name) for name in OWN_IDENTITY if not (is_tick and name == "task_id")):
-        return False
+def check_times(task: TaskLike, debounce: Debounce, options: Mapping[str, Any]) -> None:
+    """Raise ValueError if a call has a time of its own, or would expire while it waits."""
+    is_tick = TICK_HEADER in (options.get("headers") or ())  # its countdown is a scheduler's jitter
     for name in ("eta",) if is_tick else ("eta", "countdown"):
         if options.get(name) is not None:
             raise ValueError(f"{name}: {task.name} has debounce, which decides when a call runs; leave {name} out")
@@ -92,12 +90,6 @@ def is_debounced(task: TaskLike, debounce: Debounce, options: Mapping[str, Any])
     expires_s = expires.total_seconds() if isinstance(expires, timedelta) else expires
     if isinstance(expires_s, (int, float)) and expires_s <= debounce.wait_s:
         raise ValueError(f"expires: the call would expire within the debounce of {task.name} ({debounce.wait_s:g} s)")
-    if task.app.producer.is_in_transaction():
-        raise ValueError(
-            f"transaction: {task.name} has debounce, and a rollback would lose the call that this one supersedes; send "
-            "it after the commit, as delay_on_commit does"
-        )
-    return True
 
 
 def require_cancellations(broker: Broker, task_name: str) -> BrokerAdmin:
@@ -110,17 +102,14 @@ def require_cancellations(broker: Broker, task_name: str) -> BrokerAdmin:
     return broker.admin
 
 
-def send_last(
-    task: TaskLike, debounce: Debounce, key: str, own_id: str | None, publish: Callable[[float], str]
-) -> None:
+def send_last(task: TaskLike, debounce: Debounce, key: str, publish: Callable[[float], ComparedCall]) -> None:
     """Call `publish`, and cancel the call that this one supersedes. Later failures are only logged.
 
     Args:
         task: The task.
         debounce: Its options.
         key: The name that the calls of one burst share.
-        own_id: The id of the call if its caller chose it, and so may have sent it before.
-        publish: Publishes the call at once with a delay in seconds, and returns its id. Its errors propagate.
+        publish: Publishes the call at once with a delay in seconds, and returns it. Its errors propagate.
 
     Raises:
         ImproperlyConfigured: There is no state store, or the broker cannot cancel. Nothing was sent.
@@ -132,9 +121,7 @@ def send_last(
         try:
             store = app.state_store.open(f"option debounce of task {task.name}")
             broker = require_cancellations(app.producer.broker(), task.name)
-            # An id that was sent before may be cancelled, and must then supersede nothing.
-            is_new = not own_id or store.add_if_absent(_CALL_KEY + own_id, b"", debounce.max_s + _KEEP_S)
-            if is_new and (ticket := _take_ticket(store, key, debounce, app.times.wall())):
+            if ticket := _take_ticket(store, key, debounce, app.times.wall()):
                 place = store, broker, ticket
         except (OperationalError, BackendError) as exc:
             _warn(task, exc)
@@ -143,11 +130,11 @@ def send_last(
             return
         store, broker, ticket = place
         ends_at = ticket.burst.ends_at
-        task_id = publish(max(0.0, min(debounce.wait_s, ends_at - app.times.wall())))
+        call = publish(max(0.0, min(debounce.wait_s, ends_at - app.times.wall())))
         ttl_s = min(debounce.wait_s, ends_at - app.times.wall())
         keep_s = debounce.wait_s + _KEEP_S
         try:
-            if pair := _enter(store, key, ticket, task_id, ttl_s, keep_s):
+            if pair := _enter(store, key, ticket, call, ttl_s, keep_s):
                 loser, winner = pair
                 broker.cancel([loser], keep_s)
                 log.debug("Task %s[%s] is superseded by %s", task.name, loser, winner, extra={"action": "superseded"})
@@ -177,12 +164,16 @@ def _take_ticket(store: AtomicKvStore, key: str, debounce: Debounce, now: float)
 
 
 def _enter(
-    store: AtomicKvStore, key: str, ticket: _Ticket, task_id: str, ttl_s: float, keep_s: float
+    store: AtomicKvStore, key: str, ticket: _Ticket, call: ComparedCall, ttl_s: float, keep_s: float
 ) -> tuple[str, str] | None:
     """Enter a published call. Return the id that is superseded, which may be its own, and the id that supersedes it."""
+    task_id = call.id
 
     def marks(loser: str) -> list[KvEntry]:
-        entries = [(_LAST_KEY + key, task_id.encode(), REPEAT_KEEP_S)]
+        entries = [
+            (_LAST_KEY + key, task_id.encode(), REPEAT_KEEP_S),
+            (SENT_KEY + key, msgspec.msgpack.encode(call), keep_s),
+        ]
         if ticket.earlier_id not in {"", loser, task_id}:
             later = msgspec.json.encode(_LaterCall(key, task_id))
             entries.append((_REPEAT_KEY + ticket.earlier_id, later, REPEAT_KEEP_S))

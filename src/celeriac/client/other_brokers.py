@@ -100,9 +100,9 @@ def _kombu_login(connection: Any) -> str:
 
 def check_task(resolved: ResolvedOptions) -> None:
     """Raise BrokerRejected if a task cannot be sent to another broker."""
-    if resolved.policy.compares_calls or resolved.policy.is_durable:
+    if resolved.policy.is_durable:
         raise BrokerRejected(
-            f"connection: {resolved.send.task} has unique_for, debounce or durable, whose state belongs to the app's "
+            f"connection: {resolved.send.task} is durable, and its journal belongs to the app's "
             "own broker; send it with an app that has the other broker as its broker_url"
         )
 

@@ -1,4 +1,4 @@
-"""The message producer of a process, with publish retries and batches.
+"""The message producer of a process, with publish retries and batches. `destination_of` says where a send goes.
 
 The broker is opened on the first send. The producer is thread-safe. A forked child shares no broker, lock or origin
 with its parent.
@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
+from enum import Enum, auto
 from math import inf
 from typing import TYPE_CHECKING, TypeVar
 
@@ -48,16 +49,78 @@ _MARK_INTERVAL_S = 30.0
 """How long a sender relies on having seen that ``celeriac migrate`` has not moved its broker."""
 
 
+class Destination(Enum):
+    """Where a send goes."""
+
+    BROKER = auto()
+    """To the broker, now. If the caller is in an implicit transaction, such as Django's, the broker joins that."""
+    BATCH = auto()
+    """Into the caller's batch, which is published when it ends."""
+    TRANSACTION = auto()
+    """Into the caller's batch, which is stored in a transaction when it ends."""
+    REFUSED = auto()
+    """Nowhere, because it belongs to a transaction that it can no longer join."""
+
+
+_TRANSACTIONAL = (Destination.TRANSACTION, Destination.REFUSED)
+
+
+def destination_of(batch: Batch | None, savepoint: object = None) -> Destination:
+    """Return where a send goes. `savepoint` is the caller's `ImplicitTransactions.current`. The first row decides.
+
+    | The caller's batch | Destination |
+    |---|---|
+    | There is none. | BROKER |
+    | It began outside the caller's savepoint, which may roll back before the batch ends. | BROKER |
+    | It is open, and has a `transaction` or belongs to an atomic body. | TRANSACTION |
+    | It is open. | BATCH |
+    | It has ended with its atomic body, which has not committed. | REFUSED |
+    | It has ended, as a thread may find that was started inside it. | BROKER |
+    """
+    if batch is None:
+        return Destination.BROKER
+    if batch.implicit is not None and savepoint not in (None, batch.savepoint):
+        return Destination.BROKER
+    if batch.is_open:
+        is_transactional = batch.transaction is not None or batch.awaits_commit
+        return Destination.TRANSACTION if is_transactional else Destination.BATCH
+    return Destination.REFUSED if batch.awaits_commit else Destination.BROKER
+
+
+def _joins_batch(destination: Destination) -> bool:
+    """Return whether a send is added to the caller's batch. Raises BrokerRejected if it is refused."""
+    if destination is Destination.REFUSED:
+        raise BrokerRejected(
+            "a thread of an atomic task sends a task after the body has ended, and the transaction has not "
+            "committed; wait for the thread before the body ends, or send the task from the body"
+        )
+    return destination is not Destination.BROKER
+
+
 class Batch:
     """Messages that are published together when the `with` block ends.
 
     Threads and coroutines started inside the block add to the batch while it is open. Afterwards they publish at once.
     """
 
-    def __init__(self, sender: MessageProducer, outer: Batch | None, transaction: object = None) -> None:
+    def __init__(
+        self,
+        sender: MessageProducer,
+        outer: Batch | None,
+        transaction: object = None,
+        implicit: ImplicitTransactions | None = None,
+        savepoint: object = None,
+    ) -> None:
         self.sender = sender
         self.transaction = transaction
         """The caller's database transaction in which the messages are stored, if any."""
+        self.implicit = implicit if transaction is None else None
+        """The implicit transactions that its messages would join, if any."""
+        self.savepoint = savepoint
+        """Their `current` value when the batch began."""
+        self.is_open = True
+        self.awaits_commit = False
+        """Whether it belongs to an atomic body whose transaction has not committed."""
         self.outer = outer
         self.retries = NO_RETRIES
         self.on_published: list[Callable[[], None]] = []
@@ -65,40 +128,20 @@ class Batch:
         self._lock = threading.Lock()
         self._messages: list[Message] = []
         self._elsewhere: dict[MessageProducer, Batch] = {}
-        self._is_open = True
-        self._implicit: ImplicitTransactions | None = None
-        self._began_in: object = None
-
-    def exclude_inner(self, transactions: ImplicitTransactions, began_in: object) -> None:
-        """Refuse the messages of any transaction or savepoint but `began_in`. It would end before the batch does."""
-        self._implicit = transactions
-        self._began_in = began_in
-
-    def is_transactional(self) -> bool:
-        """Return whether a rollback must undo what is sent in this batch."""
-        return self._is_open and self.transaction is not None
-
-    def check_not_late(self) -> None:
-        """Raise BrokerRejected if the batch has ended and what is sent after it must not be published."""
-
-    def covers(self, inside: object) -> bool:
-        """Return whether the batch takes the messages of a caller with this `ImplicitTransactions.current`."""
-        return self._implicit is None or inside in (None, self._began_in)
 
     def add(
         self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]] = ()
     ) -> bool:
-        """Add messages. Return False, without adding them, if the batch has ended or does not cover the caller."""
-        if self._implicit is not None and not self.covers(self._implicit.current()):
-            return False
+        """Add messages, or return False if they go to the broker. Raises BrokerRejected if they are refused."""
+        savepoint = self.implicit and self.implicit.current()
         with self._lock:
-            if self._is_open:
+            # The usual case comes first, because every member of a group is added here.
+            is_added = (self.is_open and savepoint is None) or _joins_batch(destination_of(self, savepoint))
+            if is_added:
                 self._messages.extend(messages)
                 self.on_published += on_published
                 self.retries = retries
-                return True
-        self.check_not_late()
-        return False
+            return is_added
 
     def add_elsewhere(
         self,
@@ -109,7 +152,7 @@ class Batch:
     ) -> bool:
         """Add a message for another broker. Return False, without adding it, if the batch has ended."""
         with self._lock:
-            if not self._is_open:
+            if not self.is_open:
                 return False
             if sender not in self._elsewhere:
                 self._elsewhere[sender] = Batch(sender, None)
@@ -129,16 +172,11 @@ class Batch:
         for batch in self.take_elsewhere():
             batch.sender.send_batch(batch)
 
-    @property
-    def is_open(self) -> bool:
-        """Whether the batch still accepts messages."""
-        return self._is_open
-
     def holds(self, task_ids: Collection[str]) -> bool:
         """Return whether the batch is open and contains one of the tasks."""
         with self._lock:
             is_elsewhere = any(batch.holds(task_ids) for batch in self._elsewhere.values())
-            return self._is_open and (is_elsewhere or any(message.id in task_ids for message in self._messages))
+            return self.is_open and (is_elsewhere or any(message.id in task_ids for message in self._messages))
 
     def collect(self, call: Callable[..., object], *args: object) -> None:
         """Run ``call(*args)`` and add the messages that it sends."""
@@ -159,7 +197,7 @@ class Batch:
     def end(self) -> list[Message]:
         """Close the batch and return its messages."""
         with self._lock:
-            self._is_open = False
+            self.is_open = False
             return self._messages
 
 
@@ -171,11 +209,8 @@ class AtomicBatch(Batch):
     """
 
     def __init__(self, sender: MessageProducer, transaction: object) -> None:
-        super().__init__(sender, _batch.get(), transaction)
-        self.is_committed = False
-        implicit = sender.transactions()
-        if transaction is None and implicit is not None:
-            self.exclude_inner(implicit, None)
+        super().__init__(sender, _batch.get(), transaction, sender.transactions())
+        self.awaits_commit = True
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
@@ -187,18 +222,6 @@ class AtomicBatch(Batch):
             _batch.reset(token)
             self.end()
         self.sender.send_batch(self)
-
-    def is_transactional(self) -> bool:
-        """Return True until the transaction has committed."""
-        return not self.is_committed
-
-    def check_not_late(self) -> None:
-        """Raise BrokerRejected if the body has ended and its transaction has not committed."""
-        if not self.is_open and not self.is_committed:
-            raise BrokerRejected(
-                "a thread of an atomic task sends a task after the body has ended, and the transaction has not "
-                "committed; wait for the thread before the body ends, or send the task from the body"
-            )
 
 
 _batch: ContextVar[Batch | None] = ContextVar("celeriac_batch", default=None)
@@ -409,7 +432,7 @@ class MessageProducer:
     ) -> None:
         """Publish a message on the broker of `other`, at once or when the caller's batch ends. Raises as `send` does."""
         batch = self._own_batch()
-        if batch is not None and batch.is_transactional():
+        if destination_of(batch) in _TRANSACTIONAL:
             raise BrokerRejected(
                 f"connection: {message.task} goes to another broker, which a rollback cannot undo; send it after the "
                 "commit"
@@ -432,16 +455,12 @@ class MessageProducer:
 
     def send_now(self, message: Message, retries: PublishRetries) -> None:
         """Publish a message at once, even inside a batch, and always confirmed. Raises as `send` does."""
-        batch = self._own_batch()
-        if batch is not None and batch.is_transactional() and not self._joins_at_once(batch):
+        if destination_of(self._own_batch(), self._savepoint()) in _TRANSACTIONAL:
             raise BrokerRejected(
-                f"transaction: {message.task} has unique_for, which a rollback cannot undo; send it after the commit"
+                f"transaction: {message.task} has to be published at once, which a rollback cannot undo; do this after "
+                "the commit"
             )
         self._publish([confirmed(message)], retries)
-
-    def _joins_at_once(self, batch: Batch) -> bool:
-        """Return whether the caller's messages bypass `batch` for an implicit transaction."""
-        return batch.transaction is None and self.open_transaction() is not None
 
     async def sending(self, call: Callable[[], T], *, is_overridden: bool = False) -> T:
         """Run `call`, publish its messages together without blocking the event loop, and return its result.
@@ -479,9 +498,15 @@ class MessageProducer:
 
     def is_in_transaction(self) -> bool:
         """Return whether a rollback could undo what the caller publishes now."""
-        batch = self._own_batch()
-        is_given = batch is not None and batch.is_transactional()
-        return is_given or self.open_transaction() is not None
+        return destination_of(self._own_batch()) in _TRANSACTIONAL or self._savepoint() is not None
+
+    def publishes_at_once(self) -> bool:
+        """Return whether workers can see the caller's message as soon as `send` has returned."""
+        return destination_of(self._own_batch()) is Destination.BROKER and self._savepoint() is None
+
+    def _savepoint(self) -> object:
+        implicit = self.transactions()
+        return implicit and implicit.current()
 
     def collect_messages(self, call: Callable[[], object]) -> list[Message]:
         """Run `call` and return the messages that it sends, without publishing them. They count as published.
@@ -521,16 +546,12 @@ class MessageProducer:
         return self._begin_batch(transaction, implicit, implicit and await implicit.run_sync(implicit.current))
 
     def _begin_batch(
-        self, transaction: object, implicit: ImplicitTransactions | None, inside: object
+        self, transaction: object, implicit: ImplicitTransactions | None, savepoint: object
     ) -> tuple[Batch, Token[Batch | None]] | None:
         batch = self._own_batch()
-        if batch is not None and transaction is None and batch.covers(inside):
-            if batch.is_open:
-                return None
-            batch.check_not_late()
-        batch = Batch(self, _batch.get(), transaction)
-        if transaction is None and implicit is not None:
-            batch.exclude_inner(implicit, inside)
+        if batch is not None and transaction is None and _joins_batch(destination_of(batch, savepoint)):
+            return None
+        batch = Batch(self, _batch.get(), transaction, implicit, savepoint)
         return batch, _batch.set(batch)
 
     def send_batch(self, batch: Batch) -> None:

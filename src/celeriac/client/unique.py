@@ -1,4 +1,6 @@
-"""Sending of unique tasks: equal calls within a period give one message.
+"""The sender's shortcut for unique tasks: equal calls that nothing depends on give one message.
+
+Workers decide about all other calls (`celeriac.client.call_gate`).
 
 The first sender claims a key in the state store, publishes, and then marks the key as sent. Other senders wait for that
 mark, so none of them gets the id of a message that was never published. The claim of a sender that dies expires.
@@ -38,13 +40,12 @@ _POLL_FIRST_S = 0.002
 _POLL_MAX_S = 0.1
 _CLAIMED = b"claimed:"
 _SENT = b"sent:"
-_CALL_KEY = "unique-call:"
+CALL_KEY = "unique-call:"
+RUN_KEY = "equal-run:"
 _PURGE_KEY = "unique-purge:"
 _PURGE_KEEP_S = 366 * 86400.0
 """Longer than the periods of tasks, which the process that purges may not know."""
 _SURVIVORS_MAX = 1000
-OWN_IDENTITY = ("task_id", "link", "link_error", "chain", "chord", "group_id")
-"""Options of a call that others depend on. Such a call is always sent."""
 
 
 def call_key(
@@ -68,7 +69,7 @@ def call_key(
             arguments = bound.arguments
         return f"{kind}:{task.name}:{digest_of(arguments, secret)}"
     except Exception as exc:  # noqa: BLE001 - reading an object's state runs its code
-        text = "Task %s is sent despite %s: its arguments cannot be compared (%r); name others in %s_by"
+        text = "Task %s runs despite %s: its arguments cannot be compared (%r); name others in %s_by"
         log.warning(text, task.name, option, exc, kind, extra={"action": f"{kind}_not_compared"})
         return None
 
@@ -118,7 +119,7 @@ def _publish_claimed(
     task_id = message.id
     # If the store fails from here on, the claim expires, and an equal call is sent once more.
     try:
-        purge = _last_purge(store, message.queue)
+        purge = last_purge(store, message.queue)
         publish()
     except BaseException:
         with suppress(BackendError):
@@ -126,10 +127,10 @@ def _publish_claimed(
         raise
     with suppress(BackendError):
         call = json.dumps([message.queue, purge[0]]).encode()
-        store.set_many([(_CALL_KEY + task_id, call), (key, _SENT + task_id.encode())], for_s)
+        store.set_many([(CALL_KEY + task_id, call), (key, _SENT + task_id.encode())], for_s)
 
 
-def _last_purge(store: AtomicKvStore, queue: str) -> list[str]:
+def last_purge(store: AtomicKvStore, queue: str) -> list[str]:
     """Return the name of a queue's last purge, or "", followed by the ids that workers held then."""
     (value,) = store.get_many([_PURGE_KEY + queue])
     purge: list[str] = json.loads(value or b'[""]')
@@ -138,11 +139,11 @@ def _last_purge(store: AtomicKvStore, queue: str) -> list[str]:
 
 def _still_counts(app: AppLike, store: AtomicKvStore, task_id: str) -> bool:
     """Return False if a call that was sent has since been forgotten, or may have been purged."""
-    (call,) = store.get_many([_CALL_KEY + task_id])
+    (call,) = store.get_many([CALL_KEY + task_id])
     if call is None:
         return False
     queue, purge_before = json.loads(call)
-    purge, *survivors = _last_purge(store, queue)
+    purge, *survivors = last_purge(store, queue)
     if purge in {"", purge_before} or task_id in survivors:
         return True
     if app.result_consumer.facts() is None:
@@ -162,16 +163,17 @@ def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:
 
 
 def forget_calls(app: AppLike, task_ids: Sequence[str]) -> None:
-    """Let calls that equal these tasks be sent again."""
-    _update(app, lambda store: store.delete_many([_CALL_KEY + task_id for task_id in task_ids]))
+    """Let calls that equal these tasks be sent, and run, again."""
+    keys = [prefix + task_id for task_id in task_ids for prefix in (CALL_KEY, RUN_KEY)]
+    _update(app, lambda store: store.delete_many(keys))
 
 
 def move_calls(app: AppLike, task_ids: Sequence[str], queue: str) -> None:
     """Record that tasks are now in `queue`, so that only a purge of that queue lets equal calls be sent again."""
 
     def record(store: AtomicKvStore) -> None:
-        keys = [_CALL_KEY + task_id for task_id in task_ids]
-        call = json.dumps([queue, _last_purge(store, queue)[0]])
+        keys = [CALL_KEY + task_id for task_id in task_ids]
+        call = json.dumps([queue, last_purge(store, queue)[0]])
         for key, before in zip(keys, store.get_many(keys), strict=True):
             if before is not None:
                 store.compare_and_set(key, before, call.encode(), _PURGE_KEEP_S)

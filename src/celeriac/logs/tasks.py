@@ -251,6 +251,12 @@ def durable_duplicate(fields: RequestFields) -> None:
     _write(logging.WARNING, "task.duplicate", LOG_DURABLE, _data(fields, reason=reason))
 
 
+def run_shared(fields: RequestFields, owner_id: str) -> None:
+    """Log that a call takes the outcome of an equal call."""
+    reason = f"does not run: it shares the run of the equal call {owner_id}"
+    _write(logging.INFO, "task.duplicate", LOG_DURABLE, _data(fields, reason=reason))
+
+
 def durable_note(fields: RequestFields, reason: str) -> None:
     """Warn of a difference between a durable task and its journal."""
     _write(logging.WARNING, "task.journal", LOG_DURABLE, _data(fields, reason=reason))

@@ -100,7 +100,7 @@ class Uniqueness(Struct, frozen=True):
     """Which calls of a task are duplicates of an earlier call."""
 
     for_s: float
-    """The time after a call in which equal calls send no message."""
+    """The time after a call in which equal calls share its run."""
     by: tuple[KeyArgument, ...] | None = None
     """The arguments that are compared, or None for all."""
 
@@ -168,11 +168,11 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     @property
     def ends_in_child(self) -> bool:
         """Whether a node must not give the task a final state without running its failure path."""
-        return self.is_durable or self.is_atomic
+        return self.is_durable or self.is_atomic or self.unique is not None
 
     @property
     def compares_calls(self) -> bool:
-        """Whether a sender compares each call with earlier ones, for which it waits for the state store."""
+        """Whether equal calls share one run, which takes requests to the state store."""
         return self.unique is not None or self.debounce is not None
 
     def sender_reads_state(self, *, has_id: bool) -> bool:

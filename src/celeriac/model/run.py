@@ -14,6 +14,7 @@ from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
+from celeriac.model.equal_calls import CallGate
 from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -239,6 +240,7 @@ class Runnable(WorkflowTask, Protocol):
     atomic: bool
     rate_limit: str | float | None
     debounce: Any
+    unique_for: Any
     preload_function: Callable[[], object] | None
 
     @property
@@ -286,8 +288,8 @@ class Runnable(WorkflowTask, Protocol):
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...
 
-    def is_superseded(self, fields: RequestFields) -> bool:
-        """Return whether a debounced call that has run before must give way to a later one. Asks the state store."""
+    def open_gate(self, fields: RequestFields) -> CallGate:
+        """Return what decides whether a delivery of a unique or debounced task runs."""
         ...
 
     def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:

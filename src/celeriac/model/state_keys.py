@@ -40,12 +40,15 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "debounce-call:": Owner.ID,
     "debounce-last:": Owner.BROKER,
     "debounce-repeat:": Owner.ID,
+    "debounce-sent:": Owner.BROKER,
     "debounce-tickets:": Owner.STORE,  # counters that only have to grow
     "digest-secret:": Owner.STORE,  # the keys of limits derive from it
     "django-task:": Owner.ID,
     "durable:": Owner.ID,
     "durable-call:": Owner.ID,
     "durable-of:": Owner.ID,
+    "equal:": Owner.BROKER,
+    "equal-run:": Owner.ID,
     "exposed:": Owner.ID,
     "history:": Owner.STORE,
     "id-seed": Owner.STORE,

@@ -84,7 +84,7 @@ class KeyedCall:
 
     def options(self) -> dict[str, Any]:
         """Return the further options of `apply_async`."""
-        if self._task.policy.unique is not None:  # a given id would turn `unique_for` off
+        if self._task.policy.unique is not None:  # without a given id, equal calls get one id and one message
             return {}
         mark = msgspec.structs.asdict(TickMark(self.task_id, new_id(), int(self._ttl_s) + 1))
         own = self._task.resolved().send.options.get("headers") or {}

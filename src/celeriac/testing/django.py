@@ -42,28 +42,17 @@ class SandboxTransactions:
     Args:
         url: The broker's URL.
         on_commit: Called with the messages of an outermost block that has committed.
-        on_rollback: Called with the messages of any block that was rolled back.
     """
 
-    def __init__(
-        self,
-        url: str,
-        on_commit: Callable[[Sequence[Message]], None],
-        on_rollback: Callable[[Sequence[Message]], None],
-    ) -> None:
+    def __init__(self, url: str, on_commit: Callable[[Sequence[Message]], None]) -> None:
         self._alias = url.partition("://")[2].strip("/") or DEFAULT_DB_ALIAS
         self.is_default: bool = self._alias == DEFAULT_DB_ALIAS
         self._on_commit = on_commit
-        self._on_rollback = on_rollback
         self._open = _OpenBlocks()
 
     def current(self) -> _Block | None:
         """Return the caller's innermost block, if there is one."""
         return self._open.stack[-1] if self._open.stack else None
-
-    def includes(self, store: object) -> bool:
-        """Return True, because `on_rollback` releases the locks of unique tasks."""
-        return True
 
     def joined(self) -> AbstractContextManager[None]:
         """Return a block that changes nothing."""
@@ -126,13 +115,9 @@ class SandboxTransactions:
         connection = connections[self._alias]
         block = self._open.stack.pop()
         is_doomed = has_raised or connection.needs_rollback or connection.closed_in_transaction
-        try:
-            leave()
-            if not is_doomed:
-                self._commit(block)
-        finally:
-            if block.messages:
-                self._on_rollback(block.messages)
+        leave()
+        if not is_doomed:
+            self._commit(block)
 
     def _commit(self, block: _Block) -> None:
         messages = block.messages

@@ -123,6 +123,12 @@ def _frame_of(job: fx.Job) -> JobFrame:
     )
 
 
+def _run_state(result: JobResult) -> str:
+    """Return the state of a run, or SKIPPED for a call that has taken the outcome of another."""
+    is_duplicate = result.summary is not None and result.summary.discard_reason == "duplicate"
+    return SKIPPED if is_duplicate else result.state
+
+
 def _finished(child: _Child, job: fx.Job, result: JobResult) -> ev.JobFinished:
     return ev.JobFinished(
         child.id,
@@ -322,7 +328,7 @@ class SandboxNode:
             self._record_runs(frames, [CRASHED] * len(frames))
         else:
             self._events += [_finished(child, job, result) for job, result in zip(jobs, results, strict=True)]
-            self._record_runs(frames, [result.state for result in results])
+            self._record_runs(frames, [_run_state(result) for result in results])
 
     def _perform_or_crash(
         self, child: _Child, frames: Sequence[JobFrame], perform: _Perform

@@ -26,7 +26,6 @@ from celeriac.client.control import make_control_channel
 from celeriac.client.journals.views import read_journal
 from celeriac.client.producer import transaction_refused
 from celeriac.client.state import StateConnection
-from celeriac.client.unique import forget_calls
 from celeriac.control.messages import control_topic, decode_request
 from celeriac.core.durations import Duration, seconds_of
 from celeriac.execution.coroutines import CoroutineRunner
@@ -215,7 +214,6 @@ class Sandbox:
         return SandboxTransactions(
             url,
             on_commit=lambda messages: app.producer.broker().publish(messages),
-            on_rollback=lambda messages: forget_calls(app, [message.id for message in messages]),
         )
 
     def _hold(self, messages: Sequence[Message]) -> bool:

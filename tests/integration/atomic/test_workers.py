@@ -107,8 +107,9 @@ def test_a_send_from_a_thread_after_the_body_is_refused_unless_it_has_committed(
     assert send_and_count(bank, "send_late", how, fails=True) == ("BrokerRejected", 0)
 
 
-def test_a_thread_cannot_send_a_unique_task(bank):
-    assert send_and_count(bank, "send_from_thread", "unique", fails=False) == ("BrokerRejected", 0)
+def test_a_unique_call_from_a_thread_follows_the_transaction(bank):
+    assert send_and_count(bank, "send_from_thread", "unique", fails=True) == ("ValueError", 0)
+    assert send_and_count(bank, "send_from_thread", "unique", fails=False) == ("NoneType", 1)
 
 
 def test_a_send_from_a_thread_without_the_context_survives_the_rollback(bank):

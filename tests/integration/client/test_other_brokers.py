@@ -153,12 +153,9 @@ def test_a_batch_holds_the_tasks_for_all_brokers_until_it_ends(app, other):
 
 def test_what_cannot_work_on_another_broker_is_refused_and_nothing_is_sent(app, other):
     plain = task_of(app).s()
-    unique = task_of(app, unique_for=60).s()
     with closing(sqlite3.connect(":memory:")) as database:
         for signature, options, error, text in [
-            (unique, {}, BrokerRejected, "unique_for"),
-            (group(plain, unique), {}, BrokerRejected, "unique_for"),
-            (task_of(app, debounce=1).s(), {}, BrokerRejected, "debounce"),
+            (group(plain, task_of(app, durable=True).s()), {}, BrokerRejected, "durable"),
             (task_of(app, durable=True).s(), {}, BrokerRejected, "durable"),
             (chord([plain | plain], plain), {}, BrokerRejected, "set result_backend"),
             (plain, {"transaction": database}, BrokerRejected, "rollback"),
@@ -171,6 +168,14 @@ def test_what_cannot_work_on_another_broker_is_refused_and_nothing_is_sent(app, 
             with pytest.raises(error, match=text):
                 signature.apply_async(**{"connection": other, **options})
             assert waiting(app, other) == [0, 0]
+
+
+@pytest.mark.parametrize("options", [{"unique_for": 60}, {"debounce": 60}])
+def test_equal_calls_are_left_to_the_workers_of_the_other_broker(app, other, options):
+    task = task_of(app, **options)
+    task.apply_async(connection=other)
+    task.apply_async(connection=other)
+    assert waiting(app, other) == [0, 2]
 
 
 def test_an_exchange_is_refused_where_there_are_none(other):

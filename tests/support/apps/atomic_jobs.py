@@ -214,9 +214,9 @@ def move(self, source, target, amount):
 contexts = []
 
 
-@app.task(name="once", unique_for=60)
-def once():
-    pass
+@app.task(name="once", bind=True, atomic=True, unique_for=60)
+def once(self):
+    run(self, "INSERT INTO ledger VALUES ('thread')")
 
 
 @app.task(name="send_from_thread", atomic=True)
@@ -224,7 +224,7 @@ def send_from_thread(how, fails):
     sends = {
         "delay": lambda: book.delay("thread"),
         "group": lambda: group([book.s("thread")]).delay(),
-        "unique": once.delay,
+        "unique": lambda: [once.delay(), once.delay()],
     }
     with ThreadPoolExecutor(1) as executor:
         if how == "without context":

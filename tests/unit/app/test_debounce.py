@@ -12,7 +12,7 @@ import pytest
 
 from celeriac import Celeriac, Task, chain, chord, group
 from celeriac.cli import main
-from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, NoEffectWarning, TaskRevokedError
+from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRevokedError
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
@@ -62,8 +62,8 @@ def test_an_invalid_option_is_refused(app, options, text):
         app.task(name="one", **options)(lambda x: x)
 
 
-@pytest.mark.parametrize(("name", "value"), [("countdown", 1), ("eta", "2030-01-01T00:00:00"), ("transaction", 1)])
-def test_a_call_with_a_time_or_a_transaction_is_refused(app, sandbox, name, value):
+@pytest.mark.parametrize(("name", "value"), [("countdown", 1), ("eta", "2030-01-01T00:00:00")])
+def test_a_call_with_a_time_is_refused(app, sandbox, name, value):
     index, _ = define(app, sandbox)
     with pytest.raises(ValueError, match=f"^{name}: index has debounce"):
         index.apply_async(**{name: value})
@@ -93,11 +93,6 @@ def test_a_call_without_a_state_store_is_refused():
             task.delay()
 
 
-def in_batch(task, revision):
-    with task.app.batch():
-        return task.delay(revision)
-
-
 SENDERS = {
     "delay": lambda task, n: task.delay(n),
     "adelay": lambda task, n: asyncio.run(task.adelay(n)),
@@ -105,7 +100,6 @@ SENDERS = {
     "async signature": lambda task, n: asyncio.run(task.s(n).adelay()),
     "send_task": lambda task, n: task.app.send_task(task.name, (n,)),
     "asend_task": lambda task, n: asyncio.run(task.app.asend_task(task.name, (n,))),
-    "batch": in_batch,
 }
 
 
@@ -234,17 +228,16 @@ class OwnSending(Task):
 
 
 @pytest.mark.parametrize("base", [Task, OwnSending])
-def test_calls_that_others_depend_on_are_not_debounced(app, sandbox, base):
+def test_calls_that_others_depend_on_are_debounced_too(app, sandbox, base):
     index, runs = define(app, sandbox, base=base)
     index.delay(9)
     chain(index.si(1), index.si(1)).delay()
-    with pytest.warns(NoEffectWarning, match="no effect in a group"):
-        group(index.si(1), index.si(1)).delay()
+    group(index.si(1), index.si(1)).delay()
     chord([index.si(1)], index.si(1)).delay()
     index.apply_async((1,), link=index.si(1))
     index.apply_async((1,), task_id="own")
-    sandbox.advance(5)
-    assert runs == [*[(0, 1)] * 9, (5, 9)]
+    sandbox.advance(60)
+    assert [revision for _, revision in runs] == [1, 1]  # once for the first steps, and once for those after them
 
 
 def test_an_eager_call_runs_at_once(app):
@@ -265,6 +258,7 @@ def test_a_copy_of_a_superseded_periodic_call_supersedes_nothing(app, sandbox):
     tick = {"task_id": "tick", "headers": {TICK_HEADER: {"id": "tick", "copy": "a", "keep_s": 60}}}
     index.apply_async((1,), **tick)
     index.delay(2)
+    tick["headers"][TICK_HEADER]["copy"] = "b"
     index.apply_async((1,), **tick)
     sandbox.advance(5)
     assert runs == [(5, 2)]

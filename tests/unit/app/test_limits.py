@@ -18,9 +18,9 @@ import pydantic
 import pytest
 from django.utils.datastructures import MultiValueDict
 
-from celeriac import Celeriac, group
+from celeriac import Celeriac
 from celeriac.core.keys import digest_of
-from celeriac.exceptions import ImproperlyConfigured, NoEffectWarning, OperationalError
+from celeriac.exceptions import ImproperlyConfigured, OperationalError
 from celeriac.model.message import Ack, Settlement
 from celeriac.testing import Sandbox
 
@@ -210,20 +210,6 @@ def test_an_equal_call_is_sent_only_if_the_first_was_purged_or_forgotten(app):
     second = {name: task.delay(name).id for name in first}
     assert [name for name in first if second[name] != first[name].id] == ["purged"]
     assert task.delay("purged").id == second["purged"]
-
-
-def test_retries_and_the_tasks_of_a_workflow_are_always_sent(app):
-    @app.task(bind=True, unique_for=60)
-    def flaky(self, x):
-        if not self.request.retries:
-            raise self.retry(countdown=1)
-        return x
-
-    with Sandbox(app):
-        assert flaky.delay(1).get() == 1
-        with pytest.warns(NoEffectWarning, match="no effect in a group"):
-            assert group(flaky.s(1), flaky.s(1))().get() == [1, 1]
-        assert (flaky.s(1) | flaky.s())().get() == 1
 
 
 def test_concurrent_threads_and_coroutines_send_one_message(app):

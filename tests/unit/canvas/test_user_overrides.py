@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from celeriac import Celeriac, Task, chord, group, uuid
-from celeriac.exceptions import DecodeError, NoEffectWarning, Retry
+from celeriac.exceptions import DecodeError, Retry
 
 
 @pytest.fixture(params=["worker", "in place"])
@@ -203,9 +203,11 @@ def test_a_stored_chord_may_finish_before_the_step_that_has_started_it(outbox, d
     assert result.get(timeout=1) == [1, 1]
 
 
-def test_a_unique_task_warns_if_its_call_is_stored(outbox):
-    with pytest.warns(NoEffectWarning, match="unique_for and debounce have no effect"):
-        outbox.task(lambda: None, name="once", unique_for=60).delay()
+def test_stored_calls_of_a_unique_task_share_one_run(outbox, drain):
+    once = outbox.task(lambda value: value, name="once", unique_for=60, unique_by=())
+    results = [once.delay(1), once.delay(2)]
+    outbox.run_all(drain)
+    assert results[0].get(timeout=1) == results[1].get(timeout=1)
 
 
 def test_asend_task_uses_the_override(outbox):

@@ -32,7 +32,6 @@ from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, STALL_S
-from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.kv import SqlKv
 from celeriac.adapters.sql.transactions import SqlTransactions
 from celeriac.model.context import TASK_SCOPED
@@ -70,10 +69,6 @@ class DjangoImplicitTransactions:
     def current(self) -> object:
         """Return None outside a transaction, else a value that is equal only within the same ``atomic()`` block."""
         return _in_test_thread(_innermost_block, self.alias)
-
-    def includes(self, store: object) -> bool:
-        """Return whether `store` is the keys of ``django://`` with the same alias."""
-        return isinstance(store, _DjangoKv) and store.alias == self.alias
 
     def joined(self) -> AbstractContextManager[None]:
         """Make the backend on this database use the caller's transaction, if there is one."""
@@ -197,7 +192,7 @@ class DjangoBackend(SqlBackend):
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
         self.alias = _alias_of(url)
         super().__init__(*_translate(url, options, is_backend=True))
-        self.kv = _DjangoKv(self._expiring, self.database.family, self.alias)
+        self.kv = _DjangoKv(self._expiring, self.database.family)
         self.make_broker = broker_factory("django", url, options)
         self.facts = replace(self.facts, store_id=f"django+{self.facts.store_id}")
         if is_testing():
@@ -210,25 +205,14 @@ class DjangoBackend(SqlBackend):
 
 
 class _DjangoKv(SqlKv):
-    """Keys that may be written in the caller's transaction, which cannot be repeated after a conflict."""
-
-    def __init__(self, tables: ExpiringTables, family: str, alias: str) -> None:
-        super().__init__(tables, family)
-        self.alias = alias
+    """Keys that may be written in the caller's transaction."""
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """Set `key` unless it exists, and return whether it was set."""
         if key.startswith(SCOPE_PREFIX):  # every process needs it, so none may have to wait for the caller's commit
             with _joining(None):
                 return super().add_if_absent(key, value, ttl_s)
-        if _joined_alias.get() == self.alias and self.get_many([key])[0] is not None:
-            return False  # without locking the key, which would last until the caller commits
-        try:
-            return super().add_if_absent(key, value, ttl_s)
-        except StoreRejected as exc:
-            if isinstance(exc.__cause__, sa_exc.IntegrityError):  # another transaction was first
-                return False
-            raise
+        return super().add_if_absent(key, value, ttl_s)
 
 
 def _alias_of(url: str) -> str:

@@ -47,12 +47,8 @@ class ImplicitTransactions(Protocol):
         """Return None outside a transaction, else a value that is equal only within the same savepoint."""
         ...
 
-    def includes(self, store: object) -> bool:
-        """Return whether the `Backend.kv` of a result or state store is in the same database."""
-        ...
-
     def joined(self) -> AbstractContextManager[None]:
-        """Return a block in which such a store reads and writes in the caller's transaction, if there is one."""
+        """Return a block in which a store in the same database reads and writes in the caller's transaction, if there is one."""
         ...
 
     def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:

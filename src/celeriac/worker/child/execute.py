@@ -92,17 +92,13 @@ from celeriac.wire.protocol2 import LazyRequest, decode_head, decode_lazily, dec
 from celeriac.wire.records import RecordHead
 from celeriac.wire.serialization.models import is_same
 from celeriac.worker.child.atomic import AtomicRun, yields_to_commit
-from celeriac.worker.child.duplicates import answer_duplicate
+from celeriac.worker.child.duplicates import answer_duplicate, pass_gate, share_end, share_run
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
 from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
 
 _UNAVAILABLE_DELAY_S = 5.0
 """The delay before a message is redelivered when the blob store or result store is unavailable."""
-
-_SUPERSEDED = FinalState(
-    states.REVOKED, "TaskRevokedError", ("superseded by a later call",), discard_reason="superseded"
-)
 
 _HANDED_OVER = frozenset({states.IGNORED, states.SUSPENDED})
 """The states in which other messages may carry the task on."""
@@ -170,6 +166,8 @@ def _carry_out(
         if builder.workflow is not None or run.retry_calls or outcome.state in _HANDED_OVER:
             outcome = builder.end_workflow(outcome)
         result = builder.performed(outcome)
+        if builder.gate is not None:
+            share_run(builder, outcome, result)
     except run.propagates:
         if builder.signals is not None and run.ended_by is not None:  # terminated, and its process exits next
             builder.signals.postrun(None)
@@ -180,6 +178,8 @@ def _carry_out(
         outcome = raised_outcome(error)
     finally:
         slot.run = None
+        if builder.gate is not None:
+            builder.gate.stop()
         if UNFINISHED_LINES:
             flush_unfinished_lines()
     if builder.signals is not None:
@@ -226,7 +226,9 @@ async def perform_async(
 
     # Use the blob store and the state store on a thread, so that other tasks on the loop are not blocked.
     task = tasks.get(message.task)
-    may_block = message.content_type == BLOB or (task is not None and (task.durable or task.debounce is not None))
+    may_block = message.content_type == BLOB or (
+        task is not None and (task.durable or task.debounce or task.unique_for)
+    )
     builder = await run_in_thread(begin, message) if may_block else begin(message)
     if isinstance(builder, JobResult):
         return builder
@@ -257,6 +259,8 @@ async def perform_async(
             if builder.has_large_payloads()
             else builder.performed(outcome)
         )
+        if builder.gate is not None:
+            await run_in_thread(partial(share_run, builder, outcome), result)
     except builder.run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
@@ -266,6 +270,8 @@ async def perform_async(
         outcome = raised_outcome(error)
     finally:
         slot.run = None
+        if builder.gate is not None:
+            builder.gate.stop()
         if UNFINISHED_LINES:
             flush_unfinished_lines()
     if builder.signals is not None:
@@ -491,9 +497,7 @@ def _begin(
     if final_state is not None and final_state.unsent:
         return _fail_unsent(tasks, slot, final_state)
     try:
-        if message.content_type == BLOB:
-            message = _with_body(tasks, message)
-        fields = decode_request(message, env.accept)
+        fields = decode_request(_with_body(tasks, message) if message.content_type == BLOB else message, env.accept)
     except BackendUnavailable as error:
         return _postpone(tasks, message, env, error, final_state)
     except DecodeError as error:
@@ -558,19 +562,19 @@ def _prepare_run(
     """Give a run its journal, signals and workflow, and report its start. Return the job result if it has no body."""
     policy = builder.policy
     fields = builder.fields
+    if policy.unique is not None or policy.debounce is not None:
+        builder.gate = builder.run.task.open_gate(fields)
+        decided = final_state or pass_gate(tasks, message, builder, slot, history)
+        if isinstance(decided, JobResult):
+            return decided
+        final_state = decided
     # The timers of a durable task outlive the removal of the option.
     if policy.is_durable or policy.is_atomic or COPY_PROPERTY in fields.properties:
         known = _consult_store(tasks, builder, slot, history, final_state)
         if isinstance(known, JobResult):
             return known
         final_state = known
-    if policy.debounce is not None and final_state is None and _is_superseded(builder, history):
-        final_state = _SUPERSEDED
-    sends_signals = policy.batch is None or policy.batch.sends_signals
-    if sends_signals and has_run_receivers():
-        builder.signals = RunSignals(builder.run, fields)
-    if builder.signals is not None or builder.run.task.own_hooks:
-        builder.run.hooks = RunHooks(slot.run_coroutine.run_hook)
+    _attach_hooks(builder, slot)
     if fields.is_linked:
         refused = _open_workflow(tasks, message, builder, slot, final_state)
         if refused is not None:
@@ -578,17 +582,19 @@ def _prepare_run(
     if final_state is not None:
         return _run_failure_path(builder, final_state)
     _report_start(builder, history)
+    if builder.gate is not None:
+        builder.gate.start()
     return builder
 
 
-def _is_superseded(builder: OutcomeBuilder, history: int) -> bool:
-    """Return whether a retry or a repeated run of a debounced call would undo the work of a later call."""
-    policy = builder.policy
-    if policy.is_durable or (policy.is_atomic and history):  # it has to go on from what it has recorded
-        return False
-    fields = builder.fields
-    is_repeat = bool(fields.retries or history) or UNFIT_PROPERTY in fields.properties
-    return is_repeat and builder.run.task.is_superseded(fields)
+def _attach_hooks(builder: OutcomeBuilder, slot: ExecutionSlot) -> None:
+    """Give a run its signals and hooks, if it has any."""
+    batch = builder.policy.batch
+    sends_signals = batch is None or batch.sends_signals
+    if sends_signals and has_run_receivers():
+        builder.signals = RunSignals(builder.run, builder.fields)
+    if builder.signals is not None or builder.run.task.own_hooks:
+        builder.run.hooks = RunHooks(slot.run_coroutine.run_hook)
 
 
 def _report_start(builder: OutcomeBuilder, history: int) -> None:
@@ -752,6 +758,8 @@ def _run_failure_path(builder: OutcomeBuilder, final: FinalState) -> JobResult:
         builder.run.is_over = True
     if builder.requeue_after_s:  # nothing of this outcome is committed yet
         return JobResult(states.REJECTED, Release(builder.requeue_after_s))
+    if builder.gate is not None:
+        share_end(builder, outcome)
     verdict = builder.failure_verdict(outcome.error) if final.state == states.FAILURE else ACK
     return JobResult(
         final.state,

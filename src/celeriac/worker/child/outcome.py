@@ -45,6 +45,7 @@ from celeriac.model.context import (
     set_current_run,
 )
 from celeriac.model.durable import Suspended
+from celeriac.model.equal_calls import CallGate
 from celeriac.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -110,6 +111,8 @@ class OutcomeBuilder(Struct, eq=False):
     unsendable: BaseException | None = None
     requeue_after_s: float = 0.0
     has_reported_start: bool = False
+    gate: CallGate | None = None
+    """Set if equal calls may share this run."""
 
     @property
     def fields(self) -> RequestFields:

@@ -420,7 +420,8 @@ class Node:
             self._count_finished(job.head.task, 1)
             if frame.state != SUCCESS:
                 self._context.runs.add_unsuccessful(job, frame)
-                self._observers.unsuccessful(job, frame)
+            if frame.state != SUCCESS or frame.summary is not None:  # a duplicate succeeds without a run
+                self._observers.maybe_discarded(job, frame)
             if frame.header_result is not None and self._consumer.chords is not None:
                 self._consumer.chords.add(job.receipt, frame.header_result)
             if self._observers.watching:

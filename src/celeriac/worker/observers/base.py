@@ -238,11 +238,11 @@ class Observers:
         if self._started:
             self._started.difference_update([done.seq for done in frames])
 
-    def unsuccessful(self, job: InFlightJob, done: DoneFrame) -> None:
-        """Report a job that has not succeeded, if it has ended without running."""
+    def maybe_discarded(self, job: InFlightJob, done: DoneFrame) -> None:
+        """Report a job if it has ended without running."""
         if job.lost or type(done.verdict) is Release:
             return
-        if job.final_state is not None:
+        if job.final_state is not None and done.state != SUCCESS:
             self.decided(job.head.task, job.final_state)
         elif done.summary is not None:
             self._discarded(job.head.task, done.summary.discard_reason)

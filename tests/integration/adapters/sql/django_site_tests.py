@@ -11,11 +11,11 @@ from django.core.management import call_command
 from django.db import IntegrityError, connection, models, transaction
 from django.test import SimpleTestCase, TestCase, TransactionTestCase, tag
 from django_api_jobs import own_id
-from django_jobs import WAIT_S, app, is_connected, join, note, once, query, wait_until
+from django_jobs import WAIT_S, app, is_connected, join, note, once, query
 from django_tasks.exceptions import TaskResultDoesNotExist
 
 from celeriac import Celeriac, chord, group
-from celeriac.exceptions import BrokerRejected, BrokerUnavailable
+from celeriac.exceptions import BrokerUnavailable
 from celeriac.testing import Sandbox, start_worker
 
 # As a module that is imported before the test database exists might do. The connections lead to the real database.
@@ -49,8 +49,8 @@ async def in_a_coroutine():
 SENDS = {
     "delay": (1, lambda: note.delay("a")),
     "delay_on_commit": (1, lambda: note.delay_on_commit("a")),
-    "unique": (1, lambda: [once.delay("a"), once.delay("a")]),
-    "unique on commit": (1, lambda: [once.delay_on_commit("b"), once.delay_on_commit("b")]),
+    "unique": (2, lambda: [once.delay("a"), once.delay("a")]),
+    "unique on commit": (2, lambda: [once.delay_on_commit("b"), once.delay_on_commit("b")]),
     "group": (2, lambda: group(note.s("a"), note.s("b")).delay()),
     "chord": (2, lambda: chord([note.s("a"), note.s("b")])(join.s())),
     "chord of a generator": (2, lambda: chord(slow_header(), join.s()).delay()),
@@ -293,15 +293,15 @@ def check_transactions():
 
 def check_debounce():
     last = app.tasks["last"]
-    with transaction.atomic(), pytest.raises(ValueError, match="delay_on_commit"):
-        last.delay()
-    with rolled_back():
-        last.delay_on_commit()
     first = last.delay()
-    assert app.operations.tasks.why(first.id).kind == "not_due"
-    with transaction.atomic():
+    with rolled_back():
+        last.delay()
         last.delay_on_commit()
-    assert (stored(), app.operations.tasks.why(first.id).kind) == (2, "superseded")
+    assert (stored(), app.operations.tasks.why(first.id).kind) == (1, "not_due")
+    with transaction.atomic():
+        last.delay()
+        last.delay_on_commit()
+    assert stored() == 3
 
 
 def check_batch():
@@ -348,8 +348,6 @@ def check_databases():
         with transaction.atomic():
             task.delay_on_commit(id(each))
         assert depth() == before + 1
-    with transaction.atomic(), pytest.raises(BrokerRejected, match="delay_on_commit"):
-        task.delay("a rollback would leave its key")
 
 
 def check_concurrent_unique_calls():
@@ -360,17 +358,6 @@ def check_concurrent_unique_calls():
         with transaction.atomic():
             return once.delay(text).id
 
-    def is_waiting():
-        return query("SELECT 1 FROM pg_locks WHERE locktype = 'transactionid' AND NOT granted")
-
-    with ThreadPoolExecutor(1) as thread:
-        for commits in (True, False):
-            with transaction.atomic():
-                first = once.delay(commits).id
-                second = thread.submit(send, commits)
-                wait_until(is_waiting)
-                transaction.set_rollback(not commits)
-            assert (second.result(WAIT_S) == first) == commits
-        with transaction.atomic():  # calls that find the task do not wait for each other
-            assert once.delay(True).id == thread.submit(send, True).result(WAIT_S)
+    with ThreadPoolExecutor(1) as thread, transaction.atomic():  # neither transaction waits for the other
+        assert once.delay("a").id != thread.submit(send, "a").result(WAIT_S)
     assert stored() == 2

@@ -109,12 +109,13 @@ def test_a_connection_to_another_database_is_refused_and_stays_usable(app, url):
     assert queued(app) == []
 
 
-def test_a_unique_task_is_refused_because_its_key_would_outlive_a_rollback(app, url):
+def test_a_unique_call_that_is_rolled_back_leaves_its_key_free(app, url):
     once = app.task(name="once", unique_for=60)(lambda: None)
-    with orm.Session(engine_of(url)) as session, pytest.raises(BrokerRejected, match="unique_for"):
+    with orm.Session(engine_of(url)) as session:
         once.apply_async(transaction=session)
     assert queued(app) == []
     assert once.delay().id == once.delay().id
+    assert len(queued(app)) == 1
 
 
 def test_other_brokers_refuse_a_transaction(make_app):
@@ -157,8 +158,7 @@ def test_every_awaited_send_joins_an_asynchronous_transaction(postgres_server, m
         await app.AsyncResult("order").anotify("paid", transaction=transaction)
         async with app.batch(transaction):
             await add.adelay(1, 1)
-        with pytest.raises(BrokerRejected, match="unique_for"):
-            await once.aapply_async(transaction=transaction)
+        await once.aapply_async(transaction=transaction)
 
     async def test():
         engine = create_async_engine(postgres_server.root.replace("://", f"+{driver}://"), poolclass=sa.NullPool)

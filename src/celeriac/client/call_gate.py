@@ -1,0 +1,405 @@
+"""The state with which workers let equal calls share one run (ADR 91). The rules are in `celeriac.core.equal_calls`.
+
+``equal:<key>`` holds the `KeyHistory` of equal calls. ``equal-run:<id>`` holds how far an owner has got, and at last its
+outcome. An owner counts only while that record exists, so a lost, deleted or forgotten one leaves the work to the next call.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from functools import cached_property, partial
+from typing import Any, Literal, TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac.client.debounce import SENT_KEY, is_repeat_superseded
+from celeriac.client.key_renewal import Lease, key_renewer
+from celeriac.client.protocols import TaskLike
+from celeriac.client.unique import CALL_KEY, RUN_KEY, call_key, last_purge
+from celeriac.core import equal_calls as rules
+from celeriac.core.durable import JOURNAL_S
+from celeriac.core.equal_calls import Burst, ComparedCall, KeyHistory
+from celeriac.execution.chords import retry_backend_call
+from celeriac.model.call import RequestFields
+from celeriac.model.durable import COPY_PROPERTY, caller_of
+from celeriac.model.equal_calls import Decision, Postponed, SendStamp, SharedOutcome, Superseded, read_stamp
+from celeriac.model.errors import (
+    BackendError,
+    BackendRejected,
+    BackendUnavailable,
+    BrokerUnavailable,
+    DecodeError,
+    EncodeError,
+    ImproperlyConfigured,
+    OperationalError,
+    SecurityError,
+    TaskError,
+)
+from celeriac.model.message import Record
+from celeriac.model.policy import Debounce, Uniqueness
+from celeriac.model.ports import AtomicKvStore
+from celeriac.model.states import READY_STATES, REVOKED, SUCCESS
+from celeriac.model.ticks import TICK_HEADER
+from celeriac.model.unfit import UNFIT_PROPERTY
+from celeriac.runtime.throttle import LogThrottle
+from celeriac.wire.signatures import iter_task_ids, plain
+
+log = logging.getLogger("celeriac.client")
+
+T = TypeVar("T")
+
+LEASE_S = 300.0
+"""A running owner that is silent for this long counts as lost. So does the last call of a burst that is this late."""
+_BACKLOG_S = 86400.0
+"""The time that a message is expected to spend in its queue at most."""
+_WAIT_MAX_S = 7 * 86400.0
+_CHILD_WAIT_MAX_S = 10.0
+"""The longest wait of a call that its owner has sent, and so may be waiting for."""
+_EARLY_S = 0.001
+"""A time this close counts as reached, because brokers round the times of messages."""
+_HISTORY_KEY = "equal:"
+_TRIES_MAX = 100
+"""A try fails only because another worker has succeeded."""
+_STORE_ERRORS = (BackendError, OperationalError, ImproperlyConfigured)
+
+_encode = msgspec.msgpack.encode
+_warnings = LogThrottle(1, 60.0)
+
+
+class _Run(Struct, frozen=True, omit_defaults=True):
+    """How far an owner has got."""
+
+    key: str
+    nesting: int
+    phase: Literal["running", "queued", "replaced", "ended"] = "running"
+    outcome: Record | None = None
+    queue: str = ""
+    purge: str = ""
+    """The last purge of `queue` before the owner was queued there."""
+
+
+class _ConflictError(Exception):
+    """Another worker has changed what a decision was based on."""
+
+
+class StoredGate:
+    """The `CallGate` of one delivery, in the app's state store. Not thread-safe."""
+
+    def __init__(self, task: TaskLike, fields: RequestFields) -> None:
+        rule = task.policy.unique or task.policy.debounce
+        assert rule is not None
+        self._task = task
+        self._policy = task.policy
+        self._app = task.app
+        self._fields = fields
+        self._rule = rule
+        self._option = "unique_for" if isinstance(rule, Uniqueness) else "debounce"
+        self._keep_s = (rule.for_s if isinstance(rule, Uniqueness) else rule.max_s) + _BACKLOG_S
+        self._now = self._app.times.wall()
+        self._sent_stamp = read_stamp(fields.properties)
+        self._call = _compared_call(fields, self._sent_stamp, self._now)
+        self._is_continued = bool(fields.retries) or COPY_PROPERTY in fields.properties
+        self._run_key = RUN_KEY + fields.id
+
+    @cached_property
+    def _store(self) -> AtomicKvStore:
+        return self._app.state_store.open(f"option {self._option} of task {self._task.name}")
+
+    @cached_property
+    def _key(self) -> str:
+        """The key of the `KeyHistory`, or "" if the arguments cannot be compared."""
+        return call_key(self._option, self._rule.by, self._task, self._fields.args, self._fields.kwargs) or ""
+
+    @cached_property
+    def _own_run(self) -> _Run | None:
+        """The record of this call, if it is an owner. Another call may have the same id."""
+        history_data, run_data = self._store.get_many([_HISTORY_KEY + self._key, self._run_key])
+        history = _decode(history_data, KeyHistory) or KeyHistory()
+        is_owner = self._is_continued or history.has_started(self._call)
+        return _decode(run_data, _Run) if is_owner else None
+
+    # Deciding.
+
+    def decide(self, *, is_redelivered: bool) -> Decision:
+        """See `CallGate`."""
+        try:
+            return self._decide(is_redelivered=is_redelivered)
+        except _STORE_ERRORS as error:
+            is_outage = isinstance(error, (BackendUnavailable, BrokerUnavailable))
+            if is_outage and isinstance(self._rule, Uniqueness):
+                raise BackendUnavailable(str(error)) from error
+            self._warn(error)
+            self._own_run = None
+            return None
+
+    def _decide(self, *, is_redelivered: bool) -> Decision:
+        policy = self._policy
+        # A durable or atomic task has to go on from what it has recorded.
+        must_finish = policy.unique is not None or policy.is_durable or (policy.is_atomic and is_redelivered)
+        is_repeat = self._is_continued or is_redelivered or UNFIT_PROPERTY in self._fields.properties
+        if (must_finish and self._is_continued) or not self._key:
+            return None
+        if is_repeat and not must_finish and self._is_superseded_by_sender():
+            return Superseded()
+        for _ in range(_TRIES_MAX):
+            with suppress(_ConflictError):
+                return self._try_to_decide(must_finish=must_finish)
+        return self._postponed(rules.poll_delay_s(0.0))
+
+    def _is_superseded_by_sender(self) -> bool:
+        fields = self._fields
+        may_be_marked = self._sent_stamp is None or self._sent_stamp.is_debounced_by_sender
+        return may_be_marked and is_repeat_superseded(self._task, fields.id, fields.args, fields.kwargs)
+
+    def _try_to_decide(self, *, must_finish: bool) -> Decision:
+        """Follow an owner, wait for a burst, or else become an owner. Raises _ConflictError."""
+        history_key = _HISTORY_KEY + self._key
+        history_data, run_data, sent_data = self._store.get_many([history_key, self._run_key, SENT_KEY + self._key])
+        history = _decode(history_data, KeyHistory) or KeyHistory()
+        has_started = history.has_started(self._call)
+        if has_started and must_finish and run_data is not None:
+            return None
+
+        owners = rules.owners_for(history, self._call, self._rule)
+        for owner in owners:
+            run = self._run_of(owner)
+            if run is not None and not _is_retry_after(run, self._fields):
+                if has_started and owner.id != self._call.id:  # those that wait for this call must follow too
+                    self._store.compare_and_set(self._run_key, run_data, None, None)
+                if run.phase != "ended":  # the owner may take longer than the history is kept
+                    self._store.compare_and_set(history_key, history_data, history_data, self._keep_s)
+                return self._follow(owner, run)
+
+        if isinstance(self._rule, Debounce) and not (has_started or self._is_continued):
+            history, burst = self._join_burst(history, _decode(sent_data, ComparedCall), self._rule)
+            if decision := self._await_burst(history, burst, self._rule):
+                if _encode(history) != history_data:
+                    self._swap(history_key, history_data, history, self._keep_s)
+                return decision
+
+        # The record comes first, because an owner without one counts as lost.
+        run = _Run(self._key, self._call.nesting)
+        self._swap(self._run_key, run_data, run, LEASE_S)
+        self._swap(history_key, history_data, rules.with_owner(history, self._call, owners, self._now), self._keep_s)
+        self._own_run = run
+        return None
+
+    def _swap(self, key: str, old_data: bytes | None, value: Struct, ttl_s: float) -> None:
+        if not self._store.compare_and_set(key, old_data, _encode(value), ttl_s):
+            raise _ConflictError
+
+    def _run_of(self, owner: ComparedCall) -> _Run | None:
+        """Return the record of an owner or of its replacement, or None if it no longer counts."""
+        (data,) = self._store.get_many([RUN_KEY + owner.id])
+        run = _decode(data, _Run)
+        if run is None:
+            return None
+        if run.key != self._key and run.nesting <= owner.nesting:  # another call has used the id since
+            return None
+        if run.phase == "queued":
+            purge, *survivors = last_purge(self._store, run.queue)
+            if purge != run.purge and owner.id not in survivors:
+                return None
+        return run
+
+    def _follow(self, owner: ComparedCall, run: _Run) -> Decision:
+        """Return the outcome of an owner, or wait for it."""
+        if self._call.stamp.is_debounced_by_sender:
+            return Superseded()
+        if owner.id != self._call.id:  # senders must not count a new period from this call
+            self._store.delete_many([CALL_KEY + self._call.id])
+        if run.phase == "ended":
+            return self._outcome_in(run.outcome, owner)
+        # Neither a replacement nor a node that discards a revoked retry updates the owner's record.
+        record = None if run.phase == "running" else self._final_record(owner.id)
+        if record is not None and (run.phase == "replaced" or record.state == REVOKED):
+            return self._outcome_in(record, owner)
+        waited_s = self._now - max(owner.started_at, self._call.stamp.sent_at)
+        if self._fields.parent_id == owner.id and waited_s > _CHILD_WAIT_MAX_S:
+            return self._failure(owner, TaskError, "has sent it and may be waiting for it; use retry() to run again")
+        if waited_s > _WAIT_MAX_S:
+            return self._failure(owner, TaskError, "has not ended within a week")
+        return self._postponed(rules.poll_delay_s(waited_s))
+
+    def _outcome_in(self, record: Record | None, owner: ComparedCall) -> SharedOutcome:
+        fields = self._fields
+        if record is None:
+            if self._ignores_result() and not (fields.callbacks or fields.chain or fields.chord):
+                return SharedOutcome(owner.id)
+            return self._failure(owner, EncodeError, "has left no result that could be stored")
+        try:
+            meta = self._app.decode_result(record)
+        except (DecodeError, SecurityError) as error:
+            return SharedOutcome(owner.id, error=error)
+        if meta.status == SUCCESS:
+            return SharedOutcome(owner.id, meta.result)
+        return SharedOutcome(owner.id, error=meta.result, is_revoked=meta.status == REVOKED)
+
+    def _failure(self, owner: ComparedCall, error_class: type[Exception], problem: str) -> SharedOutcome:
+        text = f"{self._option}: {self._task.name}[{self._call.id}] shares the run of {owner.id}, which {problem}"
+        return SharedOutcome(owner.id, error=error_class(text))
+
+    def _join_burst(
+        self, history: KeyHistory, last_of_senders: ComparedCall | None, debounce: Debounce
+    ) -> tuple[KeyHistory, Burst]:
+        """Enter this call, and the last one that a sender has debounced, which no worker sees before it is due."""
+        if last_of_senders is not None:
+            history, _ = rules.with_debounced(history, self._call, debounce)
+            history, _ = rules.with_debounced(history, last_of_senders, debounce)
+        return rules.with_debounced(history, self._call, debounce)
+
+    def _await_burst(self, history: KeyHistory, burst: Burst, debounce: Debounce) -> Decision:
+        """Wait until the burst is due, and then until its last call has started."""
+        late_s = self._now - burst.due_at(debounce)
+        gives_way = (
+            rules.supersedes(burst.last, self._call)
+            and not history.has_started(burst.last)
+            and late_s < debounce.wait_s + LEASE_S
+            and not self._is_revoked(burst.last.id)
+        )
+        if self._call.stamp.is_debounced_by_sender:
+            return Superseded() if gives_way else None
+        if late_s < -_EARLY_S:
+            return self._postponed(min(-late_s, debounce.wait_s))
+        return self._postponed(rules.poll_delay_s(late_s)) if gives_way else None
+
+    def _postponed(self, delay_s: float) -> Postponed:
+        stamp = self._call.stamp
+        needs_arrival = self._sent_stamp is None or isinstance(self._rule, Debounce)
+        return Postponed(delay_s, stamp if needs_arrival and stamp != self._sent_stamp else None)
+
+    def _is_revoked(self, task_id: str) -> bool:
+        record = self._final_record(task_id)
+        return record is not None and record.state == REVOKED
+
+    def _final_record(self, task_id: str) -> Record | None:
+        if not self._can_read_results():
+            return None
+        (record,) = self._app.result_consumer.backend().read([task_id])
+        return record if record is not None and record.state in READY_STATES else None
+
+    def _can_read_results(self) -> bool:
+        facts = self._app.result_consumer.facts()
+        return facts is not None and not facts.addressed
+
+    def _ignores_result(self) -> bool:
+        ignore_result = self._fields.ignore_result
+        is_ignored = self._policy.ignore_result if ignore_result is None else ignore_result
+        return is_ignored or self._app.result_consumer.facts() is None
+
+    # Recording the run of an owner.
+
+    def start(self) -> None:
+        """See `CallGate`."""
+        # Another call would repeat what such a task has committed, so its redelivery gets more time.
+        has_commits = self._policy.is_durable or self._policy.is_atomic
+        lease_s = _BACKLOG_S if has_commits else LEASE_S
+        with self._logging_errors():
+            self._update(lease_s, phase="running", outcome=None)
+            if self._own_run is not None:
+                key_renewer.add(self, Lease(self._store, self._run_key, _encode(self._own_run), lease_s))
+
+    def stop(self) -> None:
+        """See `CallGate`."""
+        key_renewer.discard(self)
+
+    def record_queued(self, queue: str, due_at: float) -> None:
+        """See `CallGate`."""
+        delay_s = JOURNAL_S if self._policy.is_durable else max(0.0, due_at - self._now)
+        with self._logging_errors():
+            self._update(delay_s + _BACKLOG_S, phase="queued", queue=queue, purge=last_purge(self._store, queue)[0])
+
+    def record_replaced(self) -> None:
+        """See `CallGate`."""
+        has_result = self._can_read_results() and not self._ignores_result()
+        with self._logging_errors():
+            self._update(self._keep_s, phase="replaced" if has_result else "ended")
+
+    def record_end(self, outcome: Record | None) -> None:
+        """See `CallGate`."""
+        with self._logging_errors():
+            if self._own_run is None:
+                if outcome is not None and outcome.state != SUCCESS:
+                    self._store.delete_many([CALL_KEY + self._call.id])
+                return
+            try:
+                self._update(self._keep_s, phase="ended", outcome=outcome)
+            except BackendRejected:
+                if outcome is None or outcome.state != SUCCESS:
+                    raise
+                self._update(self._keep_s, phase="ended")  # the value may be too large for this store
+
+    def withdraw(self) -> None:
+        """See `CallGate`."""
+        with self._logging_errors():
+            if self._own_run is not None:
+                self._store.delete_many([self._run_key])
+        self._own_run = None
+
+    def _update(self, ttl_s: float, **changes: Any) -> None:
+        """Change the record of this call, unless it is no owner or has been forgotten."""
+        if self._own_run is None:
+            return
+        run = replace(self._own_run, **changes)
+        write = partial(self._write_run, self._own_run, run, ttl_s)
+        # An extra run does no harm to a debounced task, which therefore does not wait for the store.
+        if isinstance(self._rule, Uniqueness):
+            retry_backend_call(write)
+        else:
+            write()
+        self._own_run = run
+
+    def _write_run(self, old_run: _Run, run: _Run, ttl_s: float) -> None:
+        if self._store.compare_and_set(self._run_key, _encode(old_run), _encode(run), ttl_s) or run.phase != "ended":
+            return
+        # An earlier delivery may have written meanwhile, as when a durable task is woken while it suspends.
+        (data,) = self._store.get_many([self._run_key])
+        stored = _decode(data, _Run)
+        if stored is not None and (stored.key, stored.nesting) == (run.key, run.nesting):
+            self._store.compare_and_set(self._run_key, data, _encode(run), ttl_s)
+
+    @contextmanager
+    def _logging_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except _STORE_ERRORS as error:
+            self._warn(error)
+
+    def _warn(self, error: Exception) -> None:
+        if _warnings.allow(self._app.times.monotonic()):
+            text = "Task %s may run more often than its %s allows: %s"
+            log.warning(text, self._task.name, self._option, error, extra={"action": "run_not_shared"})
+
+
+def _compared_call(fields: RequestFields, stamp: SendStamp | None, now: float) -> ComparedCall:
+    """Describe a delivery. A call without a time of sending, or with one in the future, counts as sent now."""
+    stamp = stamp or SendStamp(fields.id, now)
+    if stamp.arrived_at is None and not stamp.is_debounced_by_sender:
+        stamp = replace(stamp, sent_at=min(stamp.sent_at, now), arrived_at=now)
+    tick = fields.headers.get(TICK_HEADER)
+    is_tick = isinstance(tick, dict) and tick.get("id") == fields.id
+    return ComparedCall(
+        fields.id,
+        stamp,
+        periodic_entry=str(fields.headers.get("periodic_task_name", "")) if is_tick else "",
+        root_id=fields.root_id or fields.id,
+        nesting=fields.replaced_task_nesting,
+    )
+
+
+def _is_retry_after(run: _Run, fields: RequestFields) -> bool:
+    """Return whether a run has failed, and this call is a durable task's retry, which comes with a new id."""
+    if run.outcome is None or run.outcome.state == SUCCESS:
+        return False
+    steps = (options for signature in fields.chain or () for _, options in iter_task_ids(plain(signature)))
+    return any(caller is not None and caller.attempt for caller in map(caller_of, steps))
+
+
+def _decode(data: bytes | None, kind: type[T]) -> T | None:
+    with suppress(msgspec.DecodeError):  # a record in another format is replaced
+        return None if data is None else msgspec.msgpack.decode(data, type=kind)
+    return None

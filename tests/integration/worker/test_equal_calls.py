@@ -1,0 +1,66 @@
+"""Equal calls share one run through real workers, also when its process or its whole worker is killed."""
+
+from __future__ import annotations
+
+import os
+import runpy
+import shutil
+import signal
+import time
+
+import pytest
+
+from celeriac import group
+from support.paths import APPS
+from support.waiting import SCALE, WAIT_S, eventually
+from support.workers import Site
+
+
+@pytest.fixture
+def shop(broker_url, tmp_path, monkeypatch, request):
+    backend = request.getfixturevalue("redis_url") if broker_url.startswith("amqp") else broker_url
+    monkeypatch.setenv("CELERY_BROKER_URL", broker_url)
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", backend)
+    jobs = runpy.run_path(shutil.copy(APPS / "equal_jobs.py", tmp_path), run_name="equal_jobs")
+    site = Site(tmp_path, "equal_jobs", client=jobs["app"])
+    yield site
+    site.close()
+
+
+def send_chains(shop, name, revisions):
+    tasks = shop.app.tasks
+    return group([tasks[name].s(name, revision) | tasks["echo"].s() for revision in revisions]).delay()
+
+
+def started(shop, name):
+    return [int(line.split()[0]) for line in shop.lines(name)]
+
+
+def test_racing_calls_share_the_run_of_an_owner_whose_process_is_killed(shop):
+    shop.start_worker("-c", "4")
+    results = {name: send_chains(shop, name, range(6)) for name in ("unique", "debounced")}
+    eventually(lambda: all(map(shop.lines, results)))
+    for name in results:
+        os.kill(int(shop.lines(name)[0].split()[1]), signal.SIGKILL)
+    shop.release("open")
+    winners = {"unique": started(shop, "unique")[0], "debounced": 5}
+    for name, winner in winners.items():
+        assert results[name].get(WAIT_S) == [winner] * 6
+        assert started(shop, name) == [winner] * 2
+
+
+@pytest.mark.proof
+def test_one_call_takes_over_from_a_lost_owner_but_not_from_a_slow_one(shop, monkeypatch):
+    lease_s = 1.5 * SCALE
+    monkeypatch.setenv("EQUAL_LEASE_S", str(lease_s))
+    doomed = shop.start_worker("-c", "1", "-n", "doomed", "-Q", "doomed")
+    shop.app.tasks["once"].apply_async(["once", 0], queue="doomed")
+    eventually(lambda: started(shop, "once"))
+    shop.start_worker("-c", "2", "-n", "survivor")
+    waiting = send_chains(shop, "once", [1, 1, 1])
+    time.sleep(2 * lease_s)
+    assert started(shop, "once") == [0]
+    doomed.kill_all()  # its message was acknowledged, so it never comes back
+    shop.release("open")
+    assert waiting.get(WAIT_S) == [1, 1, 1]
+    assert started(shop, "once") == [0, 1]

@@ -1,0 +1,335 @@
+"""Equal calls share one run, however they are sent and however that run ends. The sandbox is the worker."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from dataclasses import dataclass
+from uuid import uuid4
+
+import pytest
+import sqlalchemy
+from sqlalchemy.orm import Session
+
+from celeriac import Celeriac, chord, durable, group
+from celeriac.exceptions import EncodeError, Ignore, Reject, TaskError, TaskRevokedError, WorkerLostError
+from celeriac.model.call import Call
+from celeriac.operations import FailureFilter
+from celeriac.testing import Sandbox
+from celeriac.wire.protocol2 import encode_call
+from celeriac.wire.serialization.serializers import JSON
+
+UNIQUE = {"unique_for": 60, "unique_by": "doc"}
+DEBOUNCED = {"debounce": 5, "debounce_by": "doc"}
+both_options = pytest.mark.parametrize(("options", "winner"), [(UNIQUE, 1), (DEBOUNCED, 2)], ids=["unique", "debounce"])
+
+
+@pytest.fixture
+def app(tmp_path):
+    with Celeriac("equal", broker=f"memory://{tmp_path.name}", set_as_current=False) as app:
+        app.task(name="echo", shared=False)(lambda value: value)
+        app.task(name="first", shared=False)(lambda values: values[0])
+        app.task(name="replace", shared=False, bind=True)(lambda self, call: self.replace(app.signature(call)))
+        app.task(name="caller", shared=False, durable=True)(lambda call: durable.call("call", app.signature(call)))
+        yield app
+
+
+@pytest.fixture
+def sandbox(app):
+    with Sandbox(app) as sandbox:
+        yield sandbox
+
+
+def define(app, options, body=lambda _task, revision: revision, **more):
+    """Return a task, and the list of the revisions for which it has started."""
+    runs = []
+
+    @app.task(name="work", bind=True, shared=False, **options, **more)
+    def work(self, revision, doc=7):
+        runs.append(revision)
+        return body(self, revision)
+
+    return work, runs
+
+
+def step(task, name, *args):
+    return task.app.tasks[name].s(*args)
+
+
+def in_chain(task, revision, **options):
+    return (task.s(revision).set(**options) | step(task, "echo")).delay()
+
+
+def in_batch(task, revision):
+    with task.app.batch():
+        return task.delay(revision)
+
+
+def in_transaction(task, revision, before_commit=lambda: None):
+    engine = sqlalchemy.create_engine("sqlite://")
+    with Session(engine) as session, session.begin():
+        result = task.apply_async([revision], transaction=session)
+        before_commit()
+    engine.dispose()
+    return result
+
+
+def from_stranger(task, revision):
+    call = Call(id=str(uuid4()), task=task.name, queue="celery", args=[revision])
+    task.app.producer.broker().publish([encode_call(call, JSON, 2)])
+    return task.app.AsyncResult(call.id)
+
+
+WAYS = {
+    "own id": lambda task, n: task.apply_async([n], task_id=str(uuid4())),
+    "same id": lambda task, n: task.apply_async([n], task_id="same"),
+    "link": lambda task, n: task.apply_async([n], link=step(task, "echo")),
+    "link_error": lambda task, n: task.apply_async([n], link_error=step(task, "echo")),
+    "first step": in_chain,
+    "last step": lambda task, n: (step(task, "echo", n) | task.s()).delay(),
+    "awaited chain": lambda task, n: asyncio.run((task.s(n) | step(task, "echo")).adelay()),
+    "group": lambda task, n: group(task.s(n), step(task, "echo", 0)).delay().results[0],
+    "chord member": lambda task, n: chord([task.s(n), step(task, "echo", 0)], step(task, "first")).delay(),
+    "chord body": lambda task, n: chord([step(task, "echo", 0), step(task, "echo", 0)], task.si(n)).delay(),
+    "replacement": lambda task, n: step(task, "replace", task.s(n)).delay(),
+    "durable call": lambda task, n: step(task, "caller", task.s(n)).delay(),
+    "batch": in_batch,
+    "transaction": in_transaction,
+    "stranger": from_stranger,
+}
+
+
+@both_options
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("plain_revision", [None, 1, 2])
+def test_equal_calls_share_one_run(app, sandbox, options, winner, way, plain_revision):
+    work, runs = define(app, options)
+    results = []
+    for revision in (1, 2):
+        results.append(work.delay(revision) if revision == plain_revision else WAYS[way](work, revision))
+        sandbox.advance(2)
+    sandbox.advance(10)
+    assert runs == [winner]
+    if options is DEBOUNCED and plain_revision == 1:
+        assert results.pop(0).state == "REVOKED"
+    assert {result.result for result in results} == {winner}
+
+
+def retry_once(task, revision, countdown=100):
+    if not task.request.retries:
+        raise task.retry(countdown=countdown)
+    return revision
+
+
+def die_once(task, revision):
+    if task.request.attempt == 1:
+        task.kill()
+    return revision
+
+
+def raising(error):
+    def body(_task, _revision):
+        raise error
+
+    return body
+
+
+def replace_by_itself(task, revision):
+    return revision if task.request.replaced_task_nesting else task.replace(task.s(revision) | step(task, "echo"))
+
+
+ENDINGS = {  # the body, further options, the number of starts, and the error
+    "failure": (raising(KeyError("doc")), {}, 1, KeyError),
+    "rejection": (raising(Reject("no")), {}, 1, Reject),
+    "Ignore": (raising(Ignore()), {}, 1, TaskError),
+    "ignored result": (lambda _, n: n, {"ignore_result": True}, 1, None),
+    "unencodable result": (lambda *_: threading.Lock(), {}, 1, EncodeError),
+    "retry": (retry_once, {}, 2, None),
+    "retry after days": (lambda task, n: retry_once(task, n, countdown=90_000), {}, 2, None),
+    "retry at most once": (retry_once, {"acks_late": False}, 2, None),
+    "retry under a limit": (retry_once, {"max_concurrency": 1}, 2, None),
+    "kill": (die_once, {}, 2, None),
+    "kill at most once": (die_once, {"acks_late": False}, 1, WorkerLostError),
+    "suspension": (lambda _, n: durable.sleep("nap", 100) or n, {"durable": True}, 2, None),
+    "replacement": (lambda task, n: task.replace(step(task, "echo", n)), {}, 1, None),
+    "replacement by itself": (replace_by_itself, {}, 2, None),
+}
+
+
+@both_options
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_workflow_goes_on_as_the_shared_run_ends(app, sandbox, options, winner, ending):
+    body, more, starts, error = ENDINGS[ending]
+    work, runs = define(app, options, body, **more)
+    work.kill = sandbox.kill
+    results = {revision: in_chain(work, revision) for revision in (1, 2)}
+    sandbox.advance(91_000 if ending == "retry after days" else 200)
+    del results[winner]
+    (follower,) = results.values()
+    assert runs == [winner] * starts
+    if error is None:
+        assert follower.result == winner
+    else:
+        assert (follower.state, type(follower.result)) == ("FAILURE", error)
+
+
+@both_options
+def test_each_call_has_its_error_callback_but_one_failure_is_kept_and_retried(app, sandbox, options, winner):
+    work, runs = define(app, options, raising(KeyError("doc")))
+    results = [WAYS["link_error"](work, revision) for revision in (1, 2)]
+    sandbox.advance(10)
+    assert {sent.args[0] for sent in sandbox.sent_of("echo")} == {result.id for result in results}
+    app.operations.failures.retry(FailureFilter())
+    sandbox.advance(10)
+    assert runs == [winner, winner]
+
+
+@both_options
+def test_the_retry_of_a_durable_call_runs(app, sandbox, options, winner):
+    work, runs = define(app, options, lambda _, revision: revision / (len(runs) - 1))
+    caller = app.task(
+        name="retrying", shared=False, durable=True, autoretry_for=(ZeroDivisionError,), default_retry_delay=1
+    )(lambda: durable.call("call", work.s(winner)))
+    assert caller.delay().get() == winner
+
+
+@dataclass
+class Document:
+    number: int
+
+
+@pytest.mark.parametrize("options", [{"unique_for": 60}, {"debounce": 5}])
+def test_models_are_compared_and_shared(app, sandbox, options):
+    @app.task(shared=False, **options)
+    async def work(document: Document) -> Document:
+        return document
+
+    results = [WAYS["own id"](work, Document(1)), work.delay(Document(1))]
+    assert [result.get() for result in results] == [Document(1)] * 2
+    assert len(sandbox.ran) == 1
+
+
+@pytest.mark.parametrize(
+    ("options", "sent_at", "outcomes"),
+    [(UNIQUE, [0, 50, 70, 100], [0, 0, 70, 70]), (DEBOUNCED, [0, 4, 8, 20, 21], [8, 8, 8, 21, 21])],
+)
+def test_a_backlog_is_judged_by_the_times_of_sending(app, sandbox, options, sent_at, outcomes):
+    work, runs = define(app, options)
+    app.operations.queues.pause("celery")
+    began_at = sandbox.clock.wall()
+    results = []
+    for second in sent_at:
+        sandbox.advance(max(0, began_at + second - sandbox.clock.wall()))
+        results.append(in_chain(work, second))
+    sandbox.advance(1000)
+    app.operations.queues.resume("celery")
+    assert [result.get() for result in results] == outcomes
+    assert runs == sorted(set(outcomes))
+
+
+@pytest.mark.parametrize("options", [UNIQUE, DEBOUNCED])
+def test_a_call_that_arrives_after_a_later_one_has_run_takes_its_outcome(app, sandbox, options):
+    work, runs = define(app, options)
+    late = in_chain(work, 1, countdown=500)
+    sandbox.advance(1)
+    work.delay(2)
+    assert (late.get(), runs) == (2, [2])
+
+
+def test_a_duplicate_does_not_extend_the_period(app, sandbox):
+    work, _ = define(app, UNIQUE)
+    in_chain(work, 1)
+    sandbox.advance(50)
+    assert work.delay(2).get() == 1
+    sandbox.advance(20)
+    assert work.delay(3).get() == 3
+
+
+def test_a_stream_of_workflows_runs_once_per_debounce_max(app, sandbox):
+    work, runs = define(app, DEBOUNCED, debounce_max=20)
+    results = []
+    for second in range(0, 42, 3):
+        results.append(in_chain(work, second))
+        sandbox.advance(3)
+    assert [result.get() for result in results] == [18] * 7 + [39] * 7
+    assert runs == [18, 39]
+
+
+def test_a_debounced_call_takes_no_run_that_started_before_it_was_sent_or_committed(app, sandbox):
+    during = []
+    work, _ = define(app, DEBOUNCED, lambda task, n: during.append(in_chain(task, 2)) if n == 1 else n)
+    in_chain(work, 1).get()
+    assert during[0].get() == 2
+    assert in_transaction(work, 3, before_commit=lambda: (work.delay(4), sandbox.advance(10))).get() == 3
+
+
+def test_a_superseded_retry_and_its_followers_take_the_later_outcome(app, sandbox):
+    work, runs = define(app, DEBOUNCED, lambda task, n: retry_once(task, n) if n == 2 else n)
+    results = [in_chain(work, 1), in_chain(work, 2)]
+    sandbox.advance(20)
+    work.delay(3)
+    assert [result.get() for result in results] == [3, 3]
+    assert runs == [2, 3]
+
+
+@pytest.mark.parametrize("is_durable", [False, True])
+@pytest.mark.parametrize("end", ["expired", "revoked"])
+def test_a_call_that_never_started_frees_its_key(app, sandbox, end, is_durable):
+    work, _ = define(app, UNIQUE, durable=is_durable)
+    app.operations.queues.pause("celery")
+    first = work.apply_async([1], expires=1 if end == "expired" else None)
+    if end == "revoked":
+        first.revoke()
+    sandbox.advance(2)
+    app.operations.queues.resume("celery")
+    sandbox.advance(2)
+    with pytest.raises(TaskRevokedError):
+        first.get()
+    assert work.delay(2).get() == 2
+
+
+@pytest.mark.parametrize(("end", "within_s"), [("revoked", 10), ("purged", 400)])
+def test_a_call_runs_if_the_last_of_its_burst_never_starts(app, sandbox, end, within_s):
+    work, _ = define(app, DEBOUNCED)
+    waiting = in_chain(work, 1)
+    last = work.apply_async([2], queue="other")
+    if end == "revoked":
+        last.revoke()
+    else:
+        app.producer.broker().admin.purge("other")
+    assert waiting.get(within_s) == 1
+
+
+@pytest.mark.parametrize("end", ["purged", "forgotten"])
+def test_a_call_runs_if_its_owner_is_removed(app, sandbox, end):
+    work, _ = define(app, UNIQUE, lambda task, n: retry_once(task, n) if n == 1 else n)
+    owner = work.delay(1)
+    sandbox.drain()
+    if end == "purged":
+        app.control.purge()
+    else:
+        owner.forget()
+    assert in_chain(work, 2).get(1) == 2
+
+
+def test_a_call_that_its_owner_waits_for_fails(app, sandbox):
+    work, _ = define(app, UNIQUE, lambda task, n: durable.call("again", task.s(n)), durable=True)
+    with pytest.raises(TaskError, match="may be waiting for it"):
+        work.delay(1).get(30)
+
+
+def test_no_call_waits_for_more_than_a_week(app, sandbox):
+    work, _ = define(app, UNIQUE, lambda task, n: retry_once(task, n, countdown=30 * 86400))
+    work.delay(1)
+    waiting = in_chain(work, 2)
+    sandbox.advance(7.5 * 86400)
+    with pytest.raises(TaskError, match="within a week"):
+        waiting.get(1)
+
+
+def test_successive_ticks_of_one_entry_all_run(app, sandbox):
+    work, runs = define(app, UNIQUE)
+    app.conf.beat_schedule = {"often": {"task": "work", "schedule": 10, "args": [1]}}
+    sandbox.advance(35)
+    assert work.delay(2).get() == 1
+    assert runs == [1, 1, 1]
