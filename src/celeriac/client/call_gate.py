@@ -26,7 +26,15 @@ from celeriac.core.equal_calls import Burst, ComparedCall, KeyHistory
 from celeriac.execution.chords import retry_backend_call
 from celeriac.model.call import RequestFields
 from celeriac.model.durable import COPY_PROPERTY, caller_of
-from celeriac.model.equal_calls import Decision, Postponed, SendStamp, SharedOutcome, Superseded, read_stamp
+from celeriac.model.equal_calls import (
+    WAITING_PROPERTY,
+    Decision,
+    Postponed,
+    SendStamp,
+    SharedOutcome,
+    Superseded,
+    read_stamp,
+)
 from celeriac.model.errors import (
     BackendError,
     BackendRejected,
@@ -180,6 +188,9 @@ class StoredGate:
                 if _encode(history) != history_data:
                     self._swap(history_key, history_data, history, self._keep_s)
                 return decision
+
+        if WAITING_PROPERTY in self._fields.properties:  # it needs its turn first
+            return None
 
         # The record comes first, because an owner without one counts as lost.
         run = _Run(self._key, self._call.nesting)

@@ -27,7 +27,7 @@ from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import Context, get_current_run, get_worker_run, peek_run
 from celeriac.model.durable import SENT_PROPERTY
-from celeriac.model.equal_calls import STAMP_PROPERTY, SendStamp
+from celeriac.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY, SendStamp
 from celeriac.model.errors import EncodeError
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.hidden import ALL_HIDDEN
@@ -93,8 +93,7 @@ def make_call(
         if resolved.policy.is_durable:
             call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
         if resolved.policy.unique is not None or resolved.policy.debounce is not None:
-            stamp = stamp or SendStamp(new_id(), app.times.wall(), is_transactional=app.producer.is_in_transaction())
-            call = replace(call, properties={**call.properties, STAMP_PROPERTY: stamp.encode()})
+            call = _stamped(app, resolved, call, stamp)
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
             call = with_lane(app, resolved.policy, call, options, is_sent)
         message = encode_call(call, serializer, resolved.protocol)
@@ -104,6 +103,16 @@ def make_call(
         if in_task:
             shield.mine.leave()
     return _ready_to_publish(resolved, call, message, options, on_published)
+
+
+def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendStamp | None) -> Call:
+    """Add what workers need to compare a call with equal ones."""
+    policy = resolved.policy
+    stamp = stamp or SendStamp(new_id(), app.times.wall(), is_transactional=app.producer.is_in_transaction())
+    properties: dict[str, Any] = {**call.properties, STAMP_PROPERTY: stamp.encode()}
+    if policy.limits is not None and policy.debounce is not None and not stamp.is_debounced_by_sender:
+        properties[WAITING_PROPERTY] = True
+    return replace(call, properties=properties)
 
 
 def _with_confirm_option(facts: BrokerFacts, message: Message, confirm_publish: bool) -> Message:

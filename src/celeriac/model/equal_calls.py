@@ -13,6 +13,10 @@ from celeriac.model.message import Record
 STAMP_PROPERTY = "celeriac_call"
 """The property with the `SendStamp` as JSON. Unlike a header it is not signed, so a worker can complete it."""
 
+WAITING_PROPERTY = "celeriac_waiting"
+"""Marks a message that takes no turn under its task's limits. Before it may run, it is queued again without the mark."""
+WAITING_BYTES = f'"{WAITING_PROPERTY}":'.encode("ascii")
+
 
 class SendStamp(Struct, frozen=True, omit_defaults=True):
     """When and how a call was sent. Times are POSIX seconds."""
@@ -72,7 +76,7 @@ class CallGate(Protocol):
     """
 
     def decide(self, *, is_redelivered: bool) -> Decision:
-        """Return what becomes of the call, and make it an owner if it is to run. Raises BackendUnavailable."""
+        """Return what becomes of the call, and make it an owner if it runs now. Raises BackendUnavailable."""
         ...
 
     def start(self) -> None:

@@ -42,7 +42,7 @@ def test_racing_calls_share_the_run_of_an_owner_whose_process_is_killed(shop):
     eventually(lambda: all(map(shop.lines, results)))
     for name in results:
         os.kill(int(shop.lines(name)[0].split()[1]), signal.SIGKILL)
-    shop.release("open")
+    (shop.folder / "open").touch()
     winners = {"unique": started(shop, "unique")[0], "debounced": 5}
     for name, winner in winners.items():
         assert results[name].get(WAIT_S) == [winner] * 6
@@ -61,6 +61,6 @@ def test_one_call_takes_over_from_a_lost_owner_but_not_from_a_slow_one(shop, mon
     time.sleep(2 * lease_s)
     assert started(shop, "once") == [0]
     doomed.kill_all()  # its message was acknowledged, so it never comes back
-    shop.release("open")
+    (shop.folder / "open").touch()
     assert waiting.get(WAIT_S) == [1, 1, 1]
     assert started(shop, "once") == [0, 1]

@@ -24,5 +24,5 @@ def work(name, revision):
 
 app.task(name="unique", unique_for=600, unique_by="name", shared=False)(work)
 app.task(name="once", unique_for=600, unique_by="name", acks_late=False, shared=False)(work)
-app.task(name="debounced", debounce=1, debounce_by="name", shared=False)(work)
+app.task(name="debounced", debounce=1, debounce_by="name", max_concurrency=1, shared=False)(work)
 app.task(name="echo", shared=False)(lambda value: value)

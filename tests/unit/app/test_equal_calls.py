@@ -148,6 +148,7 @@ ENDINGS = {  # the body, further options, the number of starts, and the error
     "retry after days": (lambda task, n: retry_once(task, n, countdown=90_000), {}, 2, None),
     "retry at most once": (retry_once, {"acks_late": False}, 2, None),
     "retry under a limit": (retry_once, {"max_concurrency": 1}, 2, None),
+    "retry in a lane": (retry_once, {"fair_by": "doc"}, 2, None),
     "kill": (die_once, {}, 2, None),
     "kill at most once": (die_once, {"acks_late": False}, 1, WorkerLostError),
     "suspension": (lambda _, n: durable.sleep("nap", 100) or n, {"durable": True}, 2, None),
@@ -234,6 +235,37 @@ def test_a_call_that_arrives_after_a_later_one_has_run_takes_its_outcome(app, sa
     sandbox.advance(1)
     work.delay(2)
     assert (late.get(), runs) == (2, [2])
+
+
+@pytest.mark.parametrize("scope", ["worker", "global"])
+def test_debounced_calls_take_one_turn_of_a_rate_limit_for_each_run(app, sandbox, scope):
+    work, runs = define(app, DEBOUNCED, rate_limit="1/m", rate_scope=scope)
+    results = [in_chain(work, revision) for revision in range(5)]
+    sandbox.advance(6)
+    in_chain(work, 5)
+    sandbox.advance(55)
+    assert runs == [4]
+    sandbox.advance(10)
+    assert runs == [4, 5]
+    assert [result.result for result in results] == [4] * 5
+
+
+@pytest.mark.parametrize("ending", ["retry", "kill", "suspension"])
+def test_a_duplicate_does_not_hold_up_its_owner_in_an_ordered_lane(app, sandbox, ending):
+    body, more, starts, _ = ENDINGS[ending]
+    work, runs = define(app, UNIQUE, body, ordered_by="doc", **more)
+    work.kill = sandbox.kill
+    results = [in_chain(work, 1), from_stranger(work, 2)]
+    assert [result.get(200) for result in results] == [1, 1]
+    assert runs == [1] * starts
+
+
+@pytest.mark.parametrize("options", [{"unique_for": 60}, {"debounce": 5}])
+def test_equal_items_of_a_batch_task_share_one_place(app, sandbox, options):
+    items = []
+    work = app.batch_task(name="work", size=9, wait=1, shared=False, **options)(lambda new: items.extend(new) or new)
+    assert group(work.s(1), work.s(1), work.s(2)).delay().get() == [1, 1, 2]
+    assert sorted(items) == [1, 2]
 
 
 def test_a_duplicate_does_not_extend_the_period(app, sandbox):

@@ -22,6 +22,7 @@ from celeriac.core.engine.state import (
 )
 from celeriac.core.engine.unfit import should_try
 from celeriac.core.lanes import is_lane_of
+from celeriac.model.equal_calls import WAITING_BYTES
 from celeriac.model.message import Bury, Delivery, Head, history_of
 from celeriac.model.policy import LaneRule, TaskPolicy
 from celeriac.model.states import FAILURE
@@ -57,7 +58,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         job = _accept(state, part, release_at, now, out)
         if job is None or (part.delivery.message.properties and not should_try(state, job, now, out)):
             continue
-        if job.task.limits is not None:
+        if job.task.limits is not None and (job.task.limits.is_paused or not _awaits_equal_call(job)):
             limited.append(job)
         elif part.delivery.crashes:
             _queue_crashed(state, job, now)
@@ -71,6 +72,11 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         _learn_for_several_pools(state, event, first_seq)
     elif once_count or state.default_pool.once_share:
         _learn_once(state, state.default_pool, once_count, len(event.arrivals), first_seq)
+
+
+def _awaits_equal_call(job: InFlightJob) -> bool:
+    """Return whether a child will only compare the job with equal calls, and not run it."""
+    return job.task.compares_calls and WAITING_BYTES in job.arrival.delivery.message.properties
 
 
 def _learn_for_several_pools(state: EngineState, event: Delivered, first_seq: int) -> None:

@@ -17,7 +17,7 @@ from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.context import enter_run, leave_run
 from celeriac.model.durable import Duplicate
-from celeriac.model.equal_calls import STAMP_PROPERTY, Postponed, SharedOutcome, Superseded
+from celeriac.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY, Postponed, SharedOutcome, Superseded
 from celeriac.model.errors import BackendUnavailable, DecodeError, Replaced, TaskError, TaskRevokedError
 from celeriac.model.message import Bury, Message, Record, Release
 from celeriac.model.result_handle import tuple_if_handle
@@ -52,7 +52,13 @@ def pass_gate(
     if isinstance(decision, Superseded):
         gate.withdraw()
         return _SUPERSEDED
-    return None if decision is None else _requeue(message, builder, decision)
+    if decision is not None:
+        return _requeue(
+            message, builder, decision, skips_limits=builder.policy.limits is not None and not message.ordered
+        )
+    if WAITING_PROPERTY in builder.fields.properties:
+        return _requeue(message, builder, Postponed(0.0), skips_limits=False)
+    return None
 
 
 def _has_expired(message: Message, builder: OutcomeBuilder) -> bool:
@@ -60,10 +66,15 @@ def _has_expired(message: Message, builder: OutcomeBuilder) -> bool:
     return expires_at is not None and expires_at <= builder.env.clock.wall()
 
 
-def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed) -> JobResult:
-    """Delay a message. A copy takes its place if it needs a new stamp, or is already acknowledged."""
+def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *, skips_limits: bool) -> JobResult:
+    """Delay a message. A copy takes its place if it needs other properties, or is already acknowledged."""
+    properties = dict(builder.fields.properties)
+    properties.pop(WAITING_PROPERTY, None)
+    if skips_limits:
+        properties[WAITING_PROPERTY] = True
     if postponed.new_stamp is not None:
-        properties = {**builder.fields.properties, STAMP_PROPERTY: postponed.new_stamp.encode()}
+        properties[STAMP_PROPERTY] = postponed.new_stamp.encode()
+    if properties != builder.fields.properties:
         message = replace(message, properties=encode_mapping("properties", properties))
     elif builder.policy.acks_late is not False:
         return JobResult(states.SKIPPED, Release(postponed.delay_s))

@@ -170,7 +170,7 @@ def test_every_awaited_send_joins_an_asynchronous_transaction(postgres_server, m
             assert queued(app) == []
             await transaction.commit()
             await transaction.close()
-            assert app.producer.broker().admin.purge("celery") == 5
+            assert app.producer.broker().admin.purge("celery") == 6
 
     asyncio.run(test())
 
