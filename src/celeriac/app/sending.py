@@ -45,7 +45,8 @@ def publish_call(
     """
     policy = resolved.policy
     is_in_task = peek_run() is not None
-    producer = app.producer
+    own_producer = app._celeriac.producer
+    producer = own_producer
     # Tested by name, because every member of a group comes here with options.
     if options and ("connection" in options or "producer" in options or "publisher" in options):
         producer = producer_for(app, options)
@@ -55,7 +56,7 @@ def publish_call(
     first_id = None
     if is_in_task and is_in_dry_run():
         encoded = make_call(app, resolved, args, kwargs, options, task, is_sent=False)
-    elif producer is not app.producer:
+    elif producer is not own_producer:
         encoded = make_call(app, resolved, args, kwargs, options, task)
         _send_to_other_broker(app, producer, resolved, encoded, options)
     elif policy.debounce is not None and task is not None and _sender_may_decide(app, options):
@@ -82,7 +83,7 @@ def _refuse_if_futile(task: TaskLike, options: Mapping[str, Any]) -> None:
     is_in_workflow = any(map(options.get, ("chain", "chord", "group_id"))) or not options.get("add_to_parent", True)
     if is_in_workflow or is_in_dry_run():
         return  # a worker has to end what depends on a step, and a dry run sends nothing
-    policy = task.policy
+    policy = task._celeriac.policy
     if policy.debounce is not None and not options.get("retries"):
         check_times(task, policy.debounce, options)
     if policy.is_durable and options.get("task_id") and TICK_HEADER not in (options.get("headers") or ()):
@@ -105,12 +106,12 @@ def _send_to_other_broker(
     if options.get("chord"):
         check_chord(app, options)
     check_message(producer, encoded.message)
-    app.producer.send_through(producer, encoded.message, encoded.retries, encoded.on_published)
+    app._celeriac.producer.send_through(producer, encoded.message, encoded.retries, encoded.on_published)
 
 
 def _sender_may_decide(app: AppLike, options: Mapping[str, Any]) -> bool:
     """Return whether a sender may compare a call with equal ones, which saves workers from doing so."""
-    return not any(map(options.get, _NEEDS_OWN_MESSAGE)) and app.producer.publishes_at_once()
+    return not any(map(options.get, _NEEDS_OWN_MESSAGE)) and app._celeriac.producer.publishes_at_once()
 
 
 def _send_unique(
@@ -118,7 +119,7 @@ def _send_unique(
 ) -> str:
     """Publish a call unless an equal one was sent, and return the id of the first of them."""
     message = encoded.message
-    publish = partial(task.app.producer.send_now, message, encoded.retries)
+    publish = partial(task.app._celeriac.producer.send_now, message, encoded.retries)
     key = call_key("unique_for", uniqueness.by, task, args, kwargs)
     if key is None:
         publish()
@@ -144,9 +145,9 @@ def _send_debounced(
     sent: list[EncodedCall] = []
 
     def publish(delay_s: float) -> ComparedCall:
-        stamp = SendStamp(new_id(), app.times.wall(), is_debounced_by_sender=True)
+        stamp = SendStamp(new_id(), app._celeriac.times.wall(), is_debounced_by_sender=True)
         encoded = make_call(app, resolved, args, kwargs, {**options, "countdown": delay_s}, task, stamp=stamp)
-        app.producer.send_now(encoded.message, encoded.retries)
+        app._celeriac.producer.send_now(encoded.message, encoded.retries)
         sent.append(encoded)
         return ComparedCall(encoded.message.id, stamp)
 

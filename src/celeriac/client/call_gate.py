@@ -23,6 +23,7 @@ from celeriac.client.unique import CALL_KEY, RUN_KEY, call_key, last_purge
 from celeriac.core import equal_calls as rules
 from celeriac.core.durable import JOURNAL_S
 from celeriac.core.equal_calls import Burst, ComparedCall, KeyHistory
+from celeriac.core.lanes import ORDER
 from celeriac.execution.chords import retry_backend_call
 from celeriac.model.call import RequestFields
 from celeriac.model.durable import COPY_PROPERTY, caller_of
@@ -98,16 +99,16 @@ class StoredGate:
     """The `CallGate` of one delivery, in the app's state store. Not thread-safe."""
 
     def __init__(self, task: TaskLike, fields: RequestFields) -> None:
-        rule = task.policy.unique or task.policy.debounce
+        rule = task._celeriac.policy.unique or task._celeriac.policy.debounce
         assert rule is not None
         self._task = task
-        self._policy = task.policy
+        self._policy = task._celeriac.policy
         self._app = task.app
         self._fields = fields
         self._rule = rule
         self._option = "unique_for" if isinstance(rule, Uniqueness) else "debounce"
         self._keep_s = (rule.for_s if isinstance(rule, Uniqueness) else rule.max_s) + _BACKLOG_S
-        self._now = self._app.times.wall()
+        self._now = self._app._celeriac.times.wall()
         self._sent_stamp = read_stamp(fields.properties)
         self._call = _compared_call(fields, self._sent_stamp, self._now)
         self._is_continued = bool(fields.retries) or COPY_PROPERTY in fields.properties
@@ -115,7 +116,7 @@ class StoredGate:
 
     @cached_property
     def _store(self) -> AtomicKvStore:
-        return self._app.state_store.open(f"option {self._option} of task {self._task.name}")
+        return self._app._celeriac.state_store.open(f"option {self._option} of task {self._task.name}")
 
     @cached_property
     def _key(self) -> str:
@@ -232,6 +233,8 @@ class StoredGate:
         waited_s = self._now - max(owner.started_at, self._call.stamp.sent_at)
         if self._fields.parent_id == owner.id and waited_s > _CHILD_WAIT_MAX_S:
             return self._failure(owner, TaskError, "has sent it and may be waiting for it; use retry() to run again")
+        if run.phase == "replaced" and self._fields.lane.startswith(ORDER) and waited_s > LEASE_S:
+            return self._failure(owner, TaskError, "was replaced by tasks that may be behind it in its ordered lane")
         if waited_s > _WAIT_MAX_S:
             return self._failure(owner, TaskError, "has not ended within a week")
         return self._postponed(rules.poll_delay_s(waited_s))
@@ -243,7 +246,7 @@ class StoredGate:
                 return SharedOutcome(owner.id)
             return self._failure(owner, EncodeError, "has left no result that could be stored")
         try:
-            meta = self._app.decode_result(record)
+            meta = self._app._celeriac.decode_result(record)
         except (DecodeError, SecurityError) as error:
             return SharedOutcome(owner.id, error=error)
         if meta.status == SUCCESS:
@@ -290,17 +293,17 @@ class StoredGate:
     def _final_record(self, task_id: str) -> Record | None:
         if not self._can_read_results():
             return None
-        (record,) = self._app.result_consumer.backend().read([task_id])
+        (record,) = self._app._celeriac.result_consumer.backend().read([task_id])
         return record if record is not None and record.state in READY_STATES else None
 
     def _can_read_results(self) -> bool:
-        facts = self._app.result_consumer.facts()
+        facts = self._app._celeriac.result_consumer.facts()
         return facts is not None and not facts.addressed
 
     def _ignores_result(self) -> bool:
         ignore_result = self._fields.ignore_result
         is_ignored = self._policy.ignore_result if ignore_result is None else ignore_result
-        return is_ignored or self._app.result_consumer.facts() is None
+        return is_ignored or self._app._celeriac.result_consumer.facts() is None
 
     # Recording the run of an owner.
 
@@ -381,7 +384,7 @@ class StoredGate:
             self._warn(error)
 
     def _warn(self, error: Exception) -> None:
-        if _warnings.allow(self._app.times.monotonic()):
+        if _warnings.allow(self._app._celeriac.times.monotonic()):
             text = "Task %s may run more often than its %s allows: %s"
             log.warning(text, self._task.name, self._option, error, extra={"action": "run_not_shared"})
 

@@ -84,8 +84,8 @@ def make_call(
         elif options and options.get("route_name"):
             options = routed_as(app, options["route_name"], args, kwargs, override_route(defaults.own, options))
         chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
-        now = app.times.wall() if chosen or defaults.is_timed else 0.0
-        placed = app.times.placed(chosen) if chosen else chosen
+        now = app._celeriac.times.wall() if chosen or defaults.is_timed else 0.0
+        placed = app._celeriac.times.placed(chosen) if chosen else chosen
         call = prepare(defaults, args, kwargs, placed, parent, now, new_id)
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
@@ -108,7 +108,9 @@ def make_call(
 def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendStamp | None) -> Call:
     """Add what workers need to compare a call with equal ones."""
     policy = resolved.policy
-    stamp = stamp or SendStamp(new_id(), app.times.wall(), is_transactional=app.producer.is_in_transaction())
+    stamp = stamp or SendStamp(
+        new_id(), app._celeriac.times.wall(), is_transactional=app._celeriac.producer.is_in_transaction()
+    )
     properties: dict[str, Any] = {**call.properties, STAMP_PROPERTY: stamp.encode()}
     if policy.limits is not None and policy.debounce is not None and not stamp.is_debounced_by_sender:
         properties[WAITING_PROPERTY] = True
@@ -196,7 +198,7 @@ def make_follow_ups(
     """
     task = app.tasks.get(name)
     run = get_current_run()
-    resolved = resolve_options_by_name(app, name) if task is None else task.resolved()
+    resolved = resolve_options_by_name(app, name) if task is None else task._celeriac.resolved()
     if run is not None and is_encrypted_run(run):
         options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
     is_own = resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
@@ -210,7 +212,7 @@ def make_follow_ups(
     if (parent := _calling_request()) is not None:
         options = with_lineage(options, parent)
     options["add_to_parent"] = False
-    collect = partial(app.producer.collect_messages, lambda: send(args, dict(kwargs), **options))
+    collect = partial(app._celeriac.producer.collect_messages, lambda: send(args, dict(kwargs), **options))
     return call_with_queries(collect)
 
 
@@ -250,7 +252,7 @@ def prepare_eager_call(
     """Check and complete a call that runs in this process. Raises the errors of `Task.apply_async`."""
     send = resolved.send
     routed = send.routed(args, kwargs, options, task)
-    call = prepare(send, args, kwargs, routed, parent=_calling_request(), now=app.times.wall(), new_id=new_id)
+    call = prepare(send, args, kwargs, routed, parent=_calling_request(), now=app._celeriac.times.wall(), new_id=new_id)
     call = with_models(app, resolved, call)
     call = with_lane(app, resolved.policy, call, options, is_sent=False)
     return call if resolved.policy.hidden is None else with_hidden(resolved.policy.hidden, call)

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Literal
 
 from msgspec import structs
 
+from celeriac.client.declaration import check_added_options, explicit_option
 from celeriac.client.limits import (
     has_limit,
     make_debounce,
@@ -29,10 +30,10 @@ from celeriac.core.limits import Limit, check_same_definitions
 from celeriac.core.options import ADDRESS, checked_options, drop_conflicting, override_route
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
+from celeriac.model.options import CALL_DEFAULTS, OPTIONS
 from celeriac.model.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskLimits, TaskPolicy
 from celeriac.runtime.event_loop import running_loop
 from celeriac.runtime.patching import is_patched
-from celeriac.settings.pools import check_task_pool
 from celeriac.settings.serializers import app_serializer, hidden_by_settings
 
 HOOKS = ("before_start", "on_success", "on_failure", "on_retry", "after_return")
@@ -254,38 +255,7 @@ _NAMES_MAX = 1000
 MAP_TASKS = frozenset({"celery.map", "celery.starmap"})
 """Built-in tasks whose arguments contain the arguments of another task."""
 
-_TASK_CALL_OPTIONS = (
-    "queue",
-    "exchange",
-    "routing_key",
-    "priority",
-    "serializer",
-    "compression",
-    "expires",
-    "time_limit",
-    "soft_time_limit",
-    "delivery_mode",
-)
-"""Task attributes that are defaults for its calls. `ignore_result` is not one: the worker reads it from the task, and
-the message carries it only if the call sets it.
-"""
-
-FROM_SETTINGS: Mapping[str, str] = {
-    "serializer": "task_serializer",
-    "compression": "task_compression",
-    "rate_limit": "task_default_rate_limit",
-    "priority": "task_default_priority",
-    "track_started": "task_track_started",
-    "acks_late": "task_acks_late",
-    "acks_on_failure": "task_acks_on_failure",
-    "acks_on_timeout": "task_acks_on_timeout",
-    "acks_on_failure_or_timeout": "task_acks_on_failure_or_timeout",
-    "keep_failures": "task_keep_failures",
-    "reject_on_worker_lost": "task_reject_on_worker_lost",
-    "ignore_result": "task_ignore_result",
-    "store_eager_result": "task_store_eager_result",
-    "store_errors_even_if_ignored": "task_store_errors_even_if_ignored",
-}
+FROM_SETTINGS: Mapping[str, str] = {name: option.setting for name, option in OPTIONS.items() if option.setting}
 """Task attribute to the setting that supplies its value when the attribute is unset."""
 
 
@@ -306,9 +276,8 @@ _DURABLE_DEFAULTS: Mapping[str, Any] = {"acks_late": None, "keep_failures": True
 def check_task(task: TaskLike) -> None:
     """Validate the call options set as attributes of a task. Raises TypeError or ValueError naming the task."""
     try:
-        checked_options({name: explicit_option(task, name) for name in _TASK_CALL_OPTIONS})
-        if task.pool is not None:
-            check_task_pool(task.pool)
+        checked_options({name: explicit_option(task, name) for name in CALL_DEFAULTS})
+        check_added_options(task)
         _check_limits(task)
         make_uniqueness(partial(explicit_option, task), task.run)
         make_lane_rule(partial(explicit_option, task), task.run)
@@ -329,8 +298,6 @@ def _check_limits(task: TaskLike) -> None:
     if "__wrapped__" not in attributes:  # only the decorator's options are known to be meant as options
         return
     for name, value in attributes.items():
-        if name == "limits" and value and not has_limit(value):
-            raise ValueError(f"limits={value!r} has no Limit; write limits=[Limit('name', rate='10/m')]")
         if name != "limits" and has_limit(value):
             raise ValueError(f"a Limit has no effect as {name}; pass it as limits=[...]")
 
@@ -349,21 +316,19 @@ def check_shared_limits(task: TaskLike, registered: Iterable[TaskLike]) -> None:
 
 
 def _check_durable(task: TaskLike) -> None:
-    if not isinstance(task.durable, bool):
-        raise TypeError(f"durable={task.durable!r} is neither True nor False")
-    if task.durable and explicit_option(task, "acks_late") is False:
+    durable = explicit_option(task, "durable")
+    if durable and explicit_option(task, "acks_late") is False:
         raise ValueError("durable=True cannot go with acks_late=False, which would lose a task that is interrupted")
     for name, why in _NOT_DURABLE.items():
-        if task.durable and explicit_option(task, name):
+        if durable and explicit_option(task, name):
             raise ValueError(f"durable=True cannot go with {name}: {why}")
 
 
 def _check_atomic(task: TaskLike) -> None:
-    if not isinstance(task.atomic, bool):
-        raise TypeError(f"atomic={task.atomic!r} is neither True nor False")
-    if task.atomic and explicit_option(task, "acks_late") is False:
+    atomic = explicit_option(task, "atomic")
+    if atomic and explicit_option(task, "acks_late") is False:
         raise ValueError("atomic=True cannot go with acks_late=False, which would lose a task that is interrupted")
-    if task.atomic and (inspect.iscoroutinefunction(task.run) or task.runs_on_loop):
+    if atomic and (inspect.iscoroutinefunction(task.run) or task._celeriac.runs_on_loop):
         raise ValueError("atomic=True cannot go with async def, because a transaction belongs to one thread; use def")
 
 
@@ -385,14 +350,6 @@ def missing_attribute_message(task: TaskLike, name: str) -> str:
     return f"{message}: it is not bound to an app; use the task that app.register_task({type(task).__name__}()) returns"
 
 
-def explicit_option(task: TaskLike, name: str) -> Any:
-    """Return an option set on the task or its classes, or None, without falling back to the settings."""
-    try:
-        return object.__getattribute__(task, name)
-    except AttributeError:
-        return None
-
-
 def resolve_options(task: TaskLike, app: AppLike) -> ResolvedOptions:
     """Resolve the options of a task. Raises TypeError or ValueError naming an invalid option."""
     return _resolve_options(app, task.name, task)
@@ -402,10 +359,10 @@ def resolve_options_by_name(app: AppLike, name: str) -> ResolvedOptions:
     """Resolve the options for sending a task by name, using the task's own options if it is registered."""
     task = app.tasks.get(name)
     if task is not None:
-        return structs.replace(task.resolved(), always_eager=False, by_name=True)
-    known = app.options_by_name
+        return structs.replace(task._celeriac.resolved(), always_eager=False, by_name=True)
+    known = app._celeriac.options_by_name
     resolved = known.get(name)
-    if resolved is None or resolved.version != app.version():
+    if resolved is None or resolved.version != app._celeriac.version():
         resolved = _resolve_options(app, name, None)
         if len(known) >= _NAMES_MAX:
             known.clear()
@@ -416,12 +373,12 @@ def resolve_options_by_name(app: AppLike, name: str) -> ResolvedOptions:
 def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> ResolvedOptions:
     send = _resolve_send_defaults(app, name, task)
     protocol = int(app.conf["task_protocol"])
-    models = None if task is None else task.models()
+    models = None if task is None else task._celeriac.models()
     if models is not None and not models.has_parameters:
         models = None
-    policy = TaskPolicy(name, hidden=hidden_by_settings(app.conf)) if task is None else task.policy
+    policy = TaskPolicy(name, hidden=hidden_by_settings(app.conf)) if task is None else task._celeriac.policy
     return ResolvedOptions(
-        version=app.version(),
+        version=app._celeriac.version(),
         send=send,
         policy=policy,
         retries=_resolve_publish_retries(app),
@@ -440,8 +397,8 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
 
 def _default_pool(task: TaskLike) -> str | None:
     """Return the pool of a task that requests none, or None for the worker's first."""
-    if task.custom_call is None:
-        return "asyncio" if task.runs_on_loop else None
+    if task._celeriac.custom_call is None:
+        return "asyncio" if task._celeriac.runs_on_loop else None
     # It runs an event loop on its thread, which greenlets cannot do side by side.
     return "asyncio" if any(map(is_patched, GREEN_POOLS)) else None
 
@@ -453,14 +410,14 @@ def _is_overridden(owners: Iterable[object], method: str) -> bool:
 def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> SendDefaults:
     """Return the defaults for every call of the task `name`. `task` is None if it is not registered here."""
     conf = app.conf
-    own = {key: explicit_option(task, key) for key in _TASK_CALL_OPTIONS} if task is not None else {}
+    own = {key: explicit_option(task, key) for key in CALL_DEFAULTS} if task is not None else {}
     own = {key: value for key, value in own.items() if value is not None}
     own = checked_options(own)
     options: dict[str, Any] = {"serializer": conf["task_serializer"]}
     for key, setting in (("compression", "task_compression"), ("priority", "task_default_priority")):
         if conf[setting] is not None:
             options[key] = conf[setting]
-    router = app.router()
+    router = app._celeriac.router()
     if router.is_static:
         options.update(checked_options(router.route(name)))
     drop_conflicting(options, own)
@@ -477,15 +434,15 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
         is_transient=address.is_transient,
         own=own,
         inherit_priority=bool(conf["task_inherit_parent_priority"]),
-        origin=app.producer.origin,
-        reply_to=app.result_consumer.address(),
+        origin=app._celeriac.producer.origin,
+        reply_to=app._celeriac.result_consumer.address(),
         body_bytes_max=conf["task_body_bytes_max"],
     )
 
 
 def usual_queue(task: TaskLike) -> str | None:
     """Return the queue of a call without arguments and options, or None if the routes cannot tell. Opens no store."""
-    router = task.app.router()
+    router = task.app._celeriac.router()
     own = {name: value for name in ADDRESS if (value := explicit_option(task, name)) is not None}
     try:
         routed = {} if "queue" in own else router.route(task.name, task=task)
@@ -510,34 +467,32 @@ def publish_retries_for_call(options: Mapping[str, Any], resolved: PublishRetrie
     return resolved if policy is None else publish_retries(policy, resolved.timeout_s)
 
 
-def _policy_option(task: TaskLike, app: AppLike, name: str, setting: str) -> Any:
+def _policy_option(task: TaskLike, app: AppLike, name: str) -> Any:
     """Return an option of a task or, if it has none, the default of its kind of task or the setting."""
     value = explicit_option(task, name)
     if value is not None:
         return value
-    if task.durable and name in _DURABLE_DEFAULTS:
+    if task._celeriac.is_durable and name in _DURABLE_DEFAULTS:
         return _DURABLE_DEFAULTS[name]
-    if task.atomic and name == "acks_late":
+    if task._celeriac.is_atomic and name == "acks_late":
         return None  # the setting could lose the task
-    return app.conf[setting]
+    return app.conf[FROM_SETTINGS[name]]
 
 
 def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     """Return the worker's policy for a task, from its options and the settings."""
     conf = app.conf
+    check_added_options(task)  # one may have been assigned since the task was bound
     choose = partial(_policy_option, task, app)
-    both = explicit_option(task, "acks_on_failure_or_timeout")
-    if both is None:
-        both = conf["task_acks_on_failure_or_timeout"]
-    failure = choose("acks_on_failure", "task_acks_on_failure")
-    timeout = choose("acks_on_timeout", "task_acks_on_timeout")
+    both = choose("acks_on_failure_or_timeout")
+    failure = choose("acks_on_failure")
+    timeout = choose("acks_on_timeout")
     expires = explicit_option(task, "expires")
     lane = make_lane_rule(partial(explicit_option, task), task.run, conf)
-    acks_late = choose("acks_late", "task_acks_late")
+    acks_late = choose("acks_late")
     if lane is not None and lane.is_ordered and not acks_late:
         acks_late = None  # the setting would let the next call start during the run
-    batch = explicit_option(task, "batching")
-    batch = batch if isinstance(batch, Batching) else None  # a task may have an attribute of its own with this name
+    batch = task._celeriac.batching
     return TaskPolicy(
         name=task.name,
         lane=lane,
@@ -546,20 +501,20 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         acks_late=acks_late,
         acks_on_failure=both if failure is None else failure,
         acks_on_timeout=both if timeout is None else timeout,
-        keep_failures=bool(choose("keep_failures", "task_keep_failures")),
-        reject_on_worker_lost=choose("reject_on_worker_lost", "task_reject_on_worker_lost"),
-        ignore_result=bool(choose("ignore_result", "task_ignore_result")),
-        track_started=choose("track_started", "task_track_started"),
-        store_errors_even_if_ignored=bool(choose("store_errors_even_if_ignored", "task_store_errors_even_if_ignored")),
+        keep_failures=bool(choose("keep_failures")),
+        reject_on_worker_lost=choose("reject_on_worker_lost"),
+        ignore_result=bool(choose("ignore_result")),
+        track_started=choose("track_started"),
+        store_errors_even_if_ignored=bool(choose("store_errors_even_if_ignored")),
         expires_s=float(expires) if isinstance(expires, (int, float)) else None,
-        pool=task.pool or _default_pool(task) if batch is None else BATCH_POOL + task.name,
+        pool=explicit_option(task, "pool") or _default_pool(task) if batch is None else BATCH_POOL + task.name,
         batch=batch,
         send_events=bool(task.send_events),
         limits=make_limits(task.name, partial(explicit_option, task), task.run, conf),
         unique=make_uniqueness(partial(explicit_option, task), task.run),
         debounce=make_debounce(partial(explicit_option, task), task.run),
         hidden=hidden_by_settings(conf, task.run, explicit_option(task, "serializer")),
-        is_durable=task.durable,
-        is_atomic=task.atomic,
+        is_durable=task._celeriac.is_durable,
+        is_atomic=task._celeriac.is_atomic,
         stats_by=make_stats_split(task.name, partial(explicit_option, task), task.run, conf),
     )

@@ -21,6 +21,7 @@ from celeriac.client.debounce import successor_of
 from celeriac.client.hidden import hide_in_answer
 from celeriac.client.protocols import AppLike
 from celeriac.model.durable import COPY_BYTES
+from celeriac.model.equal_calls import STAMP_PROPERTY, WAITING_BYTES
 from celeriac.model.errors import CeleriacError
 from celeriac.model.iso import moment_at
 from celeriac.model.message import CountLimits, DeadLetter, Depth, Message, MessageState, PeekedMessage, WaitingState
@@ -244,7 +245,7 @@ class Diagnosis:
 def _is_in_transaction(app: AppLike) -> bool:
     """Return whether the broker has joined a transaction of the calling thread. A lookup's thread cannot tell."""
     try:
-        return app.producer.is_in_transaction()
+        return app._celeriac.producer.is_in_transaction()
     except CeleriacError:  # the lookup reports a misconfigured broker
         return False
 
@@ -257,7 +258,7 @@ def _is_unseen(reason: Reason) -> bool:
 def _explain(
     app: AppLike, ids: Collection[str], before: Collection[str], destination: tuple[str | None, float | None]
 ) -> Reason:
-    with closing(app.make_broker()) as broker:
+    with closing(app._celeriac.make_broker()) as broker:
         if broker.admin is None:
             return Reason("not_found", "")
         broker.open()
@@ -331,7 +332,7 @@ class Explainer:
     def _paused_tasks(self) -> frozenset[str]:
         from celeriac.control.limit_table import known_pauses  # few programs need it
 
-        return known_pauses(self._app.state_store.open)
+        return known_pauses(self._app._celeriac.state_store.open)
 
     def _explain_by_queues(self, queue: str | None) -> Reason:
         """Return what the queues that could not be searched suggest about a task whose message was not found."""
@@ -467,7 +468,7 @@ class Explainer:
     def _superseded_by(self, message: Message) -> str | None:
         """Return the id of the call that has replaced a debounced one. A task that is not imported may be debounced."""
         task = self._app.tasks.get(message.task)
-        if task is not None and task.policy.debounce is None:
+        if task is not None and task._celeriac.policy.debounce is None:
             return None
         return successor_of(self._app, message.id, has_run=bool(_retry_note(message)))
 
@@ -483,6 +484,9 @@ class Explainer:
         message = found.message
         if found.crashes:
             return Reason("not_due", f"is not due until {due}, because the process of its last run died")
+        has_limit = bool(self._limit_of(message)) and WAITING_BYTES not in message.properties
+        if found.attempt and STAMP_PROPERTY.encode() in message.properties and not has_limit:
+            return Reason("not_due", f"waits to share the run of an equal call; a worker looks at it again at {due}")
         if found.attempt:  # a worker has received it, and delayed it without a run
             limit = self._limit_of(message) or "a rate limit or concurrency limit"
             return Reason("limited", f"is held back by {limit}; a worker looks at it again at {due}")
@@ -491,9 +495,9 @@ class Explainer:
 
     def _debounce_note(self, message: Message) -> str:
         task = self._app.tasks.get(message.task)
-        if task is None or task.policy.debounce is None:
+        if task is None or task._celeriac.policy.debounce is None:
             return ""
-        return f": it waits for its debounce time ({task.policy.debounce.wait_s:g} s), and a later call supersedes it"
+        return f": it waits for its debounce time ({task._celeriac.policy.debounce.wait_s:g} s), and a later call supersedes it"
 
     def _describe_ready(self, depth: Depth, message: Message, lane: Lane | None) -> Reason:
         if self._broker.backlog is not None:  # `_seek` has counted nothing
@@ -548,7 +552,7 @@ class Explainer:
     def _limit_of(self, message: Message) -> str:
         """Name the limits that hold up a message, of those that this app declares for its task, or return ""."""
         task = self._app.tasks.get(message.task)
-        limits = None if task is None else task.policy.limits
+        limits = None if task is None else task._celeriac.policy.limits
         if limits is None:
             return ""
         from celeriac.result.limit_reasons import describe_holding_limits  # few programs need it

@@ -76,7 +76,7 @@ def in_transaction(task, revision, before_commit=lambda: None):
 
 def from_stranger(task, revision):
     call = Call(id=str(uuid4()), task=task.name, queue="celery", args=[revision])
-    task.app.producer.broker().publish([encode_call(call, JSON, 2)])
+    task.app._celeriac.producer.broker().publish([encode_call(call, JSON, 2)])
     return task.app.AsyncResult(call.id)
 
 
@@ -250,12 +250,12 @@ def test_debounced_calls_take_one_turn_of_a_rate_limit_for_each_run(app, sandbox
     assert [result.result for result in results] == [4] * 5
 
 
-@pytest.mark.parametrize("ending", ["retry", "kill", "suspension"])
+@pytest.mark.parametrize("ending", ["retry", "kill", "replacement"])
 def test_a_duplicate_does_not_hold_up_its_owner_in_an_ordered_lane(app, sandbox, ending):
     body, more, starts, _ = ENDINGS[ending]
     work, runs = define(app, UNIQUE, body, ordered_by="doc", **more)
     work.kill = sandbox.kill
-    results = [in_chain(work, 1), from_stranger(work, 2)]
+    results = [in_chain(work, 1), in_chain(work, 2)]
     assert [result.get(200) for result in results] == [1, 1]
     assert runs == [1] * starts
 
@@ -328,7 +328,7 @@ def test_a_call_runs_if_the_last_of_its_burst_never_starts(app, sandbox, end, wi
     if end == "revoked":
         last.revoke()
     else:
-        app.producer.broker().admin.purge("other")
+        app._celeriac.producer.broker().admin.purge("other")
     assert waiting.get(within_s) == 1
 
 
@@ -348,6 +348,22 @@ def test_a_call_that_its_owner_waits_for_fails(app, sandbox):
     work, _ = define(app, UNIQUE, lambda task, n: durable.call("again", task.s(n)), durable=True)
     with pytest.raises(TaskError, match="may be waiting for it"):
         work.delay(1).get(30)
+
+
+def test_a_call_fails_that_blocks_the_replacement_of_its_owner_in_an_ordered_lane(app, sandbox):
+    work, _ = define(app, UNIQUE, replace_by_itself, ordered_by="doc")
+    owner = in_chain(work, 1)
+    blocking = in_chain(work, 2)
+    sandbox.advance(400)
+    assert (owner.result, type(blocking.result)) == (1, TaskError)
+
+
+def test_why_names_the_wait_for_an_equal_call(app, sandbox):
+    work, _ = define(app, UNIQUE, retry_once)
+    work.delay(1)
+    waiting = WAYS["own id"](work, 2)
+    sandbox.drain()
+    assert "an equal call" in app.operations.tasks.why(waiting.id).text
 
 
 def test_no_call_waits_for_more_than_a_week(app, sandbox):

@@ -150,7 +150,11 @@ def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
     try:
         record = encode_success(head, tuple_if_handle(outcome.value), env.clock.wall())
         require_fit(len(record.payload), results.body_bytes_max, "the result")
-        return record if results.blob_bytes_min is None else builder.run.task.large_bodies().offload_record(record)
+        return (
+            record
+            if results.blob_bytes_min is None
+            else builder.run.task._celeriac.large_bodies().offload_record(record)
+        )
     except Exception:  # noqa: BLE001 - serializers call user code, and an ignored result may be of any type
         return None
 
