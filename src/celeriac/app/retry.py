@@ -132,7 +132,7 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
         check_chord(app, options)
     if message.ordered or task._celeriac.policy.compares_calls or app._celeriac.producer.is_in_transaction():
         raise BrokerRejected(
-            f"connection: {task.name} is unique, debounced, ordered or in a transaction, so its retry cannot go "
+            f"connection: {task.name} is ordered, unique, debounced or in a transaction, so its retry cannot go "
             "to another broker; leave the option out"
         )
     producer.send_now(message, task._celeriac.resolved().retries)

@@ -50,7 +50,7 @@ def publish_call(
     # Tested by name, because every member of a group comes here with options.
     if options and ("connection" in options or "producer" in options or "publisher" in options):
         producer = producer_for(app, options)
-    if options and task is not None and (policy.is_durable or policy.debounce is not None):
+    if resolved.is_stamped and task is not None:
         _refuse_if_futile(task, options)
 
     first_id = None

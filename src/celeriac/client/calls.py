@@ -90,9 +90,7 @@ def make_call(
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
-        if resolved.policy.is_durable:
-            call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
-        if resolved.policy.unique is not None or resolved.policy.debounce is not None:
+        if resolved.is_stamped:
             call = _stamped(app, resolved, call, stamp)
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
             call = with_lane(app, resolved.policy, call, options, is_sent)
@@ -106,8 +104,12 @@ def make_call(
 
 
 def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendStamp | None) -> Call:
-    """Add what workers need to compare a call with equal ones."""
+    """Add what workers need to compare a call with others that have its id or equal arguments."""
     policy = resolved.policy
+    if policy.is_durable:
+        call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
+    if not policy.compares_calls:
+        return call
     stamp = stamp or SendStamp(
         new_id(), app._celeriac.times.wall(), is_transactional=app._celeriac.producer.is_in_transaction()
     )

@@ -381,6 +381,7 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
         version=app._celeriac.version(),
         send=send,
         policy=policy,
+        is_stamped=policy.is_durable or policy.compares_calls,
         retries=_resolve_publish_retries(app),
         serializer=app_serializer(app.conf, send.options["serializer"]),
         models=models,

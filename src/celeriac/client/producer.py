@@ -1,4 +1,4 @@
-"""The message producer of a process, with publish retries and batches. `destination_of` says where a send goes.
+"""The message producer of a process, with publish retries and batches. `send_target_of` says where a send goes.
 
 The broker is opened on the first send. The producer is thread-safe. A forked child shares no broker, lock or origin
 with its parent.
@@ -49,7 +49,7 @@ _MARK_INTERVAL_S = 30.0
 """How long a sender relies on having seen that ``celeriac migrate`` has not moved its broker."""
 
 
-class Destination(Enum):
+class SendTarget(Enum):
     """Where a send goes."""
 
     BROKER = auto()
@@ -62,13 +62,13 @@ class Destination(Enum):
     """Nowhere, because it belongs to a transaction that it can no longer join."""
 
 
-_TRANSACTIONAL = (Destination.TRANSACTION, Destination.REFUSED)
+_TRANSACTIONAL = (SendTarget.TRANSACTION, SendTarget.REFUSED)
 
 
-def destination_of(batch: Batch | None, savepoint: object = None) -> Destination:
+def send_target_of(batch: Batch | None, savepoint: object = None) -> SendTarget:
     """Return where a send goes. `savepoint` is the caller's `ImplicitTransactions.current`. The first row decides.
 
-    | The caller's batch | Destination |
+    | The caller's batch | Target |
     |---|---|
     | There is none. | BROKER |
     | It began outside the caller's savepoint, which may roll back before the batch ends. | BROKER |
@@ -78,23 +78,23 @@ def destination_of(batch: Batch | None, savepoint: object = None) -> Destination
     | It has ended, as a thread may find that was started inside it. | BROKER |
     """
     if batch is None:
-        return Destination.BROKER
+        return SendTarget.BROKER
     if batch.implicit is not None and savepoint not in (None, batch.savepoint):
-        return Destination.BROKER
+        return SendTarget.BROKER
     if batch.is_open:
         is_transactional = batch.transaction is not None or batch.awaits_commit
-        return Destination.TRANSACTION if is_transactional else Destination.BATCH
-    return Destination.REFUSED if batch.awaits_commit else Destination.BROKER
+        return SendTarget.TRANSACTION if is_transactional else SendTarget.BATCH
+    return SendTarget.REFUSED if batch.awaits_commit else SendTarget.BROKER
 
 
-def _joins_batch(destination: Destination) -> bool:
+def _joins_batch(target: SendTarget) -> bool:
     """Return whether a send is added to the caller's batch. Raises BrokerRejected if it is refused."""
-    if destination is Destination.REFUSED:
+    if target is SendTarget.REFUSED:
         raise BrokerRejected(
             "a thread of an atomic task sends a task after the body has ended, and the transaction has not "
             "committed; wait for the thread before the body ends, or send the task from the body"
         )
-    return destination is not Destination.BROKER
+    return target is not SendTarget.BROKER
 
 
 class Batch:
@@ -136,7 +136,7 @@ class Batch:
         savepoint = self.implicit and self.implicit.current()
         with self._lock:
             # The usual case comes first, because every member of a group is added here.
-            is_added = (self.is_open and savepoint is None) or _joins_batch(destination_of(self, savepoint))
+            is_added = (self.is_open and savepoint is None) or _joins_batch(send_target_of(self, savepoint))
             if is_added:
                 self._messages.extend(messages)
                 self.on_published += on_published
@@ -432,7 +432,7 @@ class MessageProducer:
     ) -> None:
         """Publish a message on the broker of `other`, at once or when the caller's batch ends. Raises as `send` does."""
         batch = self._own_batch()
-        if destination_of(batch) in _TRANSACTIONAL:
+        if send_target_of(batch) in _TRANSACTIONAL:
             raise BrokerRejected(
                 f"connection: {message.task} goes to another broker, which a rollback cannot undo; send it after the "
                 "commit"
@@ -455,7 +455,7 @@ class MessageProducer:
 
     def send_now(self, message: Message, retries: PublishRetries) -> None:
         """Publish a message at once, even inside a batch, and always confirmed. Raises as `send` does."""
-        if destination_of(self._own_batch(), self._savepoint()) in _TRANSACTIONAL:
+        if send_target_of(self._own_batch(), self._savepoint()) in _TRANSACTIONAL:
             raise BrokerRejected(
                 f"transaction: {message.task} has to be published at once, which a rollback cannot undo; do this after "
                 "the commit"
@@ -498,11 +498,11 @@ class MessageProducer:
 
     def is_in_transaction(self) -> bool:
         """Return whether a rollback could undo what the caller publishes now."""
-        return destination_of(self._own_batch()) in _TRANSACTIONAL or self._savepoint() is not None
+        return send_target_of(self._own_batch()) in _TRANSACTIONAL or self._savepoint() is not None
 
     def publishes_at_once(self) -> bool:
         """Return whether workers can see the caller's message as soon as `send` has returned."""
-        return destination_of(self._own_batch()) is Destination.BROKER and self._savepoint() is None
+        return send_target_of(self._own_batch()) is SendTarget.BROKER and self._savepoint() is None
 
     def _savepoint(self) -> object:
         implicit = self.transactions()
@@ -549,7 +549,7 @@ class MessageProducer:
         self, transaction: object, implicit: ImplicitTransactions | None, savepoint: object
     ) -> tuple[Batch, Token[Batch | None]] | None:
         batch = self._own_batch()
-        if batch is not None and transaction is None and _joins_batch(destination_of(batch, savepoint)):
+        if batch is not None and transaction is None and _joins_batch(send_target_of(batch, savepoint)):
             return None
         batch = Batch(self, _batch.get(), transaction, implicit, savepoint)
         return batch, _batch.set(batch)

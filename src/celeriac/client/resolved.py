@@ -27,6 +27,8 @@ class ResolvedOptions(Struct, frozen=True):
     """Converts arguments to plain data, if the task's annotations name models."""
     by_name: bool = False
     """Whether the task is sent by name, in which case only the worker checks plain data against the annotations."""
+    is_stamped: bool = False
+    """Whether each call carries its time of sending, as those of durable, unique and debounced tasks do."""
     always_eager: bool = False
     names_shadow: bool = False
     """Whether the task's class overrides `shadow_name`."""

@@ -169,8 +169,7 @@ def _carry_out(
         if builder.gate is not None:
             share_run(builder, outcome, result)
     except run.propagates:
-        if builder.signals is not None and run.ended_by is not None:  # terminated, and its process exits next
-            builder.signals.postrun(None)
+        _signal_if_terminated(builder)
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
         _report_internal_error(builder, error)
@@ -190,6 +189,12 @@ def _carry_out(
     if run.thread_calls and run.interrupted_by:
         return _after_thread_calls(slot.env, run, result)
     return result
+
+
+def _signal_if_terminated(builder: OutcomeBuilder) -> None:
+    """Send the last signal of a terminated run, whose process exits next."""
+    if builder.signals is not None and builder.run.ended_by is not None:
+        builder.signals.postrun(None)
 
 
 def _warn_of_changed_arguments(message: Message, builder: OutcomeBuilder) -> None:
@@ -225,10 +230,7 @@ async def perform_async(
         return _begin(tasks, message, slot, history, final_state=None)
 
     # Use the blob store and the state store on a thread, so that other tasks on the loop are not blocked.
-    task = tasks.get(message.task)
-    may_block = message.content_type == BLOB or (
-        task is not None and (task._celeriac.is_durable or task._celeriac.policy.compares_calls)
-    )
+    may_block = message.content_type == BLOB or _reads_state_first(tasks.get(message.task))
     builder = await run_in_thread(begin, message) if may_block else begin(message)
     if isinstance(builder, JobResult):
         return builder
@@ -283,6 +285,14 @@ async def perform_async(
     if builder.run.thread_calls and builder.run.interrupted_by:
         return await run_in_thread(partial(_after_thread_calls, slot.env, builder.run), result)
     return result
+
+
+def _reads_state_first(task: Runnable | None) -> bool:
+    """Return whether the state store decides if a message of this task runs."""
+    if task is None:
+        return False
+    policy = task._celeriac.policy
+    return policy.is_durable or policy.unique is not None or policy.debounce is not None
 
 
 async def _call_deferred(run: Run) -> None:
