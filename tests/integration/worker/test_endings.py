@@ -347,9 +347,17 @@ def test_a_task_ends_as_the_table_says(ours: EndingSite, cell: Cell) -> None:
             assert found["variable"] != call.result.id
         if cell.runs_in in GREEN:  # the threads of other pools outlive their tasks, as in Celery
             assert found["local"] is None
-        if cell.form == "unique":  # the period holds however the task ends, until its result is forgotten
+        if cell.form == "unique" and cell.ending == "expiry":  # it never started
+            call.release()
+            again = ours.app.tasks[call.task].delay(cell.ending, call.key)
+            assert again.id != call.result.id
+            again.get(WAIT_S)
+        elif cell.form == "unique":  # the period holds however the run ends, until its result is forgotten
             call.release()
             assert call.send()[0].id == call.result.id
+            duplicate = ours.app.tasks[call.task].apply_async([cell.ending, call.key], task_id=f"{call.result.id}-2")
+            eventually(duplicate.ready)
+            assert duplicate.state == ("FAILURE" if cell.ending == "ignore" else call.result.state)
             call.result.forget()
             again = ours.app.tasks[call.task].delay(cell.ending, call.key)
             assert again.id != call.result.id

@@ -197,6 +197,7 @@ def test_the_retry_of_a_durable_call_runs(app, sandbox, options, winner):
 @dataclass
 class Document:
     number: int
+    readers: frozenset[int] = frozenset({7})
 
 
 @pytest.mark.parametrize("options", [{"unique_for": 60}, {"debounce": 5}])

@@ -74,6 +74,7 @@ class PendingConfiguration:
 
 
 class _Internals(AppInternals):
+    converts_only_models = True
     is_eager_like_celery = True
 
     def load_tasks(self) -> Any:

@@ -22,6 +22,7 @@ from celeriac.model.errors import BackendUnavailable, DecodeError, Replaced, Tas
 from celeriac.model.message import Bury, Message, Record, Release
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import JobResult, Outcome, OutcomeSummary, Runnable
+from celeriac.wire.arguments import restore_result
 from celeriac.wire.headers import encode_mapping
 from celeriac.wire.protocol2 import decode_head
 from celeriac.wire.records import RecordHead, encode_success
@@ -93,8 +94,9 @@ def _answer_equal_call(
         return FinalState(
             states.REVOKED, "TaskRevokedError", (f"{text}, which was revoked",), discard_reason="duplicate"
         )
-    outcome = Outcome(states.SUCCESS, shared.value)
-    if shared.error is not None:
+    if shared.error is None:
+        outcome = Outcome(states.SUCCESS, restore_result(builder.run, shared.value))
+    else:
         outcome = replace(raised_outcome(shared.error), state=states.FAILURE)
     token = enter_run(builder.run)
     try:
@@ -148,7 +150,10 @@ def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
         state = states.REVOKED if outcome.state == states.REVOKED else states.FAILURE
         return failure_record(head, outcome.error, None, env.clock.wall(), state, results.body_bytes_max)
     try:
-        record = encode_success(head, tuple_if_handle(outcome.value), env.clock.wall())
+        value = tuple_if_handle(outcome.value)
+        if builder.run.dump_result is not None:
+            value = builder.run.dump_result(value, env.serializer)
+        record = encode_success(head, value, env.clock.wall())
         require_fit(len(record.payload), results.body_bytes_max, "the result")
         return (
             record
@@ -161,7 +166,8 @@ def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
 
 def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, duplicate: Duplicate) -> JobResult:
     """Give the second call of a durable task, and the steps after it, their outcome. Raises BackendUnavailable."""
-    own = Outcome(states.SUCCESS, duplicate.value) if duplicate.error is None else raised_outcome(duplicate.error)
+    value = restore_result(builder.run, duplicate.value)
+    own = Outcome(states.SUCCESS, value) if duplicate.error is None else raised_outcome(duplicate.error)
     if duplicate.workflow == "same" and isinstance(duplicate.error, TaskRevokedError):
         builder.store_error(own, states.REVOKED)
     elif duplicate.workflow == "same":
