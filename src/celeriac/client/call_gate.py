@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from celeriac.client.debounce import SENT_KEY, is_repeat_superseded
 from celeriac.client.key_renewal import Lease, key_renewer
 from celeriac.client.protocols import TaskLike
-from celeriac.client.unique import CALL_KEY, RUN_KEY, call_key, last_purge
+from celeriac.client.unique import RUN_KEY, SKIPPED_KEY, call_key, last_purge
 from celeriac.core import equal_calls as rules
 from celeriac.core.durable import JOURNAL_S
 from celeriac.core.equal_calls import Burst, ComparedCall, KeyHistory
@@ -222,8 +222,8 @@ class StoredGate:
         """Return the outcome of an owner, or wait for it."""
         if self._call.stamp.is_debounced_by_sender:
             return Superseded()
-        if owner.id != self._call.id:  # senders must not count a new period from this call
-            self._store.delete_many([CALL_KEY + self._call.id])
+        if owner.id != self._call.id:
+            self._mark_skipped()
         if run.phase == "ended":
             return self._outcome_in(run.outcome, owner)
         # Neither a replacement nor a node that discards a revoked retry updates the owner's record.
@@ -238,6 +238,11 @@ class StoredGate:
         if waited_s > _WAIT_MAX_S:
             return self._failure(owner, TaskError, "has not ended within a week")
         return self._postponed(rules.poll_delay_s(waited_s))
+
+    def _mark_skipped(self) -> None:
+        """Keep senders from dropping equal calls in favor of this one, which does not run."""
+        if isinstance(self._rule, Uniqueness):
+            self._store.set(SKIPPED_KEY + self._call.id, b"1", self._rule.for_s + LEASE_S)
 
     def _outcome_in(self, record: Record | None, owner: ComparedCall) -> SharedOutcome:
         fields = self._fields
@@ -338,7 +343,7 @@ class StoredGate:
         with self._logging_errors():
             if self._own_run is None:
                 if outcome is not None and outcome.state != SUCCESS:
-                    self._store.delete_many([CALL_KEY + self._call.id])
+                    self._mark_skipped()
                 return
             try:
                 self._update(self._keep_s, phase="ended", outcome=outcome)

@@ -5,8 +5,9 @@ Workers decide about all other calls (`celeriac.client.call_gate`).
 The first sender claims a key in the state store, publishes, and then marks the key as sent. Other senders wait for that
 mark, so none of them gets the id of a message that was never published. The claim of a sender that dies expires.
 
-Two more keys show when the first call no longer counts. ``unique-call:<id>`` has its queue and that queue's last purge,
+Three more keys show when the first call no longer counts. ``unique-call:<id>`` has its queue and that queue's last purge,
 and `forget_calls` deletes it. ``unique-purge:<queue>`` has a random name of the last purge, and the ids that survived it.
+A worker sets ``unique-skipped:<id>`` for a call that does not run, which it may do before the sender has set its marks.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ _POLL_FIRST_S = 0.002
 _POLL_MAX_S = 0.1
 _CLAIMED = b"claimed:"
 _SENT = b"sent:"
-CALL_KEY = "unique-call:"
+_CALL_KEY = "unique-call:"
+SKIPPED_KEY = "unique-skipped:"
 RUN_KEY = "equal-run:"
 _PURGE_KEY = "unique-purge:"
 _PURGE_KEEP_S = 366 * 86400.0
@@ -129,7 +131,7 @@ def _publish_claimed(
         raise
     with suppress(BackendError):
         call = json.dumps([message.queue, purge[0]]).encode()
-        store.set_many([(CALL_KEY + task_id, call), (key, _SENT + task_id.encode())], for_s)
+        store.set_many([(_CALL_KEY + task_id, call), (key, _SENT + task_id.encode())], for_s)
 
 
 def last_purge(store: AtomicKvStore, queue: str) -> list[str]:
@@ -140,9 +142,9 @@ def last_purge(store: AtomicKvStore, queue: str) -> list[str]:
 
 
 def _still_counts(app: AppLike, store: AtomicKvStore, task_id: str) -> bool:
-    """Return False if a call that was sent has since been forgotten, or may have been purged."""
-    (call,) = store.get_many([CALL_KEY + task_id])
-    if call is None:
+    """Return False if a call that was sent has since been forgotten or skipped, or may have been purged."""
+    call, skipped = store.get_many([_CALL_KEY + task_id, SKIPPED_KEY + task_id])
+    if call is None or skipped is not None:
         return False
     queue, purge_before = json.loads(call)
     purge, *survivors = last_purge(store, queue)
@@ -166,7 +168,7 @@ def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:
 
 def forget_calls(app: AppLike, task_ids: Sequence[str]) -> None:
     """Let calls that equal these tasks be sent, and run, again."""
-    keys = [prefix + task_id for task_id in task_ids for prefix in (CALL_KEY, RUN_KEY)]
+    keys = [prefix + task_id for task_id in task_ids for prefix in (_CALL_KEY, RUN_KEY)]
     _update(app, lambda store: store.delete_many(keys))
 
 
@@ -174,7 +176,7 @@ def move_calls(app: AppLike, task_ids: Sequence[str], queue: str) -> None:
     """Record that tasks are now in `queue`, so that only a purge of that queue lets equal calls be sent again."""
 
     def record(store: AtomicKvStore) -> None:
-        keys = [CALL_KEY + task_id for task_id in task_ids]
+        keys = [_CALL_KEY + task_id for task_id in task_ids]
         call = json.dumps([queue, last_purge(store, queue)[0]])
         for key, before in zip(keys, store.get_many(keys), strict=True):
             if before is not None:

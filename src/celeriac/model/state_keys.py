@@ -64,6 +64,7 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "unique:": Owner.BROKER,
     "unique-call:": Owner.ID,
     "unique-purge:": Owner.BROKER,
+    "unique-skipped:": Owner.ID,
     "warnings:": Owner.BROKER,
     "warnings-probe": Owner.STORE,
     "workers:": Owner.BROKER,

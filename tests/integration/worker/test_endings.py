@@ -200,8 +200,8 @@ class EndingSite(Site):
         self.server = server
         self.python = python
         self.package = package
-        for name in ("def", "async", "def, early", "async, early"):  # it is the sender that detects equal calls
-            self.app.task(lambda how, key: None, name=name, unique_for=600)
+        for name in ("def", "async", "def, early", "async, early"):
+            self.app.task(lambda how, key: None, name=f"unique {name}", unique_for=600)
         self.options: list[str] = []
 
     def serve(self, cell: Cell) -> Worker:
@@ -250,6 +250,8 @@ class Call:
     def __init__(self, site: EndingSite, cell: Cell) -> None:
         self.site, self.cell, self.key = site, cell, uuid.uuid4().hex
         self.task = f"{cell.body}, early" if cell.ending == COLD_EARLY else cell.body
+        if cell.form == "unique":
+            self.task = f"unique {self.task}"
         self.worker = site.serve(cell)
         self.process = site.run(self.task)[1]["process"] if cell.ending == "expiry" else ""
         self.result, self.following = self.send()

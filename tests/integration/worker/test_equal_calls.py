@@ -10,7 +10,8 @@ import time
 
 import pytest
 
-from celeriac import group
+from celeriac import Celeriac, group
+from celeriac.testing import start_worker
 from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site
@@ -64,3 +65,13 @@ def test_one_call_takes_over_from_a_lost_owner_but_not_from_a_slow_one(shop, mon
     (shop.folder / "open").touch()
     assert waiting.get(WAIT_S) == [1, 1, 1]
     assert started(shop, "once") == [0, 1]
+
+
+def test_without_the_state_store_a_unique_call_waits_and_a_debounced_one_runs():
+    with Celeriac(broker="memory://equal-outage", state_backend="redis://127.0.0.1:1", set_as_current=False) as app:
+        unique = app.task(name="unique", unique_for=60, shared=False)(lambda: 1)
+        debounced = app.task(name="debounced", debounce=60, shared=False)(lambda: 2)
+        with start_worker(app, perform_ping_check=False):
+            waiting = unique.apply_async(task_id="first")
+            assert debounced.apply_async(task_id="second").get(WAIT_S) == 2
+            assert waiting.state == "PENDING"

@@ -115,8 +115,10 @@ async def coroutine(self, how, key):
 
 # Each task has one permit, so the next call runs only if the previous one has given it back. Celery ignores the option.
 for name, run in {"def": function, "async": coroutine}.items():
-    app.task(run, name=name, base=Noted, bind=True, max_concurrency=1)
-    app.task(run, name=f"{name}, early", base=Noted, bind=True, max_concurrency=1, acks_late=False)
+    for prefix, unique_for in {"": None, "unique ": 600}.items():
+        options = {"base": Noted, "bind": True, "max_concurrency": 1, "unique_for": unique_for}
+        app.task(run, name=f"{prefix}{name}", **options)
+        app.task(run, name=f"{prefix}{name}, early", acks_late=False, **options)
     app.task(run, name=f"{name}, neighbour", bind=True)
 
 
