@@ -17,8 +17,7 @@ from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import raise_original
 from celeriac.canvas.errbacks import takes_errors
 from celeriac.client.blobs import make_blobs
-from celeriac.client.calls import can_roll_back, make_follow_ups
-from celeriac.client.debounce import is_repeat_superseded
+from celeriac.client.calls import make_follow_ups
 from celeriac.client.declaration import explicit_option
 from celeriac.client.options import (
     FROM_SETTINGS,
@@ -52,6 +51,7 @@ from celeriac.model.context import (
     leave_run,
 )
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
+from celeriac.model.equal_calls import CallGate
 from celeriac.model.errors import Retry
 from celeriac.model.ids import new_id
 from celeriac.model.introspection import passes_arguments_on
@@ -60,7 +60,6 @@ from celeriac.model.options import OPTIONS, TASK_OPTIONS
 from celeriac.model.policy import Batching, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.run import JobResult
-from celeriac.model.tolerance import warn_no_effect
 from celeriac.result import AsyncResult as Result
 from celeriac.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
 
@@ -430,13 +429,7 @@ class TaskInternals:
             args, kwargs = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
         options = with_declared_options(resolved, options)
         options.update(result_cls=self.task.AsyncResult, task_type=self.task)
-        result = self.task.app.send_task(self.task.name, args, kwargs, **options)
-        is_stored = type(result) is Result and not result._sent  # noqa: SLF001 - our own class
-        if is_stored and resolved.policy.compares_calls and options["task_id"] is None:
-            warn_no_effect(
-                f"{self.task.name}: unique_for and debounce have no effect, because send_task() stores the call"
-            )
-        return result
+        return self.task.app.send_task(self.task.name, args, kwargs, **options)
 
     def on_commit(self, send: Callable[[], object], *, is_elsewhere: bool = False) -> None:
         """Call `send` when the current transaction commits. `is_elsewhere` means that it sends to another broker."""
@@ -444,7 +437,7 @@ class TaskInternals:
             from celeriac.app.django_commit import send_on_commit  # imported lazily: it imports Django
 
             transactions = None if is_elsewhere else self.task.app._celeriac.producer.transactions()
-            if transactions is not None and transactions.is_default and can_roll_back(self.task, transactions):
+            if transactions is not None and transactions.is_default and not self.resolved().always_eager:
                 send()
             else:
                 send_on_commit(send)
@@ -590,9 +583,11 @@ class TaskInternals:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         return self.task.app._celeriac.state_store.open(needed_by)
 
-    def is_superseded(self, fields: RequestFields) -> bool:
-        """Return whether a debounced call that has run before must give way to a later one. Asks the state store."""
-        return is_repeat_superseded(self.task, fields.id, fields.args, fields.kwargs)
+    def open_gate(self, fields: RequestFields) -> CallGate:
+        """Return what decides whether a delivery of a unique or debounced task runs."""
+        from celeriac.client.call_gate import StoredGate  # imported lazily: only workers need it
+
+        return StoredGate(self.task, fields)
 
     def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
         """Claim the journal of a durable task for the current run, or return how to settle its message instead."""

@@ -21,6 +21,7 @@ from celeriac.client.debounce import successor_of
 from celeriac.client.hidden import hide_in_answer
 from celeriac.client.protocols import AppLike
 from celeriac.model.durable import COPY_BYTES
+from celeriac.model.equal_calls import STAMP_PROPERTY, WAITING_BYTES
 from celeriac.model.errors import CeleriacError
 from celeriac.model.iso import moment_at
 from celeriac.model.message import CountLimits, DeadLetter, Depth, Message, MessageState, PeekedMessage, WaitingState
@@ -483,6 +484,9 @@ class Explainer:
         message = found.message
         if found.crashes:
             return Reason("not_due", f"is not due until {due}, because the process of its last run died")
+        has_limit = bool(self._limit_of(message)) and WAITING_BYTES not in message.properties
+        if found.attempt and STAMP_PROPERTY.encode() in message.properties and not has_limit:
+            return Reason("not_due", f"waits to share the run of an equal call; a worker looks at it again at {due}")
         if found.attempt:  # a worker has received it, and delayed it without a run
             limit = self._limit_of(message) or "a rate limit or concurrency limit"
             return Reason("limited", f"is held back by {limit}; a worker looks at it again at {due}")
