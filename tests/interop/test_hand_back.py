@@ -180,6 +180,18 @@ def test_the_inbox_of_a_dead_worker_is_judged_before_anything_enters_the_list(si
     assert listed_ids(server) == ["plain"]
 
 
+def test_calls_that_wait_to_share_a_run_stay(site, server):
+    ours = site.start_worker("-P", "solo")
+    send(site, "once", "owner")
+    send(site, "once", "duplicate")
+    send(site, "last", "debounced")
+    send(site, "note", "behind them").get(timeout=10 * SCALE)
+    assert ours.stop() == 0
+    kept = hand_back(site, "--yes", code=1)["kept"]
+    assert {call["id"]: call["reason"] for call in kept} == {"duplicate": "shared", "debounced": "shared"}
+    assert "owner" in listed_ids(server)
+
+
 def test_a_killed_run_is_completed_by_the_next(site, server):
     with site.app.batch():
         ids = [task(site, "fair").delay("one").id for _ in range(1200)]

@@ -36,6 +36,7 @@ _EXPLANATIONS: Mapping[Obstacle, str] = {
     "offloaded": "its arguments are in the blob store, which Celery cannot read",
     "ordered": "Celery would not keep the order",
     "paused": "Celery would ignore the pause",
+    "shared": "it waits to share a run with equal calls, and Celery would run each",
     "parked": "a worker could not run it; see `queues dead`",
 }
 

@@ -255,7 +255,7 @@ class StoredGate:
         except (DecodeError, SecurityError) as error:
             return SharedOutcome(owner.id, error=error)
         if meta.status == SUCCESS:
-            return SharedOutcome(owner.id, meta.result)
+            return SharedOutcome(owner.id, meta.marked_result or meta.result)
         return SharedOutcome(owner.id, error=meta.result, is_revoked=meta.status == REVOKED)
 
     def _failure(self, owner: ComparedCall, error_class: type[Exception], problem: str) -> SharedOutcome:

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import date, datetime, timezone
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from types import FunctionType
 from typing import Any
 
@@ -117,9 +118,10 @@ def check_has_text(name: str, value: object) -> None:
 def digest_of(value: object, secret: bytes = b"") -> str:
     """Return a hash of a value that is the same in every process and does not depend on the order of mappings and sets.
 
-    Unlike `key_of`, it tells 7 from "7". Raises as `key_of` does.
+    Unlike `key_of`, it tells 7 from "7", and a default of a pydantic model from the same value if that was set.
+    Raises as `key_of` does.
     """
-    return _digest(_canonical(value), secret)
+    return _digest(_canonical(value, with_unset=True), secret)
 
 
 def _digest(text: str, secret: bytes) -> str:
@@ -154,39 +156,43 @@ def _as_text(value: Any) -> object:
     return value
 
 
-def _canonical(value: Any) -> str:
+def _canonical(value: Any, *, with_unset: bool = False) -> str:
     if value is None or isinstance(value, (str, int, float)):
         return json.dumps(value)
     if isinstance(value, bytes):
         return f"b'{value.hex()}'"
     if isinstance(value, (Mapping, list, tuple, set, frozenset)):
         is_plain = type(value).__module__ in {"builtins", "collections"}
-        return _items_of(value) + ("" if is_plain else _canonical([type(value), getattr(value, "__dict__", None)]))
-    state = value.__qualname__ if isinstance(value, (type, FunctionType)) else _state_of(value)
+        items = _items_of(value, with_unset=with_unset)
+        return items + ("" if is_plain else _canonical([type(value), getattr(value, "__dict__", None)]))
+    state = value.__qualname__ if isinstance(value, (type, FunctionType)) else _state_of(value, with_unset=with_unset)
     if not isinstance(state, str):
-        return f"({_canonical(state)})"
+        return f"({_canonical(state, with_unset=with_unset)})"
     if isinstance(value, FunctionType) and "<" in state:
         raise TypeError(f"the name of {value!r} does not identify it")
     return f"@{getattr(value, '__module__', '')}.{state}"
 
 
-def _items_of(value: Any) -> str:
+def _items_of(value: Any, *, with_unset: bool) -> str:
+    canonical = partial(_canonical, with_unset=with_unset)
     if isinstance(value, (list, tuple)):
-        return "[" + ",".join(map(_canonical, value)) + "]"
+        return "[" + ",".join(map(canonical, value)) + "]"
     if not isinstance(value, Mapping):
-        return "<" + ",".join(sorted(map(_canonical, value))) + ">"
+        return "<" + ",".join(sorted(map(canonical, value))) + ">"
     is_ordered = isinstance(value, OrderedDict)
     # A subclass's `items` may leave out values, as that of Django's QueryDict does.
     pairs = dict.items(value) if isinstance(value, dict) and not is_ordered else value.items()
-    items = [f"{_canonical(key)}:{_canonical(item)}" for key, item in pairs if key != UNSET_KEY]
+    items = [f"{canonical(key)}:{canonical(item)}" for key, item in pairs if with_unset or key != UNSET_KEY]
     return "{" + ",".join(items if is_ordered else sorted(items)) + "}"
 
 
-def _state_of(value: Any) -> object:
+def _state_of(value: Any, *, with_unset: bool) -> object:
     """Return all that makes up an object, or its global name. Its repr may hide fields, or show its address."""
     kind = type(value)
-    if hasattr(kind, "__pydantic_fields_set__"):  # without the record of which fields were passed
+    if hasattr(kind, "__pydantic_fields_set__"):
         fields = {name: getattr(value, name) for name in kind.model_fields}
+        if with_unset and (unset := fields.keys() - value.model_fields_set):
+            fields[UNSET_KEY] = unset
         return [kind, fields, value.__pydantic_extra__, value.__pydantic_private__]
     reduced = value.__reduce_ex__(_PICKLE_PROTOCOL)
     if isinstance(reduced, str):

@@ -16,6 +16,7 @@ from msgspec import Struct, field
 
 from celeriac.client.control import make_control_channel
 from celeriac.client.debounce import is_repeat_superseded
+from celeriac.client.unique import SKIPPED_KEY
 from celeriac.control.client import send_request
 from celeriac.control.limit_table import LimitTable
 from celeriac.control.messages import Request
@@ -23,6 +24,7 @@ from celeriac.control.revocation import REVOKED_MAX
 from celeriac.control.worker_registry import LOST_S, WorkerRegistry
 from celeriac.model.blobs import BLOB
 from celeriac.model.durable import NOTIFY_TASK
+from celeriac.model.equal_calls import read_stamp
 from celeriac.model.errors import CeleriacError, NotFound
 from celeriac.model.message import Message
 from celeriac.model.ports.backlog import Change, ScannedMessage
@@ -35,7 +37,7 @@ from celeriac.operations.tasks import TaskOperations
 from celeriac.operations.waiting import DELETING_QUEUE, DeleteMatching, without_lane
 from celeriac.wire.serialization.encryption import ENCRYPTED
 
-Obstacle = Literal["unknown", "durable", "atomic", "encrypted", "offloaded", "ordered", "paused", "parked"]
+Obstacle = Literal["unknown", "durable", "atomic", "encrypted", "offloaded", "ordered", "paused", "parked", "shared"]
 """Why Celery could not run a task as it was meant."""
 
 _VISIBILITY_TIMEOUT_S = 3600.0
@@ -203,21 +205,22 @@ class _Rules:
         self._revoked = revoked
         self._force = force
         self._tasks = app._celeriac.load_tasks()
-        self._paused_tasks = LimitTable(app._celeriac.state_store.open("paused tasks")).paused_tasks()
+        self._state = app._celeriac.state_store.open("paused tasks")
+        self._paused_tasks = LimitTable(self._state).paused_tasks()
         self._paused_queues = {depth.queue for depth in connections.admin().depth(queues) if depth.paused}
         self._paused_lanes = {queue: lanes.paused_lanes(queue) for queue in queues}
 
     def fate_of(self, view: ScannedMessage) -> _Fate | Obstacle:
         if self.is_obsolete(view):
             return _Fate.DELETE
-        if not self._force and (obstacle := self._obstacle_of(view.message)):
+        if not self._force and (obstacle := self._obstacle_of(view)):
             return obstacle
         return _Fate.ALREADY_THERE if view.is_in_list else _Fate.HAND_BACK
 
     def fate_of_parked(self, view: ScannedMessage) -> _Fate | Obstacle:
         if self._force and not self.is_obsolete(view):
             return _Fate.HAND_BACK
-        return self._obstacle_of(view.message) or "parked"
+        return self._obstacle_of(view) or "parked"
 
     def rewrite(self, view: ScannedMessage) -> Message | Literal["keep"]:
         return without_lane(view.message) if self.fate_of(view) is _Fate.HAND_BACK else "keep"
@@ -241,7 +244,8 @@ class _Rules:
             return False
         return is_repeat_superseded(task, call.id, call.args, call.kwargs)
 
-    def _obstacle_of(self, message: Message) -> Obstacle | None:
+    def _obstacle_of(self, view: ScannedMessage) -> Obstacle | None:
+        message = view.message
         task = self._tasks.get(message.task)
         if task is None:
             return "unknown"
@@ -253,8 +257,20 @@ class _Rules:
             "offloaded": message.content_type == BLOB,
             "ordered": message.ordered or (policy.lane is not None and policy.lane.is_ordered),
             "paused": self._is_paused(message),
+            "shared": policy.compares_calls and self._awaits_equal_call(view),
         }
         return next(filter(applies.get, applies), None)
+
+    def _awaits_equal_call(self, view: ScannedMessage) -> bool:
+        """Return whether a worker has delayed a call that may take the outcome of another."""
+        call = request_of(view.message, self._connections.message_formats())
+        stamp = None if call is None else read_stamp(call.properties)
+        if call is None or stamp is None or call.retries or stamp.is_debounced_by_sender:
+            return False
+        if stamp.arrived_at is not None and self._tasks[call.task]._celeriac.policy.debounce is not None:
+            return True
+        (skipped,) = self._state.get_many([SKIPPED_KEY + call.id])
+        return skipped is not None
 
     def _is_paused(self, message: Message) -> bool:
         return (

@@ -77,3 +77,13 @@ def fair(name):
 @app.task(ordered_by="name")
 def ordered(name):
     note(name)
+
+
+@app.task(bind=True, unique_for=600, unique_by=())
+def once(self, name):
+    raise self.retry(countdown=600)
+
+
+@app.task(debounce=600)
+def last(name):
+    note(name)

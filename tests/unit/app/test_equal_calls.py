@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import threading
 from dataclasses import dataclass
+from functools import wraps
 from uuid import uuid4
 
+import pydantic
 import pytest
 import sqlalchemy
 from sqlalchemy.orm import Session
@@ -382,3 +384,27 @@ def test_successive_ticks_of_one_entry_all_run(app, sandbox):
     sandbox.advance(35)
     assert work.delay(2).get() == 1
     assert runs == [1, 1, 1]
+
+
+class Patch(pydantic.BaseModel):
+    owner: str | None = None
+
+
+@pytest.mark.parametrize("options", [{"unique_for": 60}, {"debounce": 5}])
+def test_a_patch_that_clears_a_field_does_not_equal_an_empty_one(app, sandbox, options):
+    @app.task(shared=False, **options)
+    def update(patch: Patch) -> Patch:
+        return patch
+
+    results = [WAYS["own id"](update, Patch()), update.delay(Patch()), update.delay(Patch(owner=None))]
+    assert [result.get().model_fields_set for result in results] == [set(), set(), {"owner"}]
+    assert len(sandbox.ran) == 2
+
+
+def test_calls_of_a_stranger_all_run_if_a_decorator_may_have_shifted_their_key(app, sandbox):
+    def notify(session, user, channel="mail"):
+        return user
+
+    with_session = wraps(notify)(lambda *args: notify("session", *args))
+    task = app.task(unique_for=60, unique_by="user", shared=False)(with_session)
+    assert [from_stranger(task, user).get() for user in ("ann", "bob")] == ["ann", "bob"]
