@@ -12,6 +12,7 @@ from celeriac.canvas.factories import signature
 from celeriac.canvas.maps import chunks
 from celeriac.canvas.signature import Signature
 from celeriac.execution.chords import retry_backend_call
+from celeriac.model.chords import UNLOCK_TASK
 from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, TaskError
 from celeriac.model.hidden import hides_all
@@ -31,9 +32,8 @@ def add_built_in_tasks(app: Celeriac) -> None:
     """Register the built-in tasks with an app."""
     for name, body in _BODIES.items():
         app.task(name=f"celery.{name}", bind=True, typing=False)(body)
-    options: dict[str, Any] = {"max_retries": None, "ignore_result": True, "store_errors_even_if_ignored": True}
-    app.task(name="celery.chord_unlock", bind=True, typing=False, **options)(_chord_unlock)
-    options = {"max_retries": None, "ignore_result": True, "acks_late": True, "reject_on_worker_lost": True}
+    options: dict[str, Any] = {"max_retries": None, "ignore_result": True, "acks_late": True, "reject_on_worker_lost": True}
+    app.task(name=UNLOCK_TASK, bind=True, typing=False, **options)(_chord_unlock)
     options.update(autoretry_for=(BackendUnavailable, BrokerUnavailable), retry_backoff=True, retry_backoff_max=30)
     app.task(name=NOTIFY_TASK, bind=True, typing=False, keep_failures=True, **options)(_notify)
 
@@ -111,22 +111,22 @@ def _chord(self: Task[Any, Any], header: Any, body: Any, partial_args: Sequence[
 
 
 def _chord_unlock(self: Task[Any, Any], /, group_id: str, callback: Mapping[str, Any], **kwargs: Any) -> Any:
-    """Poll the header of a chord that a Celery client sent, and pass its results to the body.
+    """Poll the header of a chord that is not counted, and pass its results to the body.
 
-    Once the header is ready, the task retries one last time as the step before the body. The body is therefore sent,
-    or failed, in the same commit as the acknowledgement.
+    Once the header is ready, the task makes itself the step before the body. The body is therefore sent, or failed, in
+    the same commit as the acknowledgement.
     """
-    header = self.app.GroupResult(group_id, [result_from_tuple(each, self.app) for each in kwargs["result"]])
-    if kwargs.get("is_last"):
-        return _header_values(header)
+    header = self.app.GroupResult(group_id, [result_from_tuple(member, self.app) for member in kwargs["result"]])
     limit = kwargs.get("max_retries")
+    is_due = False
     with suppress(BackendUnavailable):  # poll again
-        if header.ready() or (limit is not None and self.request.retries >= limit):
-            options = dict(callback.get("options") or {})
-            self.request.chain = [*(options.pop("chain", None) or ()), {**callback, "options": options}]
-            last = {**kwargs, "is_last": True}
-            raise self.retry(kwargs=last, countdown=0, link_error=options.get("link_error"))
-    raise self.retry(countdown=kwargs.get("interval") or self.app.conf["result_chord_retry_interval"] or 1.0)
+        is_due = header.ready() or (limit is not None and self.request.retries >= limit)
+    if not is_due:
+        raise self.retry(countdown=kwargs.get("interval") or self.app.conf["result_chord_retry_interval"] or 1.0)
+    options = dict(callback.get("options") or {})
+    later_steps = options.pop("chain", None) or ()
+    self.request.chain = [*later_steps, {**callback, "options": options}]
+    return _header_values(header)
 
 
 def _header_values(result: ResultBase) -> Any:

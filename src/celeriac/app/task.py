@@ -915,6 +915,12 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """Record one finished header task. Return all header results if it completed the chord, else None."""
         return self.app.result_consumer.chord_store().add_result(part)
 
+    def share_chords(self, actions: Iterable[Any]) -> Iterable[Any]:
+        """Return start actions with their chords in a form that Celery completes too, if the app asks for that."""
+        from celeriac.canvas.shared_chords import share_chords
+
+        return share_chords(self.app, actions)
+
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record finished header tasks of one chord, without completing it."""
         return self.app.result_consumer.chord_store().add_results(parts)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.primitives import collect_parts, group
+from celeriac.canvas.shared_chords import shared_form
 from celeriac.canvas.signature import Signature, find_app
 from celeriac.canvas.streaming import HeaderSource, stream_chord
 from celeriac.client.other_brokers import broker_choice
@@ -151,7 +152,8 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         lazy = self._lazy
         app = self.app
         is_batched = current_batch() is not None or "transaction" in options or bool(broker_choice(options))
-        if lazy is None or is_empty(lazy[0].body) or is_batched or app.conf["task_always_eager"] or is_in_dry_run():
+        needs_whole_header = is_batched or app.conf["task_always_eager"] or is_in_dry_run()
+        if lazy is None or is_empty(lazy[0].body) or needs_whole_header or shared_form(app) is not None:
             return super().apply_async(args, kwargs, route_name, **options)
         return cast("AsyncResult[R]", stream_chord(*lazy, app, tuple(args or ()), kwargs or {}, options))
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import split_start_actions
+from celeriac.canvas.shared_chords import share_chords
 from celeriac.canvas.signature import Signature
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
@@ -42,9 +43,8 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     if has_encrypted_task(task.app, (node,)):
         node = as_encrypted(node)
     ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
-    sends, headers = split_start_actions(
-        task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids)
-    )
+    actions = replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids)
+    sends, headers = split_start_actions(task.app, actions if request.is_eager else share_chords(task.app, actions))
     if headers and not request.is_eager:
         task.app.result_consumer.require_chords()
     messages = [
@@ -104,8 +104,14 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
         for _ in part_ids(node):
             add_to_eager_chord(fields.group)
         return made if lazy else made.apply(throw=False)
+    store = task.app.result_consumer.chord_store()
+    if not store.can_grow(fields.group):
+        raise NotImplementedError(
+            f"{task.name}: add_to_chord() cannot extend a chord in Celery's form on this result store; "
+            "send the chord from Celeriac, with result_chord_interop=False"
+        )
     for task_id in part_ids(node):
-        task.app.result_consumer.chord_store().add_header_task(
+        store.add_header_task(
             fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires"))
         )
     return made if lazy else made.delay()

@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.canvas.results import build_result
+from celeriac.canvas.shared_chords import share_chords
 from celeriac.client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
@@ -37,7 +38,7 @@ from celeriac.model.canvas import (
     merge_node_options,
     parts_of,
 )
-from celeriac.model.chords import ChordHeader
+from celeriac.model.chords import UNLOCK_TASK, ChordHeader
 from celeriac.model.context import get_worker_run, is_in_dry_run
 from celeriac.model.derived_ids import SEED_PROPERTY, DerivedIds
 from celeriac.model.errors import CeleriacWarning, EncodeError
@@ -188,8 +189,8 @@ def _prepare_workflow(
     if "serializer" in options and has_encrypted_task(app, (frozen,)):
         options = without(options, "serializer")
     actions = starts(frozen, tuple(args), kwargs, options=options and without(options, *WORKFLOW_OPTIONS))
-    sends, headers = split_start_actions(app, actions)
-    if headers:
+    sends, headers = split_start_actions(app, share_chords(app, actions) if has_chords else actions)
+    if headers or (has_chords and any(send.leaf.task == UNLOCK_TASK for send in sends)):
         check_chord(app, options)
     return _PreparedWorkflow(result, sends, headers, isinstance(node, Chain))
 

@@ -13,7 +13,7 @@ from celeriac.model.tolerance import warn_no_effect
 from celeriac.wire.signatures import node_of
 
 _ADDRESS = ADDRESS | {"exchange_type"}
-_OF_ROUTES = _ADDRESS | {"priority"}
+ROUTE_OPTIONS = _ADDRESS | {"priority"}
 _ARRAYS = (list, tuple)
 _LIMITS = ("rate_limit", "max_concurrency", "limits", "ordered_by", "time_limit", "soft_time_limit")
 _OF_MESSAGES = (*_LIMITS, "autoretry_for", "unique_for", "debounce")
@@ -72,7 +72,7 @@ def routed_as(
     """Return the options with the destination and priority of the task `name`, unless they have their own."""
     send = resolve_options_by_name(app, name).send
     chosen = override_route(send.options, send.routed(args, kwargs, {}, app.tasks.get(name)))
-    return override_route({key: value for key, value in chosen.items() if key in _OF_ROUTES}, options)
+    return override_route({key: value for key, value in chosen.items() if key in ROUTE_OPTIONS}, options)
 
 
 def _warn_of_unused_options(task: TaskLike) -> None:

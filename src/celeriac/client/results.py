@@ -20,6 +20,7 @@ from celeriac.model.clock import SystemClock
 from celeriac.model.context import get_current_run, peek_run, uncommitted_record
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.facts import BackendFacts
+from celeriac.model.chords import SharedForm
 from celeriac.model.message import Record
 from celeriac.model.ports import (
     Backend,
@@ -219,6 +220,11 @@ class ResultConsumer:
         """Return whether the backend can count the header results of chords. Does not connect."""
         backend = self._unopened()
         return backend is not None and backend.chords is not None
+
+    def shared_chord_form(self) -> SharedForm | None:
+        """Return the `shared_form` of the backend's chord store, if it has one. Does not connect."""
+        backend = self._unopened()
+        return None if backend is None or backend.chords is None else backend.chords.shared_form()
 
     def require_chords(self) -> None:
         """Raise NotImplementedError, naming the setting to change, unless the backend supports chords."""

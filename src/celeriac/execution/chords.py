@@ -387,10 +387,10 @@ def chord_life_s(expires_s: float | None) -> float | None:
 
 def header_of(join: BeginChord, serializer: Serializer, expires_s: float | None) -> ChordHeader:
     """Build the header that registers a new chord in the result store."""
-    saved = b"" if join.header is None else encode_saved_group(_tree_of(join.header), serializer)
-    return ChordHeader(join.group_id, join.size, saved, chord_life_s(expires_s))
+    saved = b"" if join.header is None else encode_saved_group(tree_of(join.header), serializer)
+    return ChordHeader(join.group_id, join.size, saved, chord_life_s(expires_s), join.is_shared)
 
 
-def _tree_of(handle: Handle) -> tuple[Any, Any]:
+def tree_of(handle: Handle) -> tuple[Any, Any]:
     """Return the tree of result ids, without parents."""
-    return (handle.id, None), None if handle.members is None else [_tree_of(member) for member in handle.members]
+    return (handle.id, None), None if handle.members is None else [tree_of(member) for member in handle.members]

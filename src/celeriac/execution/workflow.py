@@ -34,8 +34,8 @@ from celeriac.execution.failures import failure_record
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.call import RequestFields
-from celeriac.model.canvas import Leaf, Node
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.canvas import FollowingSteps, Leaf, Node
+from celeriac.model.chords import UNLOCK_TASK, ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.context import Context, Run, enter_run, leave_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import NOTIFY_TASK, caller_of
@@ -167,7 +167,9 @@ class Workflow(Struct, eq=False):
         token = enter_run(run)
         try:
             self.messages = tuple(self._errors_for_callers(remaining, error))
-            if state == states.FAILURE:
+            if state == states.FAILURE and self.fields.task == UNLOCK_TASK and self.fields.chain:
+                self.messages += tuple(self._body_errbacks(self.fields.chain, error, outcome.traceback))
+            elif state == states.FAILURE:
                 self.messages += tuple(
                     self._failed(self.links.errbacks, self.fields.id, run.context, error, outcome.traceback)
                 )
@@ -285,14 +287,18 @@ class Workflow(Struct, eq=False):
         remaining = [*map(plain, position.following)]
         yield from self._ended(remaining, states.FAILURE, error, reported)
         yield from self._errors_for_callers(remaining, error)
+        yield from self._body_errbacks(position.following, error, reported)
+
+    def _body_errbacks(self, following: FollowingSteps, error: BaseException, traceback: str | None) -> Iterator[Message]:
+        """Call or send the error callbacks of a chord body, as if its first tasks had failed."""
         try:
-            body = resolve_next_step(position.following).node
+            body = resolve_next_step(following).node
         except DecodeError:  # the body is unreadable, so its error callbacks are unknown
             return
         for leaf in first_tasks(body):
             task_id = str(leaf.options.get("task_id"))
             context = Context(id=task_id, task=leaf.task, args=list(leaf.args), kwargs=dict(leaf.kwargs))
-            yield from self._failed(leaf.errlinks, task_id, context, error, reported)
+            yield from self._failed(leaf.errlinks, task_id, context, error, traceback)
 
     def messages_of(self, actions: Iterable[StartAction]) -> list[Message]:
         """Encode the messages of the start actions, and collect new chords for `count_in_chord` to register.
@@ -301,6 +307,8 @@ class Workflow(Struct, eq=False):
         """
         messages: list[Message] = []
         headers: list[ChordHeader] = []
+        if self.env.counter is None:
+            actions = self.run.task.share_chords(actions)
         for start in actions:
             if isinstance(start, BeginChord):
                 if not self._counter().has_chord_store():

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from enum import Enum
+
 from msgspec import Struct
 
 from celeriac.model.failures import FailureLimits
@@ -10,6 +12,16 @@ KEEP_S_DEFAULT = 30 * 24 * 3600.0
 """How long a failure that does not say so is taken to be kept: as long as a dead letter by default."""
 SIZE_UNKNOWN = 2**31 - 1
 """The size of a chord whose header is still being sent. The chord is registered again before its last task is sent."""
+UNLOCK_TASK = "celery.chord_unlock"
+
+
+class SharedForm(Enum):
+    """A form of a chord that the workers of both Celery and Celeriac complete."""
+
+    POLLING = "polling"
+    """The chord is not registered. `UNLOCK_TASK` polls the stored results, and sends the body."""
+    COUNTER = "counter"
+    """The chord is registered with `ChordHeader.is_shared`."""
 
 
 class ChordHeader(Struct, frozen=True):
@@ -22,6 +34,8 @@ class ChordHeader(Struct, frozen=True):
     """The encoded result structure of the header if it contains nested groups, else empty."""
     expires_s: float | None = None
     """The chord's lifetime in seconds from now, or None for no expiry."""
+    is_shared: bool = False
+    """Whether it is to be counted in Celery's counter. `saved` is then never empty."""
 
 
 class HeaderResult(Struct, frozen=True, gc=False, array_like=True):

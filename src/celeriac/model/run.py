@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterable, Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -186,6 +186,10 @@ class WorkflowTask(ChordCounter, Protocol):
 
     Header results are counted by the result backend of the task's app, which is opened on demand.
     """
+
+    def share_chords(self, actions: Iterable[Any]) -> Iterable[Any]:
+        """Return start actions with their chords in a form that Celery completes too, if the app asks for that."""
+        ...
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record finished header tasks of one chord. See `celeriac.model.ports.ChordStore`."""

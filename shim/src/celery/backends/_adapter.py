@@ -53,7 +53,7 @@ class CeleryBackendAdapter(KeyValueBackend):
     """Passes records to a `BaseBackend`.
 
     Chords are counted in the app's state store. Without one they are polled, and their keys are stored as saved groups,
-    because Celery's interface has no other place for them.
+    because Celery's interface has no other place for them. ``django-db`` also has a counter that it shares with Celery.
     """
 
     def __init__(self, cls: Any, url: str, options: Mapping[str, Any]) -> None:
@@ -70,6 +70,10 @@ class CeleryBackendAdapter(KeyValueBackend):
             store_id=f"{cls.__name__}+{url}",
         )
         self.chords = _ChordsInStateStore(self._app, fallback=self.chords)
+        if _is_django_db(cls):
+            from celery.backends._django_chords import DjangoChords  # imported lazily: an optional dependency
+
+            self.chords = DjangoChords(self._app, self, unshared=self.chords, calling=self._calling)
 
     def user_backend(self) -> Any:
         """This thread's instance of the backend, which is `app.backend`."""
@@ -155,6 +159,11 @@ class CeleryBackendAdapter(KeyValueBackend):
         self.forget([SAVED_GROUP + _group_id(key)])
 
 
+def _is_django_db(cls: type) -> bool:
+    module = sys.modules.get("django_celery_results.backends.database")
+    return module is not None and issubclass(cls, module.DatabaseBackend)
+
+
 class _ChordsInStateStore(ChordStore):
     """Counts chords in the app's state store, which is opened on first use, or in `fallback` if it has none."""
 
@@ -171,6 +180,9 @@ class _ChordsInStateStore(ChordStore):
 
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         self._chosen().register_chords(headers)
+
+    def can_grow(self, group_id: str) -> bool:
+        return self._chosen().can_grow(group_id)
 
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         self._chosen().add_header_task(group_id, task_id, expires_s)

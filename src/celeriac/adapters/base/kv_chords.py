@@ -102,13 +102,13 @@ def _store_result(store: Callable[[bytes], object], result: _Result) -> None:
         store(_encode(replace(result, entry=_failure(result.task_id, str(exc)))))
 
 
-def _leaves(tree: Any) -> list[str]:
+def task_ids_of(tree: Any) -> list[str]:
     """Return the task ids in a saved group."""
     node, members = tree
     if members is None:
         task_id, *_ = node
         return [task_id]
-    return [task_id for member in members for task_id in _leaves(member)]
+    return [task_id for member in members for task_id in task_ids_of(member)]
 
 
 class CountedChords(ChordStore):
@@ -135,6 +135,11 @@ class CountedChords(ChordStore):
         self._change(
             header.group_id, lambda old: replace(old, size=header.size, saved=header.saved, until=max(old.until, until))
         )
+
+    def can_grow(self, group_id: str) -> bool:
+        """Return whether the size of the chord is known here."""
+        chord = self._change(group_id, lambda old: old)
+        return chord.size is not None or self._adopt(group_id) is not None
 
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Add one task to the header. Idempotent."""
@@ -177,7 +182,7 @@ class CountedChords(ChordStore):
         """Take the size from the group that a Celery client saves on stores where it counts, if that is JSON."""
         saved = self._saved_group(group_id) or b""
         with suppress(ValueError, LookupError, TypeError):
-            self._register(ChordHeader(group_id, len(_leaves(json.loads(saved)["result"])), saved, _EARLY_PART_S))
+            self._register(ChordHeader(group_id, len(task_ids_of(json.loads(saved)["result"])), saved, _EARLY_PART_S))
             return self._change(group_id, lambda old: old)
         return None
 
@@ -295,7 +300,7 @@ class PolledChords(ChordStore):
         A flat header is known only by its size. In a nested one, positions repeat, but the ids are saved.
         """
         if chord.saved:
-            ids = _leaves(decode_saved_group(chord.saved, self._formats))
+            ids = task_ids_of(decode_saved_group(chord.saved, self._formats))
             return (_key(group_id, "result", task_id) for task_id in reversed(ids))
         return (_key(group_id, "position", index) for index in reversed(range(chord.size or 0)))
 

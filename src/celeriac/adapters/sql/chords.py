@@ -29,7 +29,7 @@ from celeriac.adapters.sql.dialects import NEVER, NOW, POSTGRESQL, SECONDS, expi
 from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import chord, chord_part
 from celeriac.adapters.sql.statements import array_parameter, fetch, fetch_and_commit, submit
-from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
 from celeriac.model.ports import ChordStore
 from celeriac.model.ports.transfer import StoredChord
 from celeriac.runtime.batches import batched
@@ -129,6 +129,14 @@ class SqlChords(ChordStore):
         self._db = db
         self._tables = tables
 
+    def shared_form(self) -> SharedForm:
+        """Return the only form that Celery has for a database."""
+        return SharedForm.POLLING
+
+    def can_grow(self, group_id: str) -> bool:
+        """Return whether the chord is registered."""
+        return self._tables.write(_is_registered, group_id)
+
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the sizes of these chords."""
         self._tables.write(register_chords, headers)
@@ -166,6 +174,10 @@ def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None
     for header in sorted(headers, key=lambda each: each.group_id):
         state = _lock(conn, header.group_id)
         _update(conn, header.group_id, state, header.expires_s, expected=header.size, saved=header.saved)
+
+
+def _is_registered(conn: sa.Connection, group_id: str) -> bool:
+    return conn.scalar(sa.select(chord.c.expected).where(chord.c.id == group_id)) is not None
 
 
 def add_header_task(conn: sa.Connection, group_id: str, task_id: str, expires_s: float | None) -> None:

@@ -39,8 +39,13 @@ class BeginChord(Struct, frozen=True):
 
     group_id: str
     size: int
+    members: Sequence[Node]
+    body: Node
+    """The first step of the body as the header's messages carry it, with the later steps in its option `chain`."""
     header: Handle | None = None
     """The result structure of a header with nested groups, which the body's list of results mirrors."""
+    is_shared: bool = False
+    """See `ChordHeader.is_shared`."""
 
 
 StartAction = Union[SendCall, BeginChord]
@@ -115,13 +120,18 @@ def as_part(member: Node, place: Mapping[str, Any]) -> Node:
 
 def part_ids(node: Node) -> Iterator[str]:
     """Yield the ids of the tasks by which a frozen header member is counted."""
+    return (task.options["task_id"] for task in counted_tasks(node))
+
+
+def counted_tasks(node: Node) -> Iterator[Leaf]:
+    """Yield the tasks by which a header member is counted."""
     if isinstance(node, Leaf):
-        yield node.options["task_id"]
+        yield node
     elif isinstance(node, Group):
         for member in node.members:
-            yield from part_ids(member)
+            yield from counted_tasks(member)
     else:
-        yield from part_ids(node.body if isinstance(node, Chord) else node.steps[-1])
+        yield from counted_tasks(node.body if isinstance(node, Chord) else node.steps[-1])
 
 
 def _is_part(node: Node) -> bool:
@@ -206,9 +216,9 @@ def _begin_chord(chord: Chord, rest: FollowingSteps | None) -> Iterator[StartAct
     if not members:
         yield from _begin_body(header, body, rest)
         return
-    join = _join_of(header.options["task_id"], members)
-    place = _header_place(join.group_id, body, rest)
-    yield join
+    group_id = header.options["task_id"]
+    place = _header_place(group_id, body, rest)
+    yield _join_of(group_id, members, place["chord"])
     for member in members:
         yield from starts(as_part(member, place))
 
@@ -236,20 +246,25 @@ def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[
         yield tuple(_begin_body(header, body, rest=None))
         return
     place = _header_place(group_id, body, rest=None)
-    yield (BeginChord(group_id, SIZE_UNKNOWN),)
+    yield (BeginChord(group_id, SIZE_UNKNOWN, (), place["chord"]),)
     for member in flat:
         yield tuple(starts(as_part(seen[-1], place)))
         seen.append(member)
-    yield (_join_of(group_id, seen), *starts(as_part(seen[-1], place)))
+    yield (_join_of(group_id, seen, place["chord"]), *starts(as_part(seen[-1], place)))
 
 
-def _join_of(group_id: str, members: Sequence[Node]) -> BeginChord:
+def _join_of(group_id: str, members: Sequence[Node], body: Node) -> BeginChord:
     if {*map(type, members)} == {Leaf}:
-        return BeginChord(group_id, len(members))
-    handles = [handle for handle in map(handle_of, members) if handle is not None]
-    is_deep = any(handle.members is not None for handle in handles)
+        return BeginChord(group_id, len(members), members, body)
+    header = header_handle(group_id, members)
+    is_deep = any(handle.members is not None for handle in header.members or ())
     size = sum(1 for member in members for _ in part_ids(member))
-    return BeginChord(group_id, size, Handle(group_id, members=tuple(handles)) if is_deep else None)
+    return BeginChord(group_id, size, members, body, header if is_deep else None)
+
+
+def header_handle(group_id: str, members: Sequence[Node]) -> Handle:
+    """Return the result structure of a chord's frozen header."""
+    return Handle(group_id, members=tuple(handle for handle in map(handle_of, members) if handle is not None))
 
 
 def _header_place(group_id: str, body: Node, rest: FollowingSteps | None) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
-from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
 
 
 class ChordStore(ABC):
@@ -28,6 +28,17 @@ class ChordStore(ABC):
     A failed chord expires after the longest `HeaderResult.keep_s` of its failures, but not within six hours. If that
     is 0, it completes for good instead. The oldest failed chords are deleted to stay within `HeaderResult.limits`.
     """
+
+    def shared_form(self) -> SharedForm | None:
+        """Return the form in which Celery's workers can complete a chord that this thread sends now. Does not connect.
+
+        None means that the store has no special form for that.
+        """
+        return None
+
+    def can_grow(self, group_id: str) -> bool:
+        """Return whether a chord would wait for a task from `add_header_task`. One in a `SharedForm` would not."""
+        return True
 
     @abstractmethod
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:

@@ -1,0 +1,166 @@
+"""Chords in the table `ChordCounter` of django-celery-results, where Celery's workers count too.
+
+A row has the ids of a header and the number of its unfinished tasks. Whoever counts the last one deletes the row and
+reads their stored results. The row does not tell which tasks were counted, so ours note that in a `_Progress`, in the
+same transaction.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+import msgspec
+from django.db import router, transaction
+from django.db.models import F
+from django_celery_results.models import ChordCounter
+
+from celeriac import states
+from celeriac.adapters.base.key_value import KeyValueBackend
+from celeriac.adapters.base.kv_chords import task_ids_of
+from celeriac.client.blobs import make_blobs
+from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
+from celeriac.model.message import Record
+from celeriac.model.ports import ChordStore
+from celeriac.settings.serializers import result_serializer
+from celeriac.wire.chords import OFFLOADED, decode_part, decode_saved_group, encode_part, encode_saved_group
+from celeriac.wire.records import RecordHead, decode_record, encode_failure, encode_success
+from celeriac.wire.result_formats import ResultFormats
+
+
+class _Progress(msgspec.Struct):
+    """What our workers have done in one chord."""
+
+    counted: set[int] = set()
+    """The positions of the tasks that they have counted."""
+    completed_by: str = ""
+    header: Any = None
+    """The tree of ids, once the counter is deleted. The completing task needs it if it runs again."""
+
+
+class DjangoChords(ChordStore):
+    """Counts the chords that have a `ChordCounter`, and leaves the others to `unshared`.
+
+    Args:
+        calling: Encloses queries, and translates their errors.
+    """
+
+    def __init__(
+        self,
+        app: Any,
+        backend: KeyValueBackend,
+        unshared: ChordStore,
+        calling: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        self._app = app
+        self._backend = backend
+        self._unshared = unshared
+        self._calling = calling
+        formats = backend.formats
+        self._formats = ResultFormats(formats.written, formats.accepted | {formats.written})
+
+    def shared_form(self) -> SharedForm:
+        """Poll a chord that is sent in a transaction, because its tasks could end before a counter is committed."""
+        connection = transaction.get_connection(router.db_for_write(ChordCounter))
+        return SharedForm.POLLING if connection.in_atomic_block else SharedForm.COUNTER
+
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        for header in headers:
+            if not header.is_shared:
+                self._unshared.register_chords([header])
+            elif self._read_progress(header.group_id) is None:
+                _, members = decode_saved_group(header.saved, self._formats)
+                columns = {"sub_tasks": json.dumps(members), "count": header.size}
+                with self._calling():
+                    ChordCounter.objects.get_or_create(group_id=header.group_id, defaults=columns)
+
+    def can_grow(self, group_id: str) -> bool:
+        return self._unshared.can_grow(group_id)
+
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        self._unshared.add_header_task(group_id, task_id, expires_s)
+
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        with self._locked_counter(part.group_id) as counter:
+            progress = self._read_progress(part.group_id)
+            if counter is not None:
+                return self._count(part, counter, progress or _Progress())
+        if progress is None:
+            return self._unshared.add_result(part)
+        if progress.completed_by != part.task_id:
+            return None
+        self._ensure_stored(part)
+        return self._completed(progress.header, self._backend.read(task_ids_of(progress.header)))
+
+    @contextmanager
+    def _locked_counter(self, group_id: str) -> Iterator[Any]:
+        database = router.db_for_write(ChordCounter)
+        rows = ChordCounter.objects.using(database).filter(group_id=group_id)
+        with self._calling(), transaction.atomic(using=database):
+            rows.update(count=F("count"))  # unlike `select_for_update`, this also locks on SQLite
+            yield rows.first()
+
+    def _count(self, part: HeaderResult, counter: Any, progress: _Progress) -> CompletedHeader | None:
+        header = ((part.group_id, None), json.loads(counter.sub_tasks))
+        task_ids = task_ids_of(header)
+        self._ensure_stored(part)
+        positions = {position for position, task_id in enumerate(task_ids) if task_id == part.task_id}
+        counter.count -= len(positions - progress.counted)
+        progress.counted |= positions
+        records: Sequence[Record | None] = ()
+        if counter.count <= 0:  # too early, if Celery has counted a task that ran twice
+            records = self._backend.read(task_ids)
+            unfinished = {position for position, record in enumerate(records) if not _is_ready(record)}
+            counter.count = len(unfinished - progress.counted)
+        if counter.count:
+            counter.save(update_fields=["count"])
+            self._write_progress(part.group_id, progress)
+            return None
+        counter.delete()
+        self._write_progress(part.group_id, _Progress(completed_by=part.task_id, header=header))
+        return self._completed(header, records)
+
+    def _ensure_stored(self, part: HeaderResult) -> None:
+        """Store an outcome that was left to the node. Celery drops a chord in which a counted task has no result."""
+        (record,) = self._backend.read([part.task_id])
+        if _is_ready(record):
+            return
+        entry = part.entry
+        if entry.startswith(OFFLOADED):
+            entry = self._app.conf.derived(make_blobs).restore_bytes(entry.removeprefix(OFFLOADED))
+        _, state, value = decode_part(entry, self._formats)
+        head = RecordHead(part.task_id, part.group_id, serializer=result_serializer(self._app.conf))
+        if state == states.SUCCESS:
+            record = encode_success(head, value, time.time())
+        else:
+            record = encode_failure(head, value, None, time.time(), state)
+        self._backend.write([record])
+
+    def _completed(self, header: Any, records: Sequence[Record | None]) -> CompletedHeader:
+        serializer = result_serializer(self._app.conf)
+        entries = []
+        for record in records:
+            if record is None or not _is_ready(record):
+                return CompletedHeader(())
+            meta = decode_record(record, self._formats.accepted)
+            entries.append(encode_part(record.id, meta.status, meta.result, serializer))
+        return CompletedHeader(tuple(entries), encode_saved_group(header, serializer))
+
+    def _read_progress(self, group_id: str) -> _Progress | None:
+        (value,) = self._backend.kv.get_many([_progress_key(group_id)])
+        return None if value is None else msgspec.msgpack.decode(value, type=_Progress)
+
+    def _write_progress(self, group_id: str, progress: _Progress) -> None:
+        """It becomes a saved group, which ``celery.backend_cleanup`` deletes with the results."""
+        self._backend.kv.set(_progress_key(group_id), msgspec.msgpack.encode(progress), None)
+
+
+def _progress_key(group_id: str) -> str:
+    return f"chord:progress:{group_id}"
+
+
+def _is_ready(record: Record | None) -> bool:
+    return record is not None and record.state in states.READY_STATES
