@@ -27,7 +27,7 @@ INTERNALS = {
     "celeriac:Task": """_autoretry_for _body _calls_itself _check_arguments _checks_arguments _first_body _from_settings
         _end_direct_call _policy _read_models _read_options _resolved _retry_automatically perform policy""",
     "celeriac._state:Proxy": "_get_current_object",
-    "celeriac.adapters.base.key_value:KeyValueBackend": "_calling _connect _delete _get _set _translate _write",
+    "celeriac.adapters.base.key_value:KeyValueBackend": "_calling _connect _delete _disconnect _get _set _translate _write",
     "celeriac.app.control:Inspect": "_ask",
     "celeriac.app.log:Logging": "_options",
     "celeriac.events.state:State": "_worker_event",

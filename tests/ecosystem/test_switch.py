@@ -1,6 +1,7 @@
 """The switch from Celery and back, on each broker and result store. `tests/shim/test_switch.py` is the part for CI."""
 
 from contextlib import closing
+from itertools import product
 
 import pytest
 
@@ -13,7 +14,7 @@ DELAY_S = round(15 * SCALE)
 """Longer than a switch takes."""
 
 pytestmark = [
-    pytest.mark.parametrize("results", ["redis", "db+", "django-db"]),
+    pytest.mark.parametrize("results", ["redis", "subclass", "db+", "django-db"]),
     pytest.mark.parametrize("broker", ["redis", "rabbit"]),
 ]
 
@@ -29,9 +30,8 @@ def pythons():
 @pytest.fixture
 def deployment(request, tmp_path, pythons, broker, results):
     broker_url = request.getfixturevalue(f"{broker}_url")
-    backend = request.getfixturevalue("redis_url") if results == "redis" else results
-    database = "" if results == "redis" else request.getfixturevalue("postgres_url")
-    with closing(Deployment(tmp_path, pythons, broker_url, backend, database)) as deployment:
+    store_url = request.getfixturevalue("postgres_url" if "db" in results else "redis_url")
+    with closing(Deployment(tmp_path, pythons, broker_url, results, store_url)) as deployment:
         yield deployment
 
 
@@ -43,4 +43,4 @@ def test_waiting_work_happens_once_and_revoked_work_never(deployment, old, new):
 
 
 def test_chords_complete_whoever_sends_and_runs_them(deployment):
-    check_mixed_chords(deployment)
+    check_mixed_chords(deployment, routes=list(product((CELERY, SHIM), repeat=2)))

@@ -6,7 +6,7 @@ import json
 import os
 import shutil
 import signal
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,6 +21,8 @@ from support.workers import Worker, lines
 
 CELERY = "celery"
 SHIM = "shim"
+_BACKENDS = {"redis": "{url}", "subclass": "own_backend:Backend+{url}", "db+": "db+{url}", "django-db": "django-db"}
+_OWN_BACKEND = "from celery.backends.redis import RedisBackend\nclass Backend(RedisBackend): pass\n"
 
 
 class Effect(NamedTuple):
@@ -36,12 +38,13 @@ class Deployment:
 
     Args:
         pythons: The interpreter of each library.
-        backend: A Redis URL, ``db+`` or ``django-db``.
-        database: The SQLAlchemy URL for the last two.
+        results: A key of `_BACKENDS`.
+        store_url: The URL of their Redis or database.
     """
 
-    def __init__(self, folder: Path, pythons: Mapping[str, Path], broker: str, backend: str, database: str) -> None:
+    def __init__(self, folder: Path, pythons: Mapping[str, Path], broker: str, results: str, store_url: str) -> None:
         shutil.copy(APPS / "switch_jobs.py", folder)
+        (folder / "own_backend.py").write_text(_OWN_BACKEND)
         (folder / "effects").touch()
         self.folder = folder
         self.broker = broker
@@ -49,11 +52,11 @@ class Deployment:
         self._workers: list[Worker] = []
         self._environment = {
             "CELERY_BROKER_URL": broker,
-            "CELERY_RESULT_BACKEND": backend + database if backend == "db+" else backend,
+            "CELERY_RESULT_BACKEND": _BACKENDS[results].format(url=store_url),
             "WAIT_S": str(WAIT_S),
         }
-        if backend == "django-db":
-            (folder / "site_settings.py").write_text(_django_settings(database))
+        if results == "django-db":
+            (folder / "site_settings.py").write_text(_django_settings(store_url))
             self._environment["DJANGO_SETTINGS_MODULE"] = "site_settings"
         self.call(CELERY, "create_tables")
 
@@ -115,7 +118,8 @@ class Deployment:
 
 def _django_settings(database: str) -> str:
     url = sa.make_url(database)
-    connection = {"ENGINE": "django.db.backends.sqlite3", "NAME": url.database, "OPTIONS": {"timeout": WAIT_S}}
+    options = {"timeout": WAIT_S, "transaction_mode": "IMMEDIATE"}  # or Celery's workers fail to count side by side
+    connection = {"ENGINE": "django.db.backends.sqlite3", "NAME": url.database, "OPTIONS": options}
     if url.host:
         connection = {
             "ENGINE": "django.db.backends.postgresql",
@@ -158,12 +162,12 @@ def check_switch(deployment: Deployment, old: str, new: str, delay_s: int) -> No
     deployment.finish(before | after, within_s=30 + delay_s)
 
 
-def check_mixed_chords(deployment: Deployment) -> None:
-    """Run the chords of both clients on both workers, and then kill our tasks between their count and their commit."""
+def check_mixed_chords(deployment: Deployment, routes: Sequence[tuple[str, ...]]) -> None:
+    """Run the chords of both clients on each pair of workers, and then kill our tasks between their count and their commit."""
     for library in (CELERY, SHIM):
         deployment.start_worker(library, "--without-mingle")
-    expected = deployment.call(CELERY, "send_chords")
-    expected |= deployment.call(SHIM, "send_chords")
+    expected = deployment.call(CELERY, "send_chords", routes)
+    expected |= deployment.call(SHIM, "send_chords", routes)
     expected |= deployment.call(SHIM, "send_special_chords")
     deployment.await_effects(expected)
 

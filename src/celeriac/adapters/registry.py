@@ -125,6 +125,13 @@ def open_backend_class(
     return _new_backend(_load(path, url, BackendMisconfigured), url, options, app)
 
 
+def open_built_in_backend(url: str, options: Mapping[str, Any]) -> Backend:
+    """Return a new, unopened backend for a URL with a built-in scheme, ignoring aliases. Raises BackendMisconfigured."""
+    path = _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured)
+    assert path is not None
+    return _new_backend(_load(path, url, BackendMisconfigured), url, options, app=None)
+
+
 def _new_backend(cls: Any, url: str, options: Mapping[str, Any], app: object) -> Backend:
     """Instantiate a backend class. A class that is written for Celery provides an adapter for itself."""
     if hasattr(cls, "as_adapter"):

@@ -105,7 +105,7 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
             add_to_eager_chord(fields.group)
         return made if lazy else made.apply(throw=False)
     store = task.app.result_consumer.chord_store()
-    if not store.can_grow(fields.group):
+    if not store.is_counting(fields.group):
         raise NotImplementedError(
             f"{task.name}: add_to_chord() cannot extend a chord in Celery's form on this result store; "
             "send the chord from Celeriac, with result_chord_interop=False"

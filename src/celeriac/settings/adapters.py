@@ -12,7 +12,7 @@ from celeriac.adapters.registry import (
     can_keep_results,
     load_broker_class,
     make_scope,
-    open_backend_class,
+    open_backend_class, open_built_in_backend,
     open_broker_class,
     validate_broker_url,
 )
@@ -285,6 +285,11 @@ def make_backend(conf: Settings, cls: type | None = None, **overrides: Any) -> B
     if cls is None:
         conf.warn_once(_ineffective_for_backend(conf))
     return backend
+
+
+def make_built_in_backend(conf: Settings, url: str) -> Backend:
+    """Return the unopened built-in result backend for a URL, even if the app has a class of its own for it."""
+    return open_built_in_backend(url, _backend_options(conf, url))
 
 
 def find_ineffective_options(conf: Settings) -> list[tuple[str, str]]:

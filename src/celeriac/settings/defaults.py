@@ -219,7 +219,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("result_backend_transport_options", "map", {}, "CELERY_RESULT_BACKEND_TRANSPORT_OPTIONS", _USED, "options specific to the result backend type"),
     Setting("result_cache_max", "number?", -1, "CELERY_MAX_CACHED_RESULTS", _MOOT, "results are read on demand"),
     Setting("result_chord_expires", "secs?", None, "CELERY_RESULT_CHORD_EXPIRES", _MOOT, "chord state is kept as long as results; use result_expires"),
-    Setting("result_chord_interop", "flag", False, "", _USED, "with results in a SQL database or django-db, send chords so that Celery's workers can complete them too"),
+    Setting("result_chord_interop", "flag", False, "", _USED, "with results in a SQL database, django-db or a subclass of RedisBackend, send chords so that Celery's workers can complete them too"),
     Setting("result_chord_join_timeout", "number?", 3.0, "CELERY_RESULT_CHORD_JOIN_TIMEOUT", _MOOT, "chords are counted in the store, so nothing waits to join them"),
     Setting("result_chord_retry_interval", "number?", 1.0, "CELERY_RESULT_CHORD_RETRY_INTERVAL", _USED, "seconds between two polls of celery.chord_unlock"),
     Setting("result_compression", "text?", None, "CELERY_RESULT_COMPRESSION", _USED, "compression method for results, as for task_compression"),

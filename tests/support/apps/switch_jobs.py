@@ -5,7 +5,6 @@ import os
 import signal
 import sys
 import time
-from itertools import product
 from pathlib import Path
 
 from celery import Celery, chord, group, signals
@@ -23,6 +22,7 @@ if USES_DJANGO:
 
 app = Celery("switch_jobs")
 app.conf.task_default_queue = "both"
+app.conf.result_chord_retry_interval = 0.5
 app.conf.worker_prefetch_multiplier = 100  # on Celery, a limited backlog would hold up the other tasks
 
 
@@ -150,10 +150,10 @@ def shapes(first, last):
     }
 
 
-def send_chords():
-    """Send chords for each choice of workers, and return the expected effects."""
+def send_chords(routes):
+    """Send chords for each pair of a first and a last worker, and return the expected effects."""
     expected = {}
-    for first, last in product(LIBRARIES, repeat=2):
+    for first, last in routes:
         route = f"from {LIBRARY} through {first} and {last}"
         for shape, (start, value) in shapes(first, last).items():
             (start | on(last, echo.s()) | effect.s(f"{shape} {route}")).delay()
@@ -169,20 +169,27 @@ def send_chords():
 
 def send_special_chords():
     """Send the chords that Celery has no safe form for, and return the expected effects."""
-    is_redis = app.conf.result_backend.startswith("redis")
-    expected = {"unstored": [0], "shared": ["added", "added"] if is_redis else ["refused"], "own": ["added", "added"]}
+    is_redis = "redis://" in app.conf.result_backend
+    expected = {"unstored": [0], "shared": ["added", "added"] if is_redis else ["refused"], "own": [0, 1]}
     chord([on("shim", unstored.s(0))], effect.s("unstored")).delay()
     chord([on("shim", grow.s())], effect.s("shared")).delay()
     if USES_DJANGO:
         from django.db import transaction
+        from django_celery_results.models import ChordCounter
 
+        header = [on("shim", echo.s(0)), on("shim", echo.s(1)) | on("shim", echo.s())]
+        with app.batch():
+            result = chord(header, effect.s("counted twice")).delay()
+            ChordCounter.objects.filter(group_id=result.parent.id).update(count=1)  # as after a repeated run on Celery
+        expected["counted twice"] = [0, 1]
         with transaction.atomic():
             chord(members(LIBRARIES), effect.s("in a transaction")).delay()
-            while "in a transaction" not in Path("effects").read_text():
+            can_workers_write = transaction.get_connection().vendor != "sqlite"
+            while can_workers_write and "in a transaction" not in Path("effects").read_text():
                 time.sleep(0.05)
         expected["in a transaction"] = [0, 1]
     app.conf.result_chord_interop = False  # also the form in which 0.1.0rc1 has stored all chords
-    chord([on("shim", grow.s())], effect.s("own")).delay()
+    chord(members(["shim"] * 2), effect.s("own")).delay()
     return expected
 
 

@@ -39,6 +39,7 @@ from celeriac.wire.records import (
 from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import serializer_named
 from celery._overrides.origin import has_foreign
+from celery.backends._redis_chords import RedisChords, counts_on_redis
 
 _MARKING = {
     states.STARTED: "mark_as_started",
@@ -53,7 +54,7 @@ class CeleryBackendAdapter(KeyValueBackend):
     """Passes records to a `BaseBackend`.
 
     Chords are counted in the app's state store. Without one they are polled, and their keys are stored as saved groups,
-    because Celery's interface has no other place for them. ``django-db`` also has a counter that it shares with Celery.
+    because Celery's interface has no other place for them. ``django-db`` and Redis also have Celery's counters.
     """
 
     def __init__(self, cls: Any, url: str, options: Mapping[str, Any]) -> None:
@@ -74,14 +75,24 @@ class CeleryBackendAdapter(KeyValueBackend):
             from celery.backends._django_chords import DjangoChords  # imported lazily: an optional dependency
 
             self.chords = DjangoChords(self._app, self, unshared=self.chords, calling=self._calling)
+        elif counts_on_redis(cls, self._store_url()):
+            self.chords = RedisChords(self._app, self._store_url(), unshared=self.chords)
 
     def user_backend(self) -> Any:
         """This thread's instance of the backend, which is `app.backend`."""
         if not hasattr(self._thread, "backend"):
-            scheme, separator, _ = self.url.partition("://")
-            url = self.url.partition("+")[2] if "+" in scheme else self.url
-            self._thread.backend = self._cls(app=self._app, url=url if separator else None)
+            self._thread.backend = self._cls(app=self._app, url=self._store_url() or None)
         return self._thread.backend
+
+    def _store_url(self) -> str:
+        """Return the URL without the name of the class, or "" if there is only that name."""
+        scheme, separator, _ = self.url.partition("://")
+        url = self.url.partition("+")[2] if "+" in scheme else self.url
+        return url if separator else ""
+
+    def _disconnect(self) -> None:
+        if isinstance(self.chords, RedisChords):
+            self.chords.close()
 
     def _connect(self) -> None:
         self._thread = threading.local()
@@ -181,8 +192,8 @@ class _ChordsInStateStore(ChordStore):
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         self._chosen().register_chords(headers)
 
-    def can_grow(self, group_id: str) -> bool:
-        return self._chosen().can_grow(group_id)
+    def is_counting(self, group_id: str) -> bool:
+        return self._chosen().is_counting(group_id)
 
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         self._chosen().add_header_task(group_id, task_id, expires_s)

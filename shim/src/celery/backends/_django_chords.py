@@ -77,8 +77,8 @@ class DjangoChords(ChordStore):
                 with self._calling():
                     ChordCounter.objects.get_or_create(group_id=header.group_id, defaults=columns)
 
-    def can_grow(self, group_id: str) -> bool:
-        return self._unshared.can_grow(group_id)
+    def is_counting(self, group_id: str) -> bool:
+        return self._unshared.is_counting(group_id)
 
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         self._unshared.add_header_task(group_id, task_id, expires_s)

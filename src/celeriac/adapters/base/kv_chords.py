@@ -136,7 +136,7 @@ class CountedChords(ChordStore):
             header.group_id, lambda old: replace(old, size=header.size, saved=header.saved, until=max(old.until, until))
         )
 
-    def can_grow(self, group_id: str) -> bool:
+    def is_counting(self, group_id: str) -> bool:
         """Return whether the size of the chord is known here."""
         chord = self._change(group_id, lambda old: old)
         return chord.size is not None or self._adopt(group_id) is not None
@@ -243,6 +243,10 @@ class PolledChords(ChordStore):
         for header in headers:
             chord = _Chord(header.size, header.saved, _until(header.expires_s))
             self._kv.set(_key(header.group_id, "chord"), _encode(chord), header.expires_s)
+
+    def is_counting(self, group_id: str) -> bool:
+        """Return whether the chord is registered."""
+        return self._kv.get_many([_key(group_id, "chord")])[0] is not None
 
     def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
         """Raise StoreRejected, because concurrent additions would overwrite each other."""

@@ -133,7 +133,7 @@ class SqlChords(ChordStore):
         """Return the only form that Celery has for a database."""
         return SharedForm.POLLING
 
-    def can_grow(self, group_id: str) -> bool:
+    def is_counting(self, group_id: str) -> bool:
         """Return whether the chord is registered."""
         return self._tables.write(_is_registered, group_id)
 

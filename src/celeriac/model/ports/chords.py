@@ -36,8 +36,8 @@ class ChordStore(ABC):
         """
         return None
 
-    def can_grow(self, group_id: str) -> bool:
-        """Return whether a chord would wait for a task from `add_header_task`. One in a `SharedForm` would not."""
+    def is_counting(self, group_id: str) -> bool:
+        """Return False if the chord is known not to be completed by the ordinary count, like one in a `SharedForm`."""
         return True
 
     @abstractmethod
