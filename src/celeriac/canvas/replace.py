@@ -46,11 +46,11 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     actions = replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids)
     sends, headers = split_start_actions(task.app, actions if request.is_eager else share_chords(task.app, actions))
     if headers and not request.is_eager:
-        task.app.result_consumer.require_chords()
+        task.app._celeriac.result_consumer.require_chords()
     messages = [
         message
         for send in sends
-        for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
+        for message in task._celeriac.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
     ]
     run = get_current_run()
     if run is not None and run.durable is not None and run.durable.is_in_body:
@@ -64,7 +64,7 @@ def _derived_ids(task: TaskLike, task_id: str, purpose: str) -> DerivedIds:
 
 
 def _refuse_if_atomic(task: TaskLike, method: str) -> None:
-    if task.atomic:
+    if task._celeriac.is_atomic:
         raise ImproperlyConfigured(
             f"{task.name}: {method}() cannot be committed with the transaction of an atomic task; call it in another task"
         )
@@ -104,14 +104,12 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
         for _ in part_ids(node):
             add_to_eager_chord(fields.group)
         return made if lazy else made.apply(throw=False)
-    store = task.app.result_consumer.chord_store()
+    store = task.app._celeriac.result_consumer.chord_store()
     if not store.is_counting(fields.group):
         raise NotImplementedError(
             f"{task.name}: add_to_chord() cannot extend a chord in Celery's form on this result store; "
             "send the chord from Celeriac, with result_chord_interop=False"
         )
     for task_id in part_ids(node):
-        store.add_header_task(
-            fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires"))
-        )
+        store.add_header_task(fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires")))
     return made if lazy else made.delay()

@@ -24,7 +24,7 @@ _SHARED_BROKERS = ("redis", "amqp")
 
 def shared_form(app: AppLike) -> SharedForm | None:
     """Return the form for a chord that this thread sends now, or None for the ordinary one. Does not connect."""
-    return app.result_consumer.shared_chord_form() if app.conf.derived(_shares_chords) else None
+    return app._celeriac.result_consumer.shared_chord_form() if app.conf.derived(_shares_chords) else None
 
 
 def _shares_chords(conf: Settings) -> bool:

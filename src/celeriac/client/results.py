@@ -16,11 +16,11 @@ from math import inf
 
 from celeriac.client.listener import ResultListener, StallCallback
 from celeriac.client.opening import OpenAttempts
+from celeriac.model.chords import SharedForm
 from celeriac.model.clock import SystemClock
 from celeriac.model.context import get_current_run, peek_run, uncommitted_record
 from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
 from celeriac.model.facts import BackendFacts
-from celeriac.model.chords import SharedForm
 from celeriac.model.message import Record
 from celeriac.model.ports import (
     Backend,

@@ -12,8 +12,9 @@ from celeriac.adapters.registry import (
     can_keep_results,
     load_broker_class,
     make_scope,
-    open_backend_class, open_built_in_backend,
+    open_backend_class,
     open_broker_class,
+    open_built_in_backend,
     validate_broker_url,
 )
 from celeriac.adapters.table import Adapter, backend_row, broker_row

@@ -59,7 +59,7 @@ def node_main(worker: WorkController, tasks: Mapping[str, Runnable], fd: int, pa
         set_handler(signum, spawner.forward_signal)
     host = NodeHost(
         partial(make_pool, config, spawner, selectors.DefaultSelector()),
-        {name: task.policy for name, task in tasks.items()},
+        {name: task._celeriac.policy for name, task in tasks.items()},
         partial(_end_worker, parent_pid),
         partial(os._exit, EXIT_GIVEN_UP),
         on_pools_ready=spawner.pools_ready,
