@@ -14,9 +14,9 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import msgspec
+from django.apps import apps
 from django.db import router, transaction
 from django.db.models import F
-from django_celery_results.models import ChordCounter
 
 from celeriac import states
 from celeriac.adapters.base.key_value import KeyValueBackend
@@ -56,6 +56,7 @@ class DjangoChords(ChordStore):
         calling: Callable[[], AbstractContextManager[None]],
     ) -> None:
         self._app = app
+        self._model = apps.get_registered_model("django_celery_results", "ChordCounter")
         self._backend = backend
         self._unshared = unshared
         self._calling = calling
@@ -64,7 +65,7 @@ class DjangoChords(ChordStore):
 
     def shared_form(self) -> SharedForm:
         """Poll a chord that is sent in a transaction, because its tasks could end before a counter is committed."""
-        connection = transaction.get_connection(router.db_for_write(ChordCounter))
+        connection = transaction.get_connection(router.db_for_write(self._model))
         return SharedForm.POLLING if connection.in_atomic_block else SharedForm.COUNTER
 
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
@@ -75,7 +76,7 @@ class DjangoChords(ChordStore):
                 _, members = decode_saved_group(header.saved, self._formats)
                 columns = {"sub_tasks": json.dumps(members), "count": header.size}
                 with self._calling():
-                    ChordCounter.objects.get_or_create(group_id=header.group_id, defaults=columns)
+                    self._model.objects.get_or_create(group_id=header.group_id, defaults=columns)
 
     def is_counting(self, group_id: str) -> bool:
         return self._unshared.is_counting(group_id)
@@ -97,8 +98,8 @@ class DjangoChords(ChordStore):
 
     @contextmanager
     def _locked_counter(self, group_id: str) -> Iterator[Any]:
-        database = router.db_for_write(ChordCounter)
-        rows = ChordCounter.objects.using(database).filter(group_id=group_id)
+        database = router.db_for_write(self._model)
+        rows = self._model.objects.using(database).filter(group_id=group_id)
         with self._calling(), transaction.atomic(using=database):
             rows.update(count=F("count"))  # unlike `select_for_update`, this also locks on SQLite
             yield rows.first()
