@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import time
 from contextlib import closing
 
 import pytest
 
 from support.paths import SHIM_PYTHON, celery_python
+from support.processes import run_python
 from support.waiting import SCALE, eventually
 from support.workers import Site
 
@@ -112,3 +114,13 @@ def test_a_worker_does_not_wait_for_its_own_reply(site):
         return ready_at - began_at
 
     assert min(start_s("--mingle") for _ in range(3)) < min(start_s("--without-mingle") for _ in range(3)) + 0.5
+
+
+@pytest.mark.parametrize("site", ["redis"], indirect=True)
+def test_an_app_without_results_hands_back_all_but_the_revoked_task(site):
+    site.send("note", "kept", fair_key="tenant")
+    site.send("note", "revoked", fair_key="tenant").revoke()
+    command = ["-m", "celery", "-A", site.module, "-b", site.url, "queues", "hand-back", "--yes"]
+    done = run_python(command, cwd=site.folder, env=dict(os.environ), python=SHIM_PYTHON)
+    assert (done.returncode, done.stdout) == (0, "Handed back 1 task.\n"), done.stderr
+    assert site.app.operations.queues.get("celery").ready == 1
