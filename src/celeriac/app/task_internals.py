@@ -144,9 +144,14 @@ class TaskInternals:
         self.check_arguments = ArgumentCheck(function, self.task.name, skip_first=function is not body)
         self._models = None
         self._read_models = None
-        if not getattr(self.task, "pydantic", False) and may_name_models(function):
+        if may_name_models(function):
             self._read_models = lambda: TaskModels(
-                function, self.task.name, function is not body, lambda: self.policy.hidden
+                function,
+                self.task.name,
+                function is not body,
+                lambda: self.policy.hidden,
+                only_models=app._celeriac.converts_only_models,
+                has_pydantic_option=bool(getattr(self.task, "pydantic", False)),
             )
             self._body = self._first_body(self._body)
         self.read_options()
@@ -308,7 +313,7 @@ class TaskInternals:
         return is_enclosed and not self.checks_arguments
 
     def models(self) -> TaskModels | None:
-        """Return the converters for the models in the task's annotations, or None if there are none."""
+        """Return the codecs of the task's annotations, or None if there are none."""
         read = self._read_models
         if read is not None:
             found = read()

@@ -24,7 +24,7 @@ class ResolvedOptions(Struct, frozen=True):
     serializer: Serializer
     """The serializer of a call without options."""
     models: TaskModels | None = None
-    """Converts arguments to plain data, if the task's annotations name models."""
+    """Converts arguments to plain data, if the task's annotations have codecs."""
     by_name: bool = False
     """Whether the task is sent by name, in which case only the worker checks plain data against the annotations."""
     always_eager: bool = False
