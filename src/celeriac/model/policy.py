@@ -28,13 +28,29 @@ ISOLATED_CHILDREN_MAX = 80
 """How many children of a pool may run suspect jobs at once: a few, and one more for each whose job waits for results."""
 
 
-class KeyArgument(Struct, frozen=True):
-    """A parameter of a task whose value is part of a key."""
+class KeyField(Struct, frozen=True):
+    """A field of a model, or a key of a mapping."""
 
     name: str
+    alias: str
+    """Its name in plain data."""
+
+
+class KeyArgument(Struct, frozen=True):
+    """A parameter of a task whose value is part of a key, or a field of one."""
+
+    name: str
+    """As it was declared, such as ``tenant`` or ``request.tenant``."""
     position: int | None = None
     """Its index among the positional arguments, or None if it can only be passed by name."""
     default: Any = None
+    path: tuple[KeyField, ...] = ()
+    """The fields that lead from the parameter to the value."""
+
+    @property
+    def parameter(self) -> str:
+        """The name of the parameter."""
+        return self.name.partition(".")[0]
 
 
 class SharedLimit(Struct, frozen=True):
@@ -100,7 +116,7 @@ class Uniqueness(Struct, frozen=True):
     """Which calls of a task are duplicates of an earlier call."""
 
     for_s: float
-    """The time after a call in which equal calls send no message."""
+    """The time after a call in which equal calls share its run."""
     by: tuple[KeyArgument, ...] | None = None
     """The arguments that are compared, or None for all."""
 
@@ -168,11 +184,19 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     @property
     def ends_in_child(self) -> bool:
         """Whether a node must not give the task a final state without running its failure path."""
-        return self.is_durable or self.is_atomic
+        return self.is_durable or self.is_atomic or self.unique is not None
+
+    @property
+    def key_arguments(self) -> tuple[KeyArgument, ...]:
+        """The arguments that decide whether and when a call runs."""
+        groups = [rule.by or () for rule in (self.lane, self.unique, self.debounce) if rule is not None]
+        if self.limits is not None:
+            groups += self.limits.key_groups
+        return tuple(argument for group in groups for argument in group)
 
     @property
     def compares_calls(self) -> bool:
-        """Whether a sender compares each call with earlier ones, for which it waits for the state store."""
+        """Whether equal calls share one run, which takes requests to the state store."""
         return self.unique is not None or self.debounce is not None
 
     def sender_reads_state(self, *, has_id: bool) -> bool:
