@@ -14,6 +14,7 @@ from celeriac.adapters.registry import (
     make_scope,
     open_backend_class,
     open_broker_class,
+    open_built_in_backend,
     validate_broker_url,
 )
 from celeriac.adapters.table import Adapter, backend_row, broker_row
@@ -285,6 +286,11 @@ def make_backend(conf: Settings, cls: type | None = None, **overrides: Any) -> B
     if cls is None:
         conf.warn_once(_ineffective_for_backend(conf))
     return backend
+
+
+def make_built_in_backend(conf: Settings, url: str) -> Backend:
+    """Return the unopened built-in result backend for a URL, even if the app has a class of its own for it."""
+    return open_built_in_backend(url, _backend_options(conf, url))
 
 
 def find_ineffective_options(conf: Settings) -> list[tuple[str, str]]:
