@@ -173,7 +173,8 @@ def groups_of_equal_values():
         *([kind(value), kind(value)] for kind in (Email, Phone, Page) for value in (1, 2)),
         *([MultiValueDict({"a": [first, 0]}), MultiValueDict({"a": [first, 0]})] for first in (1, 2)),
         [Mail({0, 8, "a", "b"}), Mail({"b", "a", 8, 0})],
-        [Login(password="a"), Login(password="a", tries=3)],
+        [Login(password="a"), Login(password="a")],
+        [Login(password="a", tries=3)],  # `exclude_unset` tells it from the one before
         [Login(password="b")],
         [Login(password="a", extra=1)],
         *([deque([day]), deque([day])] for day in (date(2027, 1, 1), date(2027, 1, 2))),
