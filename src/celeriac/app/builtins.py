@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from celeriac.app.task import Task
 from celeriac.canvas.chord_signature import chord
+from celeriac.canvas.expansion import expand_map
 from celeriac.canvas.factories import signature
 from celeriac.canvas.maps import chunks
 from celeriac.canvas.signature import Signature
+from celeriac.client.maps import expands
 from celeriac.execution.chords import retry_backend_call
 from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
 from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, TaskError
@@ -63,9 +65,15 @@ def _retry_if_paused(self: Task[Any, Any], name: str) -> None:
 
 
 def _each(self: Task[Any, Any], mapping: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:
-    """Call a task with each item in turn and return the results. For an async task, return a coroutine that does so."""
+    """Call a task with each item in turn and return the results. For an async task, return a coroutine that does so.
+
+    If the task needs a message for each call, replace the map by those calls instead.
+    """
     sig = signature(mapping, app=self.app)
     task = sig.type
+    fields = self.request.fields
+    if fields is not None and not self.request.called_directly and expands(task):
+        return self.replace(Signature.of(expand_map(self, fields, sig.node, it), self.app))
     _retry_if_paused(self, task.name)
     task.ensure_preloaded()
     if task.runs_on_loop:

@@ -22,12 +22,12 @@ from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import collect_retry, raise_original, retry_in_batch, shown_arguments
 from celeriac.app.sending import as_own_result, call_with_copies, publish_call
-from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs
 from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
 from celeriac.client.calls import can_roll_back, make_follow_ups
 from celeriac.client.debounce import is_repeat_superseded
+from celeriac.client.errbacks import takes_errors
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -901,7 +901,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         A direct call passes the request, the exception and the traceback before the stored arguments. A callback that
         is sent as a task receives the id of the failed task instead.
         """
-        return takes_errors(self.run, errback)
+        return takes_errors(self, errback)
 
     def has_chord_store(self) -> bool:
         """Return True if the app's result backend supports chords."""

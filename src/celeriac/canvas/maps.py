@@ -38,7 +38,8 @@ class _Mapped(Signature[list[R]]):
 class xmap(_Mapped[R], node="celery.map"):  # noqa: N801 - Celery's public name
     """A signature that calls a task with each item in turn, in a single message: ``add.map([1, 2])``.
 
-    Its result is the list of return values. If one call fails, the whole signature fails.
+    Its result is the list of return values. If one call fails, the whole signature fails. If the task has limits, a lane,
+    automatic retries or another option that needs a message for each call, a worker sends the items as a chord.
 
     Args:
         task: The task or signature to call.

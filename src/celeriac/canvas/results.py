@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from celeriac.client.maps import inherited_options
+from celeriac.client.options import MAP_TASKS
 from celeriac.client.protocols import AppLike
 from celeriac.model import states
 from celeriac.model.canvas import Chord, Group, Leaf, Node
@@ -24,6 +26,8 @@ def build_result(
         if known is None:
             task = app.tasks.get(node.task)
             ignored = task is not None and task.policy.ignore_result
+            if node.task in MAP_TASKS:
+                ignored = {**inherited_options(app, node.kwargs), **node.options}.get("ignore_result", ignored)
             return AsyncResult(task_id, task_name=node.task, app=app, parent=parent, ignored=ignored)
         meta = known.get(task_id) or ResultMeta(task_id=task_id, status=states.PENDING)
         eager: EagerResult[Any] = EagerResult.of(meta, node.task, app, known)

@@ -15,7 +15,9 @@ from celeriac.client.blocking import blocking_detector, count_internal_frames, r
 from celeriac.client.calls import make_message
 from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
-from celeriac.client.options import resolve_options_by_name
+from celeriac.client.errbacks import check_errbacks
+from celeriac.client.maps import check_maps
+from celeriac.client.options import MAP_TASKS, resolve_options_by_name
 from celeriac.client.other_brokers import BROKER_CHOICES, broker_choice, check_chord
 from celeriac.client.overrides import with_signatures
 from celeriac.client.producer import BatchBlock
@@ -85,6 +87,9 @@ def send_node(
     if isinstance(node, Leaf):
         leaf = with_links(node, options)
         assert isinstance(leaf, Leaf)
+        check_errbacks(app, leaf.errlinks)
+        if leaf.task in MAP_TASKS:
+            check_maps(app, leaf)
         return send_leaf(app, SendCall(leaf), args, kwargs, without(options, "link", "link_error"))
     if app.conf.derived(_workflow_settings).always_eager:
         return apply_node(node, app, args, kwargs, options)
@@ -116,7 +121,7 @@ def _send_flat_chain(
     frozen: list[Node] = []
     result: AsyncResult[Any] | None = None
     for step in steps:
-        if not isinstance(step, Leaf) or step.links or step.errlinks:
+        if not isinstance(step, Leaf) or step.links or step.errlinks or step.task in MAP_TASKS:
             return None
         task = tasks.get(step.task)
         if task is None or task.models() is not None:
@@ -185,6 +190,7 @@ def _prepare_workflow(
         return None
     if has_chords:
         app.result_consumer.require_chords()
+    check_maps(app, frozen)
     if "serializer" in options and has_encrypted_task(app, (frozen,)):
         options = without(options, "serializer")
     actions = starts(frozen, tuple(args), kwargs, options=options and without(options, *WORKFLOW_OPTIONS))
@@ -341,6 +347,8 @@ def check_node_options(node: Node, app: AppLike) -> bool:
             get_compression(compression)
     if isinstance(node, Chain) and len(node.steps) > _LONG_CHAIN_STEPS:
         long_chain_warner.warn(node)
+    if isinstance(node, Leaf):
+        check_errbacks(app, node.errlinks)
     has_chords = isinstance(node, Chord) and not is_empty(node.body)
     for part in node.links + node.errlinks if isinstance(node, Leaf) else parts_of(node):
         if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:

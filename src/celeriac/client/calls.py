@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from celeriac.client.debounce import send_last
 from celeriac.client.embedded_calls import with_models
 from celeriac.client.encrypted_calls import embeds_encrypted, is_encrypted_run
+from celeriac.client.errbacks import check_errbacks
 from celeriac.client.hidden import with_hidden
 from celeriac.client.lanes import with_lane
 from celeriac.client.maps import map_options, routed_as
@@ -87,6 +88,8 @@ def make_call(
         now = app.times.wall() if chosen or defaults.is_timed else 0.0
         placed = app.times.placed(chosen) if chosen else chosen
         call = prepare(defaults, args, kwargs, placed, parent, now, new_id)
+        if call.errbacks:  # only signatures: nodes belong to a workflow, which its sender has checked
+            check_errbacks(app, (getattr(errback, "node", None) for errback in call.errbacks))
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))

@@ -5,34 +5,96 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from celeriac.client.options import explicit_option, resolve_options_by_name
+from celeriac.client.options import MAP_TASKS, explicit_option, resolve_options_by_name
+from celeriac.client.own_message import celery_options, keeps_celery_rules, native_options, options_needing_message
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import ADDRESS, override_route
-from celeriac.model.canvas import Leaf, apply_partial
+from celeriac.model.canvas import Leaf, Node, apply_partial, parts_of
+from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.wire.signatures import node_of
 
 _ADDRESS = ADDRESS | {"exchange_type"}
 _OF_ROUTES = _ADDRESS | {"priority"}
 _ARRAYS = (list, tuple)
-_LIMITS = ("rate_limit", "max_concurrency", "limits", "ordered_by", "time_limit", "soft_time_limit")
-_OF_MESSAGES = (*_LIMITS, "autoretry_for", "unique_for", "debounce")
-"""The task options that apply only to a call with a message of its own."""
+_TIME_LIMITS = ("time_limit", "soft_time_limit")
+_INHERITED = ("serializer", "compression", "expires", "ignore_result")
+
+
+def expands(task: TaskLike) -> bool:
+    """Return whether a worker replaces a map of this task by a call for each item."""
+    return bool(options_needing_message(task)) and task.app.result_consumer.has_chord_store()
+
+
+def check_maps(app: AppLike, workflow: Node) -> None:
+    """Raise ImproperlyConfigured if a map in a workflow has to be expanded, and no store can collect its results."""
+    if app.result_consumer.has_chord_store() or app.conf["task_always_eager"]:
+        return
+    nodes = [workflow]
+    for node in nodes:
+        if not isinstance(node, Leaf):
+            nodes += parts_of(node)
+            continue
+        nodes += node.links + node.errlinks
+        task = app.tasks.get(_name_in(node.kwargs)) if node.task in MAP_TASKS else None
+        if task is not None and (names := native_options(task)):
+            raise ImproperlyConfigured(
+                f"{task.name} has {', '.join(names)}, so each item of a map, starmap or chunk becomes a call; set "
+                "result_backend to a store that supports chords, which collects their results, or send a group"
+            )
 
 
 def map_options(
     app: AppLike, map_name: str, kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Mapping[str, Any]:
-    """Return the options that send a map to the queue of its task, and warn of what does not hold for the items.
+    """Return the options of a map with those that it takes from its task, and warn of what does not hold for the items."""
+    name = _name_in(kwargs)
+    if not name:
+        return options
+    task = app.tasks.get(name)
+    is_expanded = task is not None and expands(task)
+    if task is not None and not is_expanded:
+        _warn_of_unused_options(task)
+    inherited = inherited_options(app, kwargs)
+    routed = _with_route(app, map_name, kwargs, options, is_expanded=is_expanded)
+    if "order_key" in inherited:  # an ordered call ignores the priority of a route, but refuses its own
+        routed = {**routed, "priority": options.get("priority")}
+    return override_route(inherited, routed)
+
+
+def inherited_options(app: AppLike, kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that the map with these arguments takes from its task, apart from its route."""
+    task = app.tasks.get(_name_in(kwargs))
+    if task is None:
+        return {}
+    is_expanded = expands(task)
+    if keeps_celery_rules() and not is_expanded:
+        return {}
+    options = {name: value for name in _INHERITED if (value := explicit_option(task, name)) is not None}
+    items = kwargs.get("it")
+    if not is_expanded and isinstance(items, _ARRAYS):
+        options |= {name: limit_s * len(items) for name in _TIME_LIMITS if (limit_s := explicit_option(task, name))}
+    lane = task.policy.lane
+    if is_expanded and lane is not None and lane.is_ordered:
+        options["order_key"] = f"maps of {task.name}"  # or the items of a later chunk could be sent first
+    return options
+
+
+def _name_in(kwargs: Mapping[str, Any]) -> str:
+    """Return the name of the task in the arguments of a map, or an empty string if they are malformed."""
+    signature = kwargs.get("task")
+    name = signature.get("task") if isinstance(signature, Mapping) else None
+    return name if isinstance(name, str) else ""
+
+
+def _with_route(
+    app: AppLike, map_name: str, kwargs: Mapping[str, Any], options: Mapping[str, Any], *, is_expanded: bool
+) -> Mapping[str, Any]:
+    """Return the options that send a map to the queue of its task.
 
     A route for the map itself, such as ``celery.starmap`` or ``celery.*``, comes first, as it does for Celery's chunks.
     """
-    signature = kwargs.get("task")
-    name = signature.get("task") if isinstance(signature, Mapping) else None
-    if not isinstance(name, str):
-        return options
-    if (task := app.tasks.get(name)) is not None:
-        _warn_of_unused_options(task)
+    name = _name_in(kwargs)
     router = resolve_options_by_name(app, map_name).send.router
     if router.singles_out(map_name, name):
         return options
@@ -47,7 +109,7 @@ def map_options(
                 "no effect; name the queue with .set(queue=...)"
             )
         return options
-    if any(route != first for route in routes):
+    if not is_expanded and any(route != first for route in routes):
         warn_no_effect(
             f"{name}: task_routes has different routes for the items of a map, starmap or chunk, but they are one "
             "message, which takes the route of the first; send a group"
@@ -76,7 +138,9 @@ def routed_as(
 
 
 def _warn_of_unused_options(task: TaskLike) -> None:
-    unused = [name for name in _OF_MESSAGES if explicit_option(task, name)]
+    unused = celery_options(task)
+    if keeps_celery_rules():
+        unused += [name for name in _TIME_LIMITS if explicit_option(task, name)]
     if explicit_option(task, "acks_late") is False and task.app.conf["task_acks_late"] is not False:
         unused.append("acks_late=False")
     if unused:

@@ -10,16 +10,15 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from celeriac.model.errors import CeleriacError
+from celeriac.model.ids import created_at, is_derived
 from celeriac.model.message import Message, Record
 from celeriac.model.ports import Backend, Broker, BrokerAdmin
-from celeriac.model.ports.backlog import Change, ScannedMessage
+from celeriac.model.ports.backlog import SEEK_RANGE, Change, ScannedMessage
 from celeriac.model.states import READY_STATES
+from celeriac.wire.protocol2 import decode_head
 
 log = logging.getLogger("celeriac.operations")
-
-_STEP_SIZE = 500
-_STEPS_MAX = 10
-"""A revocation looks at this many steps of the delayed messages of a queue that has lanes."""
 
 
 def can_revoke_waiting(broker: Broker) -> bool:
@@ -31,25 +30,36 @@ def can_revoke_waiting(broker: Broker) -> bool:
     return broker.facts.cancels and (broker.facts.admin_sees_all or finds_delayed)
 
 
-def free_lanes(broker: Broker, ids: Sequence[str]) -> None:
-    """Make the delayed, ordered messages of the already cancelled `ids` due, so that a node discards them.
+def make_revoked_due(broker: Broker, ids: Sequence[str]) -> None:
+    """Make those delayed messages of the already cancelled `ids` due for which a workflow or an ordered lane waits.
 
-    Each would otherwise hold up its lane until its countdown ends.
+    A node then ends them like any revoked call, with its signals, its chord and its durable caller.
     """
-    if broker.backlog is None:
+    backlog = broker.backlog
+    if backlog is None or not ids:
         return
-    wanted = set(ids)
+    wanted = set(ids) if backlog.queues_held_up_by(ids) else set(filter(_may_be_step, ids))
+    if not wanted:
+        return
 
     def rewrite(view: ScannedMessage) -> Message | Literal["keep"]:
         message = view.message
-        return replace(message, eta_at=time.time()) if message.ordered and message.id in wanted else "keep"
+        return replace(message, eta_at=time.time()) if message.id in wanted and _holds_up_others(message) else "keep"
 
-    for queue in broker.backlog.queues_held_up_by(ids):
-        cursor = None
-        for _ in range(_STEPS_MAX):
-            step = broker.backlog.change(queue, "delayed", cursor, _STEP_SIZE, Change(rewrite, makes_ready=True))
-            if (cursor := step.cursor) is None:
-                break
+    for queue, cursor in backlog.seek_delayed(sorted(wanted)):
+        backlog.change(queue, "delayed", cursor, SEEK_RANGE, Change(rewrite, makes_ready=True))
+
+
+def _may_be_step(task_id: str) -> bool:
+    """Return False for the id that a single call gets, whose revocation is frequent and needs no search."""
+    return is_derived(task_id) or created_at(task_id) is None
+
+
+def _holds_up_others(message: Message) -> bool:
+    try:
+        return message.ordered or decode_head(message).linked
+    except CeleriacError:  # a node may be able to read it
+        return True
 
 
 def unclaimed_unfinished_ids(admin: BrokerAdmin, backend: Backend, ids: Sequence[str]) -> list[str]:

@@ -416,6 +416,7 @@ class Workflow(Struct, eq=False):
 
 
 def _call_to_end(task: Runnable, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    task.ensure_preloaded()
     value = task(*args, **kwargs)
     if type(value) is not CoroutineType:
         return

@@ -30,6 +30,7 @@ from celeriac.operations.bulk import (
     encode_cursor,
 )
 from celeriac.operations.connections import Connections
+from celeriac.operations.ending import PICKLED, CallEnder
 from celeriac.operations.lanes import UNREADABLE
 from celeriac.operations.letters import DeadLetterFilter, LetterQuery, find_letters, newest_at
 from celeriac.operations.messages import head_of
@@ -163,13 +164,22 @@ class LetterAction(BulkAction):
 
 
 class DeleteLetters(LetterAction):
-    """Deletes letters permanently. Their results stay."""
+    """Deletes letters permanently. Their results stay, and a parked call, which has none yet, ends like a deleted one."""
 
     def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool, chords: _Chords) -> BulkReport:
+        ender = CallEnder(self._connections, self._tasks)
+        unreadable = [letter for letter in letters if letter.parked and not ender.can_read(letter.message)]
+        refused = dict.fromkeys(_ids_of(unreadable), PICKLED)
+        warnings = dict(Counter(refused.values() if self._query is not None else ()))
+        letters = [letter for letter in letters if letter.message.id not in refused]
         if dry_run:
-            return BulkReport(len(letters))
+            return BulkReport(len(letters), None, warnings, refused)
+        # Dropping comes last, so that the next attempt completes an interrupted one.
+        for parked in batched([letter.message for letter in letters if letter.parked], STEP_SIZE):
+            ender.end(parked, "dropped while it was parked")
         admin = self._connections.admin()
-        return BulkReport(sum(admin.drop(ids, until_at=until_at) for ids in batched(_ids_of(letters), STEP_SIZE)))
+        count = sum(admin.drop(ids, until_at=until_at) for ids in batched(_ids_of(letters), STEP_SIZE))
+        return BulkReport(count, None, warnings, refused)
 
 
 class RetryLetters(LetterAction):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import logging
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -17,7 +18,14 @@ from celeriac.client.unique import record_purge
 from celeriac.control.counts import QueueCounts, ReadyAge
 from celeriac.control.limit_table import LimitTable, known_pauses
 from celeriac.control.queue_age import sent_at
-from celeriac.model.errors import BrokerRejected, CeleriacError, InvalidArgument, NotFound
+from celeriac.model.errors import (
+    BackendError,
+    BrokerRejected,
+    CeleriacError,
+    ImproperlyConfigured,
+    InvalidArgument,
+    NotFound,
+)
 from celeriac.model.ids import one_or_many
 from celeriac.model.message import CountLimits, Depth, MessageState, PeekedMessage, WaitingState
 from celeriac.model.ports import Lanes
@@ -34,6 +42,8 @@ from celeriac.operations.waiting import DELETING_QUEUE, Delete, Flatten, Matcher
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers
 from celeriac.runtime.batches import batched
 from celeriac.settings.adapters import make_entities
+
+log = logging.getLogger("celeriac.operations")
 
 READ_WHOLE_MAX = 10_000
 """The longest queue that a search or a count reads to its end without being asked to."""
@@ -612,19 +622,27 @@ class QueueOperations:
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed tasks of a queue, and return their number. Dead letters and claimed tasks stay.
 
-        A deleted unique task can be sent again at once. If the broker `can_search`, durable tasks and their calls end as
-        with `deleting`. For that, each message is read while any durable task is waiting, which takes longer.
+        A deleted unique task can be sent again at once. If the broker `can_search`, workflows, durable tasks and their
+        calls end as with `deleting`. For that, each message is read. Other calls get no state.
         """
         queue = self._connections.queue_name(queue)
-        app = self._connections.app
         admin = self._connections.admin()
-        if self.can_search() and queue != DELETING_QUEUE and may_have_waiting_tasks(app):
-            count = Purge(self._connections, self._tasks, queue).run().count
-        else:
-            count = admin.purge(queue)
-        record_purge(app, admin, queue)
+        count = self._purge_and_end(queue) if self.can_search() and queue != DELETING_QUEUE else admin.purge(queue)
+        record_purge(self._connections.app, admin, queue)
         self._connections.depths.forget()
         return count
+
+    def _purge_and_end(self, queue: str) -> int:
+        action = Purge(self._connections, self._tasks, queue)
+        if may_have_waiting_tasks(self._connections.app):
+            return action.run().count
+        try:
+            if self._connections.results().keeps_results() and action.finds_dependents():
+                return action.run().count
+        except (BackendError, ImproperlyConfigured) as error:  # a purge may be the way to free a full store
+            text = "Queue %s is purged, but its workflows stay PENDING: %s"
+            log.warning(text, queue, error, extra={"action": "purged_workflows_not_ended"})
+        return self._connections.admin().purge(queue)
 
     def check_name(self, queue: str) -> None:
         """Check that a queue can have this name.

@@ -19,11 +19,12 @@ from celeriac.client.journals.events import Recipient, notify
 from celeriac.client.journals.store import revoke_durable_tasks
 from celeriac.client.journals.views import JournalView, find_journal
 from celeriac.client.producer import MessageProducer
+from celeriac.client.unique import forget_calls
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
 from celeriac.control.revocation import (
     can_revoke_waiting,
-    free_lanes,
+    make_revoked_due,
     unclaimed_unfinished_ids,
     warn_of_unstored_revocation,
 )
@@ -448,8 +449,9 @@ class TaskOperations:
             raise
         self._broadcast_revocation(broker, ids, options, send)
         if can_revoke_waiting(broker):
-            free_lanes(broker, ids)
-            self._write_revoked(broker.admin, [task_id for task_id in ids if task_id not in begun])
+            waiting = [task_id for task_id in ids if task_id not in begun]
+            self._write_revoked(broker.admin, waiting)
+            make_revoked_due(broker, waiting)  # last, because a call that a node has claimed is left to that node
 
     def _broadcast_revocation(
         self, broker: Broker, ids: Sequence[str], options: dict[str, object], send: Callable[[Request], object] | None
@@ -478,12 +480,16 @@ class TaskOperations:
         backend = results.backend()
         if backend.facts.addressed:
             return  # the worker that discards the task sends the reply
+        unfinished = unclaimed_unfinished_ids(admin, backend, ids)
+        if not unfinished:
+            return
+        forget_calls(self._connections.app, unfinished)
         error = TaskRevokedError("revoked")
         now = time.time()
         backend.write(
             [
                 encode_failure(make_record_head(self._connections.app, task_id, None), error, None, now, REVOKED)
-                for task_id in unclaimed_unfinished_ids(admin, backend, ids)
+                for task_id in unfinished
             ]
         )
 

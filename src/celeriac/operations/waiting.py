@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import time
 from collections import Counter
 from collections.abc import Container, Iterator, Sequence
@@ -13,18 +12,12 @@ from typing import Literal, get_args
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from celeriac.client.blobs import make_blobs
-from celeriac.client.unique import forget_calls, move_calls
-from celeriac.core.durable import called_task_ids
-from celeriac.history.steps import Successors, successors_of
-from celeriac.model.blobs import BLOB
-from celeriac.model.context import Context
+from celeriac.client.unique import move_calls
 from celeriac.model.durable import NOTIFY_TASK
-from celeriac.model.errors import ContentDisallowed, DecodeError, InvalidArgument, SecurityError, TaskRevokedError
+from celeriac.model.errors import InvalidArgument
 from celeriac.model.ids import created_at
 from celeriac.model.message import CountLimits, Message, WaitingState
 from celeriac.model.ports.backlog import Change, ScannedMessage
-from celeriac.model.states import READY_STATES, REVOKED
 from celeriac.operations.bulk import (
     STEP_SIZE,
     BulkAction,
@@ -36,22 +29,13 @@ from celeriac.operations.bulk import (
 )
 from celeriac.operations.connections import Connections
 from celeriac.operations.durable_messages import (
-    DurableMessages,
-    end_task,
-    fail_call,
     is_continuation,
-    is_durable,
-    stop_task,
     without_spent_timers,
 )
+from celeriac.operations.ending import PICKLED, CallEnder, links_key
 from celeriac.operations.lanes import UNREADABLE, CallMatcher
-from celeriac.operations.messages import head_of
 from celeriac.operations.tasks import TaskOperations
-from celeriac.result.backend import make_record_head
-from celeriac.wire.protocol2 import decode_request, without_eta
-from celeriac.wire.records import encode_failure
-
-log = logging.getLogger("celeriac.operations")
+from celeriac.wire.protocol2 import without_eta
 
 DELETING_QUEUE = "celeriac.deleting"
 """Holds deleted tasks until their states are stored."""
@@ -62,11 +46,9 @@ _PASSES_MAX = 4
 _REMEMBERED_MAX = 20_000
 _IN_WORKFLOW = "the rest of the workflow is revoked too, and its error callbacks do not run."
 _BEGUN = "a durable task that has begun ends REVOKED without its clean-up. To let it clean up, revoke it instead."
-_NOT_CLEANED_UP = "Durable task %s[%s] was deleted, so its clean-up does not run; undo its steps by hand"
 _CALLED = "the durable task that has called it gets TaskRevokedError."
 _UNORDERED = "a worker without lanes will not keep its order."
 _LEFT_OVER = "left by a deletion that was interrupted, and completed by this one."
-_PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
 _ORDERED = (
     "not moved, because they are ordered. Pause the queue or their lane, let its running tasks end, then move them."
 )
@@ -175,7 +157,7 @@ class _WaitingAction(BulkAction):
         else:
             go_on = self._scan_on(scan)
         if at.passes > 1:
-            for counted_before in (_PICKLED, _ORDERED, UNREADABLE):
+            for counted_before in (PICKLED, _ORDERED, UNREADABLE):
                 del scan.warnings[counted_before]
         following = self._next_position(scan, go_on)
         if following is not None:
@@ -370,13 +352,13 @@ class Delete(_WaitingAction):
     ) -> None:
         super().__init__(connections, queue, selection)
         self._tasks = tasks
-        self._following: dict[tuple[str, bytes], Successors] = {}
+        self._ender = CallEnder(connections, tasks)
         self._moved: set[str] = set()
 
     def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         """Carry out one step. Nothing is deleted while the result store is known to be unavailable."""
         self._connections.records([self._queue])
-        self._following = {}
+        self._ender = CallEnder(self._connections, self._tasks)
         return super().step(cursor, dry_run=dry_run)
 
     def _goes_last(self, view: ScannedMessage) -> bool:
@@ -386,43 +368,19 @@ class Delete(_WaitingAction):
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
         if self._queue == DELETING_QUEUE:  # `_resume` empties it
             return "keep"
-        if not self._read_links(message):
-            warnings[_PICKLED] += 1
+        if not self._ender.can_read(message):
+            warnings[PICKLED] += 1
             return "keep"
         return replace(message, queue=DELETING_QUEUE, exchange="", routing_key="")
 
     def _warnings_about(self, message: Message) -> Iterator[str]:
-        following = self._following_of(message)
+        following = self._ender.successors(message)
         if any(step.name != NOTIFY_TASK for step in following.steps):
             yield _IN_WORKFLOW
         if following.callers:
             yield _CALLED
         if is_continuation(message):
             yield _BEGUN
-
-    def _following_of(self, message: Message) -> Successors:
-        return self._following[_links_key(message)]
-
-    def _read_links(self, message: Message) -> bool:
-        """Note the steps that follow a task. Return False if they may not be read here."""
-        app = self._connections.app
-        formats = self._connections.message_formats()
-        key = _links_key(message)
-        self._following[key] = Successors([], [])
-        try:
-            if head_of(message).linked or message.task == NOTIFY_TASK:
-                whole = (
-                    app.conf.derived(make_blobs).restore_message(message) if message.content_type == BLOB else message
-                )
-                request = decode_request(whole, formats)
-                self._following[key] = successors_of(request)
-        except ContentDisallowed:
-            if not formats.issuperset(app.conf["accept_content"]):
-                del self._following[key]
-                return False
-        except (DecodeError, SecurityError):
-            pass  # no worker could follow its links either
-        return True
 
     def _finish(self, messages: Sequence[Message]) -> None:
         self._moved = {message.id for message in messages}
@@ -434,8 +392,7 @@ class Delete(_WaitingAction):
         cursor = None
         while True:
             step = self._backlog.scan(DELETING_QUEUE, None, cursor, STEP_SIZE)
-            found = [view.message for view in step.messages]
-            found = [each for each in found if _links_key(each) in self._following or self._read_links(each)]
+            found = [view.message for view in step.messages if self._ender.can_read(view.message)]
             done += (each.id for each in found)
             if found and not dry_run and self._remove(found, cursor):
                 continue  # others have taken their places
@@ -444,70 +401,31 @@ class Delete(_WaitingAction):
 
     def _remove(self, messages: Sequence[Message], cursor: str | None) -> int:
         """Store the states of tasks that follow `cursor` in `DELETING_QUEUE`. Remove them, and return their number."""
-        self._end_tasks(messages)
-        keys = set(map(_links_key, messages))
-        change = Change(lambda view: "delete" if _links_key(view.message) in keys else "keep")
+        own = [message for message in messages if message.id in self._moved]
+        left_over = [message for message in messages if message.id not in self._moved]
+        self._ender.end(own, f"deleted from queue {self._queue!r}")
+        self._ender.end(left_over, "deleted from its queue")
+        keys = set(map(links_key, messages))
+        change = Change(lambda view: "delete" if links_key(view.message) in keys else "keep")
         return len(self._backlog.change(DELETING_QUEUE, None, cursor, STEP_SIZE, change).messages)
-
-    def _end_tasks(self, messages: Sequence[Message]) -> None:
-        """End the tasks of deleted messages. Journals end last: their messages are then spent, and are skipped here."""
-        app = self._connections.app
-        durable = DurableMessages(app, messages)
-        live = [message for message in messages if not durable.is_spent(message)]
-        journals = durable.carried()
-        for stored in journals:
-            log.warning(_NOT_CLEANED_UP, stored.journal.task, stored.task_id, extra={"action": "durable_deleted"})
-            stop_task(stored)
-        self._store_states([message for message in live if not durable.is_duplicate(message)], live)
-        for caller in {caller for message in live for caller in self._following_of(message).callers}:
-            fail_call(app, caller)
-        self._tasks.revoke([task_id for stored in journals for task_id in called_task_ids(stored.journal)])
-        for stored in journals:
-            end_task(stored)
-
-    def _request_of(self, message: Message) -> Context | None:
-        """Return what `result_extended` stores of a call, or None without that setting."""
-        if not self._connections.app.conf["result_extended"]:
-            return None
-        try:
-            call = decode_request(message, self._connections.message_formats())
-        except (DecodeError, SecurityError):  # its arguments are in the blob store, or may not be read here
-            return Context(task=message.task)
-        return Context(
-            task=call.task,
-            args=call.args,
-            kwargs=call.kwargs,
-            retries=call.retries,
-            argsrepr=call.argsrepr,  # these two tell whether the record has to be encrypted
-            kwargsrepr=call.kwargsrepr,
-        )
-
-    def _store_states(self, messages: Sequence[Message], followed: Sequence[Message]) -> None:
-        """Store REVOKED for the tasks of `messages`, and for the steps after those of `followed`."""
-        app = self._connections.app
-        results = self._connections.results()
-        forget_calls(app, [message.id for message in messages])
-        if not results.keeps_results():
-            return
-        causes = {message.id: message for message in messages if not head_of(message).ignore_result}
-        causes |= {step.id: message for message in followed for step in self._following_of(message).steps}
-        records = []
-        now = time.time()
-        for (task_id, message), old in zip(causes.items(), self._connections.records([*causes]), strict=True):
-            if old is None or old.state not in READY_STATES:
-                origin = f"queue {self._queue!r}" if message.id in self._moved else "its queue"
-                error = TaskRevokedError(f"deleted from {origin}")
-                request = self._request_of(message) if task_id == message.id else None
-                record = encode_failure(make_record_head(app, task_id, request), error, None, now, REVOKED)
-                records.append(replace(record, reply_to=message.reply_to))
-        results.backend().write(records)
 
 
 class Purge(Delete):
-    """Deletes all messages of a queue. It stores no state, except that it ends durable tasks and their calls."""
+    """Deletes all messages of a queue. It ends durable tasks and the steps of workflows, and stores no other state."""
 
     def __init__(self, connections: Connections, tasks: TaskOperations, queue: str) -> None:
         super().__init__(connections, tasks, queue, WaitingFilter())
+
+    def finds_dependents(self) -> bool:
+        """Return whether the queue has a call that must be ended, so that the broker's own purge is not enough."""
+        cursor = None
+        while True:
+            step = self._backlog.scan(self._queue, None, cursor, STEP_SIZE)
+            ender = CallEnder(self._connections, self._tasks)
+            if any(ender.has_dependents(view.message) for view in step.messages):
+                return True
+            if (cursor := step.cursor) is None:
+                return False
 
     def _counted(self, views: Sequence[ScannedMessage]) -> Sequence[ScannedMessage]:
         return views
@@ -516,11 +434,6 @@ class Purge(Delete):
         yield from ()
 
     def _rewrite(self, message: Message, warnings: Counter[str]) -> Message | Literal["keep", "delete"]:
-        if is_durable(message) or (self._read_links(message) and self._following_of(message).callers):
+        if self._ender.has_dependents(message):
             return super()._rewrite(message, warnings)
         return "delete"
-
-
-def _links_key(message: Message) -> tuple[str, bytes]:
-    """Tell apart the messages of one id. Each call of a durable task may have another workflow and another caller."""
-    return message.id, message.body if is_durable(message) else b""

@@ -450,12 +450,9 @@ def test_route_name_selects_the_route_of_another_task(app, peek):
 
 
 @pytest.mark.parametrize("make", MAPS.values(), ids=MAPS)
-@pytest.mark.parametrize(
-    "option", [{"max_concurrency": 1}, {"rate_limit": "1/s"}, {"time_limit": 5}, {"acks_late": False}], ids=str
-)
-def test_a_map_warns_of_an_option_that_does_not_hold_for_its_items(app, make, option):
-    render = app.task(lambda _: None, name="render", **option)
-    with pytest.warns(NoEffectWarning, match=f"render: .* without its {next(iter(option))}") as caught:
+def test_a_map_warns_that_its_items_may_run_twice(app, make):
+    render = app.task(lambda _: None, name="render", acks_late=False)
+    with pytest.warns(NoEffectWarning, match="render: .* without its acks_late=False") as caught:
         make(render).delay()
     assert caught[0].filename == __file__
 

@@ -133,11 +133,11 @@ def test_the_result_of_a_workflow_notifies_its_only_durable_task(app, sandbox):
         same.delay(1).notify("go")
 
 
-@pytest.mark.parametrize("way", ["function", "apply", "chunks"])
+@pytest.mark.parametrize("way", ["function", "apply"])
 @pytest.mark.parametrize("is_durable", [False, True])
 def test_a_durable_task_cannot_run_inside_another_task_of_a_worker(app, sandbox, did, pay, way, is_durable):
     outer = app.task(name="outer", durable=is_durable)(lambda: pay() if way == "function" else pay.apply().get())
-    result = pay.chunks([(0,)], 1).delay() if way == "chunks" else outer.delay()
+    result = outer.delay()
     with pytest.raises(RuntimeError, match=r"task pay is durable, .*durable\.call"):
         result.get()
     assert not did

@@ -14,7 +14,7 @@ from celeriac.model.errors import InvalidArgument
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message, Release, WaitingState
 from celeriac.model.ports import Backlog
-from celeriac.model.ports.backlog import Change, ScannedMessage
+from celeriac.model.ports.backlog import SEEK_RANGE, Change, ScannedMessage
 from celeriac_conformance.broker.base import NEVER_S, BrokerTestBase, ids_of
 
 
@@ -137,6 +137,18 @@ class BrokerBacklogTests(BrokerTestBase):
         assert ids[900] in [each.message.id for each in backlog.scan("q", "ready", cursor, 500).messages]
         thirds = [ids.index(each.message.id) // 400 for each in backlog.sample("q", "ready", 90, 1200)]
         assert [thirds.count(third) for third in range(3)] == [30, 30, 30]
+
+    def test_delayed_messages_are_found_by_their_ids(self) -> None:
+        backlog = self.backlog
+        ids = _numbered(1100)
+        self.publish(*ids[:600], eta_at=time.time() + NEVER_S)
+        assert not self.take()  # a broker may keep those elsewhere that a consumer has seen
+        self.publish(*ids[600:], eta_at=time.time() + NEVER_S)
+        for wanted in (["m1099"], ["m0", "m499", "m500", "m1050"]):
+            places = backlog.seek_delayed(wanted)
+            steps = [backlog.scan(queue, "delayed", cursor, SEEK_RANGE) for queue, cursor in places]
+            assert {view.message.id for step in steps for view in step.messages}.issuperset(wanted)
+        assert not backlog.seek_delayed(["unknown"])
 
     def test_fronts_has_the_first_message_of_each_priority(self) -> None:
         self.publish_both_states()

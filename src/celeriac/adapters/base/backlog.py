@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import random
+import re
 from collections import Counter
+from collections.abc import Sequence
 from typing import Annotated, NamedTuple, TypeVar
 
 import msgspec
@@ -70,3 +72,12 @@ def spread(total: int, count: int) -> list[int]:
     count = min(count, total)
     choose = random.Random(0).randrange
     return [choose(part * total // count, (part + 1) * total // count) for part in range(count)]
+
+
+def text_in_all(ids: Sequence[str]) -> bytes:
+    """Return text that the stored message of each of these tasks contains: their common start, as far as JSON keeps it."""
+    text = re.split(r"[^A-Za-z0-9_:.-]", min(ids), maxsplit=1)[0]
+    last = max(ids)
+    while not last.startswith(text):
+        text = text[:-1]
+    return text.encode()

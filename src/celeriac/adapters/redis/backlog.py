@@ -12,14 +12,14 @@ from __future__ import annotations
 import re
 import secrets
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from hashlib import sha1
-from itertools import filterfalse
+from itertools import compress, filterfalse
 from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
-from celeriac.adapters.base.backlog import Index, decode_cursor, encode_cursor, spread
+from celeriac.adapters.base.backlog import Index, decode_cursor, encode_cursor, spread, text_in_all
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -29,7 +29,15 @@ from celeriac.adapters.redis.lanes import RedisLanes, Stored, has_entry, with_en
 from celeriac.adapters.redis.placeholders import is_placeholder
 from celeriac.model.ids import created_at
 from celeriac.model.message import WaitingState
-from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
+from celeriac.model.ports.backlog import (
+    DELAYED_SEARCH_MAX,
+    SEEK_RANGE,
+    Backlog,
+    Change,
+    QueueMeasure,
+    ScannedMessage,
+    ScanStep,
+)
 from celeriac.wire.envelope import decode_envelope, encode_envelope, with_counters
 
 DEEP_FROM = 20_000
@@ -38,6 +46,7 @@ _DEEP_REMOVALS_MAX = 10
 _SLACK = 100
 """How far a message is expected to move between two requests."""
 _SEARCH_CHUNK = 500
+_TEXT_CHUNK = SEEK_RANGE - _SLACK
 _SAMPLE_RUN = 20
 """A sample reads this many neighbours at a time, because each read walks to its position."""
 _ARRIVALS_MAX = 100_000
@@ -138,6 +147,38 @@ class RedisBacklog(Backlog):
 
         index = bisect_left(range(0, lengths[part], _SLACK), (at, task_id), key=order_at) * _SLACK
         return encode_cursor(*_Cursor(part + 1, max(0, index - 2 * _SLACK)))
+
+    def seek_delayed(self, ids: Sequence[str]) -> Sequence[tuple[str, str]]:
+        """Search the newest messages of each list, and those that are due next. A worker moves them in that order."""
+        keys = self._keys
+        text = text_in_all(ids)
+        queues = sorted(name.decode("utf-8", "replace") for name in self._shared.call("SMEMBERS", keys.queues))
+        in_use = self._run([("EXISTS", keys.due(queue), *keys.lists_of(queue)) for queue in queues])
+        return [
+            (queue, encode_cursor(*cursor))
+            for queue in compress(queues, in_use)
+            for cursor in (*self._search_lists(queue, text), *self._search_due_set(queue, text))
+        ]
+
+    def _search_lists(self, queue: str, text: bytes) -> Iterator[_Cursor]:
+        lists = self._keys.lists_of(queue)
+        lengths = self._run([("LLEN", key) for key in lists])
+        for part, (key, length) in enumerate(zip(lists, lengths, strict=True), 1):
+            for place in self._search(key, "list", range(length)[-DELAYED_SEARCH_MAX:], text):
+                yield _Cursor(part, max(0, place - _SLACK))
+
+    def _search_due_set(self, queue: str, text: bytes) -> Iterator[_Cursor]:
+        key = self._keys.due(queue)
+        due_count, size = self._run([("ZCOUNT", key, "-inf", self._shared.server_time()), ("ZCARD", key)])
+        for score, digits in self._search(key, "due", range(due_count, size)[:DELAYED_SEARCH_MAX], text):
+            yield _Cursor(0, float(score), max(0, int(digits, 16) - 1))
+
+    def _search(self, key: str, kind: str, places: range, text: bytes) -> Iterator[Any]:
+        """Yield the matches of ``find_text.lua``. Each chunk is a request, so that the server serves others in between."""
+        for first in places[::_TEXT_CHUNK]:
+            match = self._shared.eval(script("find_text"), [key], [kind, first, first + _TEXT_CHUNK - 1, text])
+            if match is not None:
+                yield match
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
         """Return the queues that have lanes."""

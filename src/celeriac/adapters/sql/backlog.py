@@ -27,7 +27,7 @@ from celeriac.adapters.sql.messages import (
 from celeriac.adapters.sql.schema import DELAYED, IN_LANE, ORDERED_PRECEDENCE, POSITION, READY, decode_stored, message
 from celeriac.adapters.sql.statements import notify
 from celeriac.model.message import WaitingState
-from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
+from celeriac.model.ports.backlog import SEEK_RANGE, Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
 from celeriac.runtime.batches import batched
 
 _PROBES_PER_ROW_MAX = 10
@@ -65,6 +65,10 @@ class SqlBacklog(Backlog):
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor shortly before a task, if one is found."""
         return self._db.read(_seek, queue, state, task_id, timeout=BULK)
+
+    def seek_delayed(self, ids: Sequence[str]) -> Sequence[tuple[str, str]]:
+        """Return the places of the delayed messages of these tasks, from the index of ids."""
+        return self._db.read(_seek_delayed, ids)
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
         """Return the queues in which one of these tasks is a delayed message of an ordered lane."""
@@ -156,7 +160,7 @@ def _replace(conn: sa.Connection, queue: str, rows: Sequence[Row], state: int) -
 
 def locate(conn: sa.Connection, ids: Sequence[str]) -> list[Any]:
     """Return where the messages of these tasks are. No other column is named, so that only the index of ids is read."""
-    query = sa.select(m.task_id, m.queue, m.state, m.precedence)
+    query = sa.select(m.task_id, m.queue, m.state, m.precedence, m.id)
     return [row for some in batched(ids, BATCH_ROWS) for row in conn.execute(query.where(m.task_id.in_(some)))]
 
 
@@ -166,6 +170,14 @@ def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) ->
         if row.queue == queue and row.state in _WAITING and _view(row).state == state:
             return encode_cursor(row.state, row.precedence, row.id - 1)
     return None
+
+
+def _seek_delayed(conn: sa.Connection, ids: Sequence[str]) -> list[tuple[str, str]]:
+    """Return the queues and cursors before the delayed rows of these tasks. Neighbouring rows share a cursor."""
+    starts = {
+        (row.queue, row.precedence, row.id - row.id % SEEK_RANGE) for row in locate(conn, ids) if row.state == DELAYED
+    }
+    return [(queue, encode_cursor(DELAYED, precedence, max(0, key - 1))) for queue, precedence, key in sorted(starts)]
 
 
 def _sample(conn: sa.Connection, queue: str, state: WaitingState, size: int, total: int) -> list[ScannedMessage]:

@@ -10,7 +10,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
+from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread, text_in_all
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
@@ -21,7 +21,15 @@ from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import StoreHandle
 from celeriac.model.ids import created_at
 from celeriac.model.message import WaitingState
-from celeriac.model.ports.backlog import Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
+from celeriac.model.ports.backlog import (
+    DELAYED_SEARCH_MAX,
+    SEEK_RANGE,
+    Backlog,
+    Change,
+    QueueMeasure,
+    ScannedMessage,
+    ScanStep,
+)
 
 _QUEUE = "queue=(select id from queue where name=:queue)"
 _DUE = f"due where {_QUEUE}"
@@ -31,6 +39,11 @@ _HELD_UP = f"""
 select name from queue q where exists(select 1 from ordered where queue=q.id)
   and exists(select 1 from due indexed by due_in_lane where queue=q.id and {HAS_LANE})
 """  # noqa: S608 - our own constant
+_WITH_DELAYED = "select id, name from queue q where exists(select 1 from due where queue=q.id)"
+_DELAYED_WITH_TEXT = """
+select due_at, instr((select data from message where key=due.key), :text), key
+  from due where queue=:queue and due_at>:now order by due_at, key limit :limit
+"""
 _DUE_PART = 0
 _READY_PART = 1
 # The sort column and the tables of each part. A message keeps its position when its lane is freed, so a scan cannot miss it.
@@ -82,6 +95,10 @@ class SqliteBacklog(Backlog):
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor shortly before a task, if one is found."""
         return self._handle.connection().read(_seek, queue, state, task_id)
+
+    def seek_delayed(self, ids: Sequence[str]) -> Sequence[tuple[str, str]]:
+        """Search the messages of each queue that are due next."""
+        return self._handle.connection().read(_seek_delayed, text_in_all(ids))
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
         """Return the queues that have both ordered messages and delayed ones in lanes."""
@@ -234,6 +251,19 @@ def _seek(conn: ClockedConnection, queue: str, state: WaitingState, task_id: str
                 return None if message.eta_at is None else encode_cursor(_DUE_PART, message.eta_at, key - 1)
             return encode_cursor(_READY_PART, messages_sql.pack([message])[0].rank, key - 1)
     return None
+
+
+def _seek_delayed(conn: ClockedConnection, text: bytes) -> list[tuple[str, str]]:
+    """Return the queues and cursors before the delayed messages with `text`. Neighbouring messages share a cursor."""
+    places = []
+    for queue_id, queue in conn.execute(_WITH_DELAYED).fetchall():
+        values = {"queue": queue_id, "text": text, "now": conn.clock.wall(), "limit": DELAYED_SEARCH_MAX}
+        covered_until = 0
+        for index, (due_at, has_text, key) in enumerate(conn.execute(_DELAYED_WITH_TEXT, values)):
+            if has_text and index >= covered_until:
+                places.append((queue, encode_cursor(_DUE_PART, due_at, key - 1)))
+                covered_until = index + SEEK_RANGE
+    return places
 
 
 def _search_starts(conn: ClockedConnection, queue: str, task_id: str, at: float) -> Iterator[int]:

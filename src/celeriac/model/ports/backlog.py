@@ -8,6 +8,11 @@ from typing import Literal, NamedTuple
 
 from celeriac.model.message import Message, PeekedMessage, WaitingState
 
+SEEK_RANGE = 500
+"""How many messages have to be read from a cursor that a search for ids has returned."""
+DELAYED_SEARCH_MAX = 5000
+"""How many delayed messages of a queue are searched by a store that has no index of ids."""
+
 
 class ScannedMessage(PeekedMessage, frozen=True, gc=False):
     """A waiting message and its position."""
@@ -81,6 +86,13 @@ class Backlog(ABC):
     @abstractmethod
     def seek(self, queue: str, state: WaitingState, task_id: str) -> str | None:
         """Return a cursor from which the task is probably among the next 500 messages, or None."""
+
+    @abstractmethod
+    def seek_delayed(self, ids: Sequence[str]) -> Sequence[tuple[str, str]]:
+        """Return queues with cursors, such that the delayed messages of these tasks are within `SEEK_RANGE` of them.
+
+        The cost is bounded however long the queues are, so a message beyond `DELAYED_SEARCH_MAX` may be missed.
+        """
 
     @abstractmethod
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:

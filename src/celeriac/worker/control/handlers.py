@@ -14,7 +14,7 @@ from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
 from celeriac.control.commands import BadArguments
-from celeriac.control.revocation import can_revoke_waiting, free_lanes, unclaimed_unfinished_ids
+from celeriac.control.revocation import can_revoke_waiting, make_revoked_due, unclaimed_unfinished_ids
 from celeriac.core.engine.effects import FinalState
 from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TasksTerminatedToKeep, TimeLimitsChanged
 from celeriac.core.limits import rate_interval_s
@@ -492,7 +492,7 @@ class CommandHandlers:
         if not can_revoke_waiting(self._broker):
             return
         backend = self._backend
-        free_lanes(self._broker, ids)
+        make_revoked_due(self._broker, [task_id for task_id in ids if task_id not in begun])
         if backend is None:
             return
         here = {held.head.id for held in (*snapshot.running, *snapshot.waiting)}

@@ -1,0 +1,150 @@
+"""The end of a call whose message an operator removes: by deleting it, purging its queue, or dropping it while parked."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from celeriac.client.blobs import make_blobs
+from celeriac.client.unique import forget_calls
+from celeriac.core.durable import called_task_ids
+from celeriac.history.steps import Successors, successors_of
+from celeriac.model.blobs import BLOB
+from celeriac.model.context import Context
+from celeriac.model.durable import NOTIFY_TASK
+from celeriac.model.errors import ContentDisallowed, DecodeError, SecurityError, TaskRevokedError
+from celeriac.model.ids import is_derived
+from celeriac.model.message import Message
+from celeriac.model.states import READY_STATES, REVOKED
+from celeriac.operations.connections import Connections
+from celeriac.operations.durable_messages import (
+    DurableMessages,
+    end_task,
+    fail_call,
+    is_durable,
+    stop_task,
+)
+from celeriac.operations.messages import head_of
+from celeriac.operations.tasks import TaskOperations
+from celeriac.result.backend import make_record_head
+from celeriac.wire.protocol2 import decode_request
+from celeriac.wire.records import encode_failure
+
+log = logging.getLogger("celeriac.operations")
+
+PICKLED = "not deleted, because the console does not unpickle a task to find its workflow. Use the command line."
+_NOT_CLEANED_UP = "Durable task %s[%s] was deleted, so its clean-up does not run; undo its steps by hand"
+
+
+class CallEnder:
+    """Ends calls that will never reach a worker. It keeps the links of each message, so use one for one step of an action."""
+
+    def __init__(self, connections: Connections, tasks: TaskOperations) -> None:
+        self._connections = connections
+        self._tasks = tasks
+        self._successors: dict[tuple[str, bytes], Successors | None] = {}
+
+    def can_read(self, message: Message) -> bool:
+        """Return False if a worker could follow the links of a message, but this process may not unpickle them."""
+        return self._cached_successors(message) is not None
+
+    def successors(self, message: Message) -> Successors:
+        """Return the steps and the durable callers that wait for a message, as far as it can be read."""
+        return self._cached_successors(message) or Successors([], [])
+
+    def has_dependents(self, message: Message) -> bool:
+        """Return whether a message belongs to a workflow or to a durable task."""
+        if is_durable(message):
+            return True
+        successors = self._cached_successors(message)
+        return successors is not None and bool(successors.steps or successors.callers or is_derived(message.id))
+
+    def end(self, messages: Sequence[Message], reason: str) -> None:
+        """Store REVOKED for calls and their later steps, fail their durable callers, and free their keys.
+
+        It may be repeated after an interruption. Journals end last: their messages are then spent, and are skipped here.
+
+        Args:
+            messages: The messages of the calls. The caller removes them afterwards.
+            reason: The text of the stored `TaskRevokedError`.
+        """
+        if not messages:
+            return
+        app = self._connections.app
+        durable = DurableMessages(app, messages)
+        live = [message for message in messages if not durable.is_spent(message)]
+        originals = [message for message in live if not durable.is_duplicate(message)]
+        journals = durable.carried()
+        for stored in journals:
+            log.warning(_NOT_CLEANED_UP, stored.journal.task, stored.task_id, extra={"action": "durable_deleted"})
+            stop_task(stored)
+        forget_calls(app, [message.id for message in originals])
+        self._store_states(originals, live, TaskRevokedError(reason))
+        for caller in {caller for message in live for caller in self.successors(message).callers}:
+            fail_call(app, caller)
+        self._tasks.revoke([task_id for stored in journals for task_id in called_task_ids(stored.journal)])
+        for stored in journals:
+            end_task(stored)
+
+    def _cached_successors(self, message: Message) -> Successors | None:
+        key = links_key(message)
+        if key not in self._successors:
+            self._successors[key] = self._read_successors(message)
+        return self._successors[key]
+
+    def _read_successors(self, message: Message) -> Successors | None:
+        if not head_of(message).linked and message.task != NOTIFY_TASK:
+            return Successors([], [])
+        conf = self._connections.app.conf
+        formats = self._connections.message_formats()
+        try:
+            whole = conf.derived(make_blobs).restore_message(message) if message.content_type == BLOB else message
+            return successors_of(decode_request(whole, formats))
+        except ContentDisallowed:
+            if not formats.issuperset(conf["accept_content"]):
+                return None
+        except (DecodeError, SecurityError):
+            pass  # no worker could follow its links either
+        return Successors([], [])
+
+    def _store_states(self, messages: Sequence[Message], followed: Sequence[Message], error: TaskRevokedError) -> None:
+        """Store REVOKED for the tasks of `messages`, and for the steps after those of `followed`."""
+        app = self._connections.app
+        results = self._connections.results()
+        if not results.keeps_results():
+            return
+        causes = {message.id: message for message in messages if not head_of(message).ignore_result}
+        causes |= {step.id: message for message in followed for step in self.successors(message).steps}
+        records = []
+        now = time.time()
+        for (task_id, message), old in zip(causes.items(), self._connections.records([*causes]), strict=True):
+            if old is None or old.state not in READY_STATES:
+                request = self._request_of(message) if task_id == message.id else None
+                record = encode_failure(make_record_head(app, task_id, request), error, None, now, REVOKED)
+                records.append(replace(record, reply_to=message.reply_to))
+        results.backend().write(records)
+
+    def _request_of(self, message: Message) -> Context | None:
+        """Return what `result_extended` stores of a call, or None without that setting."""
+        if not self._connections.app.conf["result_extended"]:
+            return None
+        try:
+            call = decode_request(message, self._connections.message_formats())
+        except (DecodeError, SecurityError):  # its arguments are in the blob store, or may not be read here
+            return Context(task=message.task)
+        return Context(
+            task=call.task,
+            args=call.args,
+            kwargs=call.kwargs,
+            retries=call.retries,
+            argsrepr=call.argsrepr,  # these two tell whether the record has to be encrypted
+            kwargsrepr=call.kwargsrepr,
+        )
+
+
+def links_key(message: Message) -> tuple[str, bytes]:
+    """Tell apart the messages of one id. Each call of a durable task may have another workflow and another caller."""
+    return message.id, message.body if is_durable(message) else b""
