@@ -697,3 +697,29 @@ def test_the_first_of_two_retries_with_equal_arguments_counts(run):
         assert seen == [None, "a"], seen
     """)
     assert "differs in headers" in done.stderr
+
+
+def test_maps_and_error_callbacks_are_sent_only_for_options_that_celery_lacks(run):
+    run("""
+        from celery import Celery, current_task
+        from celeriac.testing import Sandbox
+
+        app = Celery("shop", broker="memory://", backend="memory://")
+        in_place = []
+
+        def refund(order, cents):
+            in_place.append(current_task.request.called_directly)
+            return cents
+
+        @app.task
+        def ship(): raise LookupError
+
+        old = app.task(name="old", autoretry_for=(OSError,), rate_limit="9/s", ignore_result=True)(refund)
+        new = app.task(name="new", max_concurrency=1)(refund)
+        with Sandbox(app) as sandbox:
+            for task in (old, new):
+                assert task.starmap([(1, 2)]).delay().get() == [2]
+                ship.s().on_error(task.si(1, 2)).delay().get(propagate=False)
+                sandbox.advance(1)
+        assert in_place == [True, True, False, False], in_place
+    """)
