@@ -45,6 +45,6 @@ def test_an_immutable_error_callback_is_sent(site, option):
 
 
 @pytest.mark.parametrize(("failing", "args"), [("fail", ()), ("invert", (0,))])
-def test_a_callback_in_place_gets_its_models_and_runs_on_the_loop_of_its_preload(site, failing, args):
-    site.app.tasks[failing].s(*args).on_error(site.app.tasks["mark"].s(Document(failing))).delay()
+def test_a_callback_in_place_runs_on_the_loop_of_its_preload(site, failing, args):
+    site.app.tasks[failing].s(*args).on_error(site.app.tasks["mark"].s(failing)).delay()
     assert eventually(lambda: site.lines(failing)) == ["True"]

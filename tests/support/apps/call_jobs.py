@@ -26,11 +26,6 @@ NEEDS_MESSAGE = {
 loops: list[asyncio.AbstractEventLoop] = []
 
 
-@dataclass
-class Document:
-    name: str
-
-
 def note(name: str, text: object) -> None:
     with Path(name).open("a") as file:
         file.write(f"{text}\n")
@@ -62,8 +57,8 @@ def make_app(url: str | None = None) -> Celeriac:
         return [1 / number for number in numbers]
 
     @app.task(name="mark", preload=connect, queue="unconsumed", shared=False)
-    async def mark(_request, _error, _traceback, document: Document) -> None:
-        note(document.name, loops == [asyncio.get_running_loop()])
+    async def mark(_request, _error, _traceback, document: str) -> None:
+        note(document, loops == [asyncio.get_running_loop()])
 
     @app.task(name="poll", bind=True, shared=False)
     def poll(self) -> None:

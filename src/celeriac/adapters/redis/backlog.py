@@ -47,6 +47,8 @@ _SLACK = 100
 """How far a message is expected to move between two requests."""
 _SEARCH_CHUNK = 500
 _TEXT_CHUNK = SEEK_RANGE - _SLACK
+_NEWEST_SEARCHED = 2 * _TEXT_CHUNK
+"""Few, because a long list has mostly ready messages, and would slow down each revocation."""
 _SAMPLE_RUN = 20
 """A sample reads this many neighbours at a time, because each read walks to its position."""
 _ARRIVALS_MAX = 100_000
@@ -164,7 +166,7 @@ class RedisBacklog(Backlog):
         lists = self._keys.lists_of(queue)
         lengths = self._run([("LLEN", key) for key in lists])
         for part, (key, length) in enumerate(zip(lists, lengths, strict=True), 1):
-            for place in self._search(key, "list", range(length)[-DELAYED_SEARCH_MAX:], text):
+            for place in self._search(key, "list", range(length)[-_NEWEST_SEARCHED:], text):
                 yield _Cursor(part, max(0, place - _SLACK))
 
     def _search_due_set(self, queue: str, text: bytes) -> Iterator[_Cursor]:

@@ -91,7 +91,7 @@ class Backlog(ABC):
     def seek_delayed(self, ids: Sequence[str]) -> Sequence[tuple[str, str]]:
         """Return queues with cursors, such that the delayed messages of these tasks are within `SEEK_RANGE` of them.
 
-        The cost is bounded however long the queues are, so a message beyond `DELAYED_SEARCH_MAX` may be missed.
+        The cost is bounded however long the queues are, so a store without an index of ids may miss a message.
         """
 
     @abstractmethod
