@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 import sqlalchemy as sa
 
-from celeriac import Celeriac, chord
+from celeriac import Celeriac, chord, xstarmap
 from celeriac.adapters.sql import atomic
 from celeriac.exceptions import BrokerUnavailable
 from celeriac.model.atomic import AtomicCall
@@ -63,6 +63,11 @@ def test_a_transfer_commits_once_whatever_happens_to_its_run(bank):
         result = bank.transfer(during=during).delay()
         outcome = (result.get(WAIT_S), bank.take_effects(), bank.runs(result), len(result.children))
         assert outcome == (5, 1, 1 + (during in repeated), 1), during
+
+
+def test_each_item_of_a_map_commits_once(bank):
+    result = xstarmap(bank.transfer(during="kill"), [(), ()]).delay()
+    assert (result.get(WAIT_S), bank.take_effects()) == ([5, 5], 2)
 
 
 def test_a_run_that_fails_leaves_nothing_and_commits_once_when_it_is_retried(bank):

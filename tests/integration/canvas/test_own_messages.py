@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from support.apps.call_jobs import NEEDS_MESSAGE, Document, make_app
+from support.apps.call_jobs import NEEDS_MESSAGE, make_app
 from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
