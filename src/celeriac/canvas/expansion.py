@@ -65,9 +65,9 @@ def _options_of_caller(map_task: TaskLike, fields: RequestFields) -> dict[str, A
 
 def _call_with(map_task: TaskLike, fields: RequestFields, options: Mapping[str, Any]) -> Call:
     """Return the call that the map would be with only these options."""
-    defaults = map_task.resolved().send
+    defaults = map_task._celeriac.resolved().send
     routed = defaults.routed((), fields.kwargs, options, map_task)
-    now = map_task.app.times.wall()
+    now = map_task.app._celeriac.times.wall()
     return prepare(defaults, (), fields.kwargs, routed, parent=None, now=now, new_id=lambda: fields.id)
 
 

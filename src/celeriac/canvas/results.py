@@ -25,7 +25,7 @@ def build_result(
         task_id = node.options["task_id"]
         if known is None:
             task = app.tasks.get(node.task)
-            ignored = task is not None and task.policy.ignore_result
+            ignored = task is not None and task._celeriac.policy.ignore_result
             if node.task in MAP_TASKS:
                 ignored = {**inherited_options(app, node.kwargs), **node.options}.get("ignore_result", ignored)
             return AsyncResult(task_id, task_name=node.task, app=app, parent=parent, ignored=ignored)

@@ -23,12 +23,12 @@ _INHERITED = ("serializer", "compression", "expires", "ignore_result")
 
 def expands(task: TaskLike) -> bool:
     """Return whether a worker replaces a map of this task by a call for each item."""
-    return bool(options_needing_message(task)) and task.app.result_consumer.has_chord_store()
+    return bool(options_needing_message(task)) and task.app._celeriac.result_consumer.has_chord_store()
 
 
 def check_maps(app: AppLike, workflow: Node) -> None:
     """Raise ImproperlyConfigured if a map in a workflow has to be expanded, and no store can collect its results."""
-    if app.result_consumer.has_chord_store() or app.conf["task_always_eager"]:
+    if app._celeriac.result_consumer.has_chord_store() or app.conf["task_always_eager"]:
         return
     nodes = [workflow]
     for node in nodes:
@@ -74,7 +74,7 @@ def inherited_options(app: AppLike, kwargs: Mapping[str, Any]) -> dict[str, Any]
     items = kwargs.get("it")
     if not is_expanded and isinstance(items, _ARRAYS):
         options |= {name: limit_s * len(items) for name in _TIME_LIMITS if (limit_s := explicit_option(task, name))}
-    lane = task.policy.lane
+    lane = task._celeriac.policy.lane
     if is_expanded and lane is not None and lane.is_ordered:
         options["order_key"] = f"maps of {task.name}"  # or the items of a later chunk could be sent first
     return options

@@ -23,11 +23,11 @@ def options_needing_message(task: TaskLike) -> list[str]:
 
 def native_options(task: TaskLike) -> list[str]:
     """Return the task's options that need a message, among those that Celery lacks."""
-    policy = task.policy
+    policy = task._celeriac.policy
     limits = policy.limits or TaskLimits()
     is_set = {
         "limits": any(limit.name != task.name for limit in limits.shared),
-        "max_concurrency": explicit_option(task, "max_concurrency"),
+        "max_concurrency": any(limit.name == task.name and limit.concurrency_max for limit in limits.shared),
         "limit_by": limits.by,
         "rate_scope": limits.is_global,
         "fair_by": policy.lane is not None and not policy.lane.is_ordered,
@@ -44,7 +44,7 @@ def native_options(task: TaskLike) -> list[str]:
 def celery_options(task: TaskLike) -> list[str]:
     """Return the task's options that need a message, among those that Celery has. A default rate limit is none."""
     is_set = {
-        "rate_limit": task.policy.limits is not None and rate_interval_s(explicit_option(task, "rate_limit")),
-        "autoretry_for": task.retried_errors,
+        "rate_limit": task._celeriac.policy.limits is not None and rate_interval_s(explicit_option(task, "rate_limit")),
+        "autoretry_for": task._celeriac.retried_errors,
     }
     return [name for name, value in is_set.items() if value]

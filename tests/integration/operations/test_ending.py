@@ -55,7 +55,7 @@ def waiting_call(app, wait):
 def end(app, action, wait):
     """Wait until a call waits, and end it."""
     operations = app.operations
-    admin = app.producer.broker().admin
+    admin = app._celeriac.producer.broker().admin
     (call,) = eventually(lambda: admin.dead(QUEUE, 2) if wait == "parked" else admin.peek(QUEUE, 2, "delayed"))
     ACTIONS[action](operations, call.message.id)
 
