@@ -88,8 +88,6 @@ def make_call(
         now = app._celeriac.times.wall() if chosen or defaults.is_timed else 0.0
         placed = app._celeriac.times.placed(chosen) if chosen else chosen
         call = prepare(defaults, args, kwargs, placed, parent, now, new_id)
-        if call.errbacks:  # only signatures: nodes belong to a workflow, which its sender has checked
-            check_errbacks(app, (getattr(errback, "node", None) for errback in call.errbacks))
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
@@ -123,7 +121,9 @@ def _calling_request() -> Context | None:
 
 
 def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tuple[Call, Serializer]:
-    """Choose the serializer of a call, convert its models, and mask the arguments that must not be shown."""
+    """Check what a call embeds, choose its serializer, convert its models, and mask the arguments that are hidden."""
+    if call.errbacks:  # only signatures: nodes belong to a workflow, which its sender has checked
+        check_errbacks(app, (getattr(errback, "node", None) for errback in call.errbacks))
     is_map = call.task in MAP_TASKS
     if resolved.models is not None or call.callbacks or is_map:
         call = with_models(app, resolved, call)

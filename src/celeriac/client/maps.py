@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from celeriac.client.options import MAP_TASKS, explicit_option, resolve_options_by_name
+from celeriac.client.declaration import explicit_option
+from celeriac.client.options import MAP_TASKS, resolve_options_by_name
 from celeriac.client.own_message import celery_options, keeps_celery_rules, native_options, options_needing_message
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import ADDRESS, override_route

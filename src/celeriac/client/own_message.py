@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.client.options import explicit_option
+from celeriac.client.declaration import explicit_option
 from celeriac.client.protocols import TaskLike
 from celeriac.core.limits import rate_interval_s
 from celeriac.model.policy import TaskLimits
