@@ -66,7 +66,8 @@ def collect_retry(
             now=task.app._celeriac.times.wall(),
         )
         if (models := task._celeriac.models()) is not None:
-            models.check(call.args, call.kwargs, call.serializer)
+            dumped_args, dumped_kwargs = models.dump_arguments(call.args, call.kwargs, call.serializer)
+            call = replace(call, args=dumped_args, kwargs=dumped_kwargs)
         if (hidden := ALL_HIDDEN if hides_all(fields) else task._celeriac.policy.hidden) is not None:
             call = with_hidden(hidden, call)
         if has_publish_receivers() and not request.is_eager:
@@ -130,10 +131,10 @@ def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: 
     check_message(producer, message)
     if call.chord is not None:
         check_chord(app, options)
-    if message.ordered or app._celeriac.producer.is_in_transaction():
+    if message.ordered or task._celeriac.policy.compares_calls or app._celeriac.producer.is_in_transaction():
         raise BrokerRejected(
-            f"connection: {task.name} is ordered or in a transaction, so its retry cannot go to another broker; "
-            "leave the option out"
+            f"connection: {task.name} is ordered, unique, debounced or in a transaction, so its retry cannot go "
+            "to another broker; leave the option out"
         )
     producer.send_now(message, task._celeriac.resolved().retries)
 

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.debounce import send_last
-from celeriac.client.embedded_calls import with_models
+from celeriac.client.embedded_calls import passed_argument, with_models
 from celeriac.client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac.client.errbacks import check_errbacks
 from celeriac.client.hidden import with_hidden
@@ -25,18 +23,19 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import PublishRetries
 from celeriac.client.signals import before_publish, has_publish_receivers
-from celeriac.client.unique import OWN_IDENTITY, call_key, send_once
 from celeriac.core.options import override_route
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call
 from celeriac.model.context import Context, get_current_run, get_worker_run, peek_run
+from celeriac.model.dumped import PassedResult
 from celeriac.model.durable import SENT_PROPERTY
-from celeriac.model.errors import BrokerRejected, EncodeError
+from celeriac.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY, SendStamp
+from celeriac.model.errors import EncodeError
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.ids import new_id
 from celeriac.model.message import Message
-from celeriac.model.ports import ImplicitTransactions, Serializer
+from celeriac.model.ports import Serializer
 from celeriac.model.shield import shield
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.runtime.off_loop import call_with_queries
@@ -65,11 +64,13 @@ def make_call(
     task: TaskLike | None,
     *,
     is_sent: bool = True,
+    stamp: SendStamp | None = None,
 ) -> EncodedCall:
     """Prepare and encode one call without sending it.
 
     The caller publishes the message with `MessageProducer.send`, then calls `record_child`. `task` is None if the
     task is known only by name. `is_sent` is False for a message that runs eagerly, which causes no publish signals.
+    `stamp` replaces the one that a call of a unique or debounced task gets by default.
     """
     defaults = resolved.send
     parent = None
@@ -91,8 +92,8 @@ def make_call(
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
-        if resolved.policy.is_durable:
-            call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
+        if resolved.is_stamped:
+            call = _stamped(app, resolved, call, stamp)
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
             call = with_lane(app, resolved.policy, call, options, is_sent)
         message = encode_call(call, serializer, resolved.protocol)
@@ -102,6 +103,22 @@ def make_call(
         if in_task:
             shield.mine.leave()
     return _ready_to_publish(resolved, call, message, options, on_published)
+
+
+def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendStamp | None) -> Call:
+    """Add what workers need to compare a call with others that have its id or equal arguments."""
+    policy = resolved.policy
+    if policy.is_durable:
+        call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
+    if not policy.compares_calls:
+        return call
+    stamp = stamp or SendStamp(
+        new_id(), app._celeriac.times.wall(), is_transactional=app._celeriac.producer.is_in_transaction()
+    )
+    properties: dict[str, Any] = {**call.properties, STAMP_PROPERTY: stamp.encode()}
+    if policy.limits is not None and policy.debounce is not None and not stamp.is_debounced_by_sender:
+        properties[WAITING_PROPERTY] = True
+    return replace(call, properties=properties)
 
 
 def _with_confirm_option(facts: BrokerFacts, message: Message, confirm_publish: bool) -> Message:
@@ -125,7 +142,7 @@ def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tupl
     if call.errbacks:  # only signatures: nodes belong to a workflow, which its sender has checked
         check_errbacks(app, (getattr(errback, "node", None) for errback in call.errbacks))
     is_map = call.task in MAP_TASKS
-    if resolved.models is not None or call.callbacks or is_map:
+    if resolved.models is not None or resolved.check_positions or call.callbacks or call.errbacks or is_map:
         call = with_models(app, resolved, call)
     embeds_calls = call.callbacks or call.errbacks or call.chain or is_map
     if embeds_calls and embeds_encrypted(app, call):
@@ -170,81 +187,6 @@ def _ready_to_publish(
     return EncodedCall(message, retries, ignores_result, on_published)
 
 
-def send_unique(
-    task: TaskLike,
-    encoded: EncodedCall,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    options: Mapping[str, Any],
-) -> str:
-    """Publish the message of a task with `unique_for`, unless an equal call was sent. Return the id of the one task."""
-    app = task.app
-    message = encoded.message
-    retries = encoded.retries
-    on_published = encoded.on_published
-    uniqueness = task._celeriac.policy.unique
-    key = None
-    if uniqueness is not None and not any(options.get(name) for name in OWN_IDENTITY):
-        key = call_key("unique_for", uniqueness.by, task, args, kwargs)
-    if uniqueness is None or key is None:
-        app._celeriac.producer.send(message, retries, on_published)
-        return message.id
-    transactions = app._celeriac.producer.open_transaction()
-    if transactions is not None and not can_roll_back(task, transactions):
-        raise BrokerRejected(
-            f"{message.task} has unique_for, which a rollback cannot undo because the state store is not in the broker's "
-            "database; send it with delay_on_commit, or set state_backend to broker_url"
-        )
-    with nullcontext() if transactions is None else transactions.joined():
-        # Not in the caller's batch, because equal calls of other senders wait until this one is published.
-        task_id = send_once(
-            app, key, uniqueness.for_s, message, partial(app._celeriac.producer.send_now, message, retries)
-        )
-    if on_published is not None and task_id == message.id:
-        on_published()
-    return task_id
-
-
-def send_debounced(
-    task: TaskLike,
-    resolved: ResolvedOptions,
-    args: Sequence[Any],
-    kwargs: Mapping[str, Any],
-    options: Mapping[str, Any],
-) -> EncodedCall:
-    """Publish a call of a task with `debounce`, also inside a batch, and cancel the call that it supersedes."""
-    app = task.app
-    debounce = resolved.policy.debounce
-    assert debounce is not None
-    sent: list[EncodedCall] = []
-
-    def publish(delay_s: float) -> str:
-        delayed = {**options, "countdown": delay_s + (options.get("countdown") or 0)}
-        encoded = make_call(app, resolved, args, kwargs, delayed, task)
-        app._celeriac.producer.send_now(encoded.message, encoded.retries)
-        sent.append(encoded)
-        return encoded.message.id
-
-    if (key := call_key("debounce", debounce.by, task, args, kwargs)) is None:
-        publish(debounce.wait_s)
-    else:
-        send_last(task, debounce, key, options.get("task_id"), publish)
-    (published,) = sent
-    if published.on_published is not None:
-        published.on_published()
-    return published
-
-
-def can_roll_back(task: TaskLike, transactions: ImplicitTransactions) -> bool:
-    """Return whether a rollback undoes everything that sending `task` does."""
-    if task._celeriac.resolved().always_eager or task._celeriac.policy.debounce is not None:
-        return False
-    needed_by = f"option unique_for of task {task.name}"
-    return task._celeriac.policy.unique is None or transactions.includes(
-        task.app._celeriac.state_store.open(needed_by).unscoped()
-    )
-
-
 def record_child(result: object, resolved: ResolvedOptions, options: Mapping[str, Any]) -> None:
     """Record a sent task as a child of the running task, if any, unless `trail` or `add_to_parent` is off."""
     run = get_worker_run()
@@ -265,6 +207,8 @@ def make_follow_ups(
     resolved = resolve_options_by_name(app, name) if task is None else task._celeriac.resolved()
     if run is not None and is_encrypted_run(run):
         options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
+    if args and type(args[0]) is PassedResult:
+        args = (passed_argument(args[0], resolved, options), *args[1:])
     is_own = resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
     is_eager = run is not None and run.context.is_eager
     if not (is_own or is_eager or resolved.names_shadow) and resolved.models is None:

@@ -20,6 +20,9 @@ from celeriac.wire.protocol2 import decode_head
 
 log = logging.getLogger("celeriac.operations")
 
+REVOKED_MAX = 50_000
+"""How many revoked ids a node remembers and exchanges with others. A Celery worker has the same limit."""
+
 
 def can_revoke_waiting(broker: Broker) -> bool:
     """Return whether the broker can both keep a revoked task from starting and show that no node holds it.

@@ -13,7 +13,9 @@ from celeriac.model.blobs import BodyOffloader
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac.model.dumped import ErrbackLoader
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
+from celeriac.model.equal_calls import CallGate
 from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -196,6 +198,10 @@ class RunnableInternals(ChordCounter, Protocol):
         """Record finished header tasks of one chord. See `celeriac.model.ports.ChordStore`."""
         ...
 
+    def models(self) -> ErrbackLoader | None:
+        """Return the codecs of the task's annotations, or None if there are none."""
+        ...
+
     def takes_errors(self, errback: Leaf) -> bool:
         """Return True if this error callback is called in place, with request, exception and traceback."""
         ...
@@ -265,8 +271,8 @@ class RunnableInternals(ChordCounter, Protocol):
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...
 
-    def is_superseded(self, fields: RequestFields) -> bool:
-        """Return whether a debounced call that has run before must give way to a later one. Asks the state store."""
+    def open_gate(self, fields: RequestFields) -> CallGate:
+        """Return what decides whether a delivery of a unique or debounced task runs."""
         ...
 
     def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:

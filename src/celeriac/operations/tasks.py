@@ -12,6 +12,7 @@ from traceback import format_exception_only
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.client.call_gate import forget_waiting_calls
 from celeriac.client.control import make_control_channel
 from celeriac.client.debounce import successor_of
 from celeriac.client.hidden import hidden_of
@@ -19,7 +20,6 @@ from celeriac.client.journals.events import Recipient, notify
 from celeriac.client.journals.store import revoke_durable_tasks
 from celeriac.client.journals.views import JournalView, find_journal
 from celeriac.client.producer import MessageProducer
-from celeriac.client.unique import forget_calls
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
 from celeriac.control.revocation import (
@@ -485,7 +485,7 @@ class TaskOperations:
         unfinished = unclaimed_unfinished_ids(admin, backend, ids)
         if not unfinished:
             return
-        forget_calls(self._connections.app, unfinished)
+        forget_waiting_calls(self._connections.app, unfinished)
         error = TaskRevokedError("revoked")
         now = time.time()
         backend.write(

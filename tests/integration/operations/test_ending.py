@@ -97,6 +97,14 @@ def test_its_unique_key_is_free(app, action):
     assert send(3600) != first_id
 
 
+def test_revoking_a_finished_call_without_a_result_keeps_its_key(site, app):
+    call = app.tasks["unique_for"].s("finished", 1).set(queue=QUEUE, ignore_result=True)
+    first = call.delay()
+    eventually(lambda: site.lines("finished") and not app.operations.queues.get(QUEUE).running)
+    first.revoke()
+    assert call.delay().id == first.id
+
+
 def test_a_purge_stores_no_state_for_a_single_call(app):
     single = waiting_call(app, "countdown").delay()
     step = (waiting_call(app, "countdown") | app.tasks["fail"].si()).delay()

@@ -200,8 +200,8 @@ class EndingSite(Site):
         self.server = server
         self.python = python
         self.package = package
-        for name in ("def", "async", "def, early", "async, early"):  # it is the sender that detects equal calls
-            self.app.task(lambda how, key: None, name=name, unique_for=600)
+        for name in ("def", "async", "def, early", "async, early"):
+            self.app.task(lambda how, key: None, name=f"unique {name}", unique_for=600)
         self.options: list[str] = []
 
     def serve(self, cell: Cell) -> Worker:
@@ -250,6 +250,8 @@ class Call:
     def __init__(self, site: EndingSite, cell: Cell) -> None:
         self.site, self.cell, self.key = site, cell, uuid.uuid4().hex
         self.task = f"{cell.body}, early" if cell.ending == COLD_EARLY else cell.body
+        if cell.form == "unique":
+            self.task = f"unique {self.task}"
         self.worker = site.serve(cell)
         self.process = site.run(self.task)[1]["process"] if cell.ending == "expiry" else ""
         self.result, self.following = self.send()
@@ -347,9 +349,17 @@ def test_a_task_ends_as_the_table_says(ours: EndingSite, cell: Cell) -> None:
             assert found["variable"] != call.result.id
         if cell.runs_in in GREEN:  # the threads of other pools outlive their tasks, as in Celery
             assert found["local"] is None
-        if cell.form == "unique":  # the period holds however the task ends, until its result is forgotten
+        if cell.form == "unique" and cell.ending == "expiry":  # it never started
+            call.release()
+            again = ours.app.tasks[call.task].delay(cell.ending, call.key)
+            assert again.id != call.result.id
+            again.get(WAIT_S)
+        elif cell.form == "unique":  # the period holds however the run ends, until its result is forgotten
             call.release()
             assert call.send()[0].id == call.result.id
+            duplicate = ours.app.tasks[call.task].apply_async([cell.ending, call.key], task_id=f"{call.result.id}-2")
+            eventually(duplicate.ready)
+            assert duplicate.state == ("FAILURE" if cell.ending == "ignore" else call.result.state)
             call.result.forget()
             again = ours.app.tasks[call.task].delay(cell.ending, call.key)
             assert again.id != call.result.id

@@ -45,6 +45,7 @@ from celeriac.model.context import (
     set_current_run,
 )
 from celeriac.model.durable import Suspended
+from celeriac.model.equal_calls import CallGate
 from celeriac.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -110,6 +111,8 @@ class OutcomeBuilder(Struct, eq=False):
     unsendable: BaseException | None = None
     requeue_after_s: float = 0.0
     has_reported_start: bool = False
+    gate: CallGate | None = None
+    """Set if equal calls may share this run."""
 
     @property
     def fields(self) -> RequestFields:
@@ -167,8 +170,8 @@ class OutcomeBuilder(Struct, eq=False):
         if isinstance(value, ResultHandle):
             value = value.as_tuple()
         try:
-            if self.run.check_result is not None:
-                self.run.check_result(value, env.serializer)
+            if self.run.dump_result is not None:
+                value = self.run.dump_result(value, env.serializer)
             record = encode_success(self._head(), value, env.clock.wall())
             if env.results.body_bytes_max is not None:
                 require_fit(len(record.payload), env.results.body_bytes_max, "the result")
@@ -575,8 +578,12 @@ def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str |
         return None
     shown = fields.argsrepr + fields.kwargsrepr
     is_complete = 0 < max(len(fields.argsrepr), len(fields.kwargsrepr)) < _REPR_CUT_CHARS
+    try:
+        values = argument_values(stats_by, fields.args, fields.kwargs)
+    except TypeError:  # an argument lacks the field
+        return None
     texts = []
-    for argument, value in zip(stats_by, argument_values(stats_by, fields.args, fields.kwargs), strict=True):
+    for argument, value in zip(stats_by, values, strict=True):
         text = text_of(value)
         if text is None:
             return None
