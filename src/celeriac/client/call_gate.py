@@ -7,7 +7,7 @@ outcome. An owner counts only while that record exists, so a lost, deleted or fo
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, Literal, TypeVar
@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from celeriac.client.debounce import SENT_KEY, is_repeat_superseded
 from celeriac.client.key_renewal import Lease, key_renewer
-from celeriac.client.protocols import TaskLike
-from celeriac.client.unique import RUN_KEY, SKIPPED_KEY, call_key, last_purge
+from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.client.unique import RUN_KEY, SKIPPED_KEY, call_key, forget_calls, last_purge, update_state
 from celeriac.core import equal_calls as rules
 from celeriac.core.durable import JOURNAL_S
 from celeriac.core.equal_calls import Burst, ComparedCall, KeyHistory
@@ -422,3 +422,15 @@ def _decode(data: bytes | None, kind: type[T]) -> T | None:
     with suppress(msgspec.DecodeError):  # a record in another format is replaced
         return None if data is None else msgspec.msgpack.decode(data, type=kind)
     return None
+
+
+def forget_waiting_calls(app: AppLike, task_ids: Sequence[str]) -> None:
+    """Free the keys of those calls that wait for a run. A missing result does not show that, because it may be ignored."""
+
+    def forget(store: AtomicKvStore) -> None:
+        runs = [_decode(data, _Run) for data in store.get_many([RUN_KEY + task_id for task_id in task_ids])]
+        waiting = [task_id for task_id, run in zip(task_ids, runs, strict=True) if run is None or run.phase == "queued"]
+        if waiting:
+            forget_calls(app, waiting)
+
+    update_state(app, forget)

@@ -164,13 +164,13 @@ def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:
         survivors = [one.message.id for one in broker.peek(queue, _SURVIVORS_MAX, "claimed")]
         store.set(_PURGE_KEY + queue, json.dumps([random_id(), *survivors]).encode(), _PURGE_KEEP_S)
 
-    _update(app, record)
+    update_state(app, record)
 
 
 def forget_calls(app: AppLike, task_ids: Sequence[str]) -> None:
     """Let calls that equal these tasks be sent, and run, again."""
     keys = [prefix + task_id for task_id in task_ids for prefix in (_CALL_KEY, RUN_KEY)]
-    _update(app, lambda store: store.delete_many(keys))
+    update_state(app, lambda store: store.delete_many(keys))
 
 
 def move_calls(app: AppLike, task_ids: Sequence[str], queue: str) -> None:
@@ -183,10 +183,10 @@ def move_calls(app: AppLike, task_ids: Sequence[str], queue: str) -> None:
             if before is not None:
                 store.compare_and_set(key, before, call.encode(), _PURGE_KEEP_S)
 
-    _update(app, record)
+    update_state(app, record)
 
 
-def _update(app: AppLike, change: Callable[[AtomicKvStore], object]) -> None:
+def update_state(app: AppLike, change: Callable[[AtomicKvStore], object]) -> None:
     """Change the state store, if there is one. A failure is only logged, because the app may have no unique task."""
     shield.mine.enter()
     try:
