@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 from dataclasses import dataclass
 from functools import wraps
-from uuid import uuid4
 
 import pydantic
 import pytest
-import sqlalchemy
-from sqlalchemy.orm import Session
 
-from celeriac import Celeriac, chord, durable, group
+from celeriac import Celeriac, durable, group
 from celeriac.exceptions import EncodeError, Ignore, Reject, TaskError, TaskRevokedError, WorkerLostError
-from celeriac.model.call import Call
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
-from celeriac.wire.protocol2 import encode_call
-from celeriac.wire.serialization.serializers import JSON
+from support.ways import WAYS, add_helper_tasks, from_stranger, in_chain, in_transaction, step
 
 UNIQUE = {"unique_for": 60, "unique_by": "doc"}
 DEBOUNCED = {"debounce": 5, "debounce_by": "doc"}
@@ -29,10 +23,7 @@ both_options = pytest.mark.parametrize(("options", "winner"), [(UNIQUE, 1), (DEB
 @pytest.fixture
 def app(tmp_path):
     with Celeriac("equal", broker=f"memory://{tmp_path.name}", set_as_current=False) as app:
-        app.task(name="echo", shared=False)(lambda value: value)
-        app.task(name="first", shared=False)(lambda values: values[0])
-        app.task(name="replace", shared=False, bind=True)(lambda self, call: self.replace(app.signature(call)))
-        app.task(name="caller", shared=False, durable=True)(lambda call: durable.call("call", app.signature(call)))
+        add_helper_tasks(app)
         yield app
 
 
@@ -52,53 +43,6 @@ def define(app, options, body=lambda _task, revision: revision, **more):
         return body(self, revision)
 
     return work, runs
-
-
-def step(task, name, *args):
-    return task.app.tasks[name].s(*args)
-
-
-def in_chain(task, revision, **options):
-    return (task.s(revision).set(**options) | step(task, "echo")).delay()
-
-
-def in_batch(task, revision):
-    with task.app.batch():
-        return task.delay(revision)
-
-
-def in_transaction(task, revision, before_commit=lambda: None):
-    engine = sqlalchemy.create_engine("sqlite://")
-    with Session(engine) as session, session.begin():
-        result = task.apply_async([revision], transaction=session)
-        before_commit()
-    engine.dispose()
-    return result
-
-
-def from_stranger(task, revision):
-    call = Call(id=str(uuid4()), task=task.name, queue="celery", args=[revision])
-    task.app._celeriac.producer.broker().publish([encode_call(call, JSON, 2)])
-    return task.app.AsyncResult(call.id)
-
-
-WAYS = {
-    "own id": lambda task, n: task.apply_async([n], task_id=str(uuid4())),
-    "same id": lambda task, n: task.apply_async([n], task_id="same"),
-    "link": lambda task, n: task.apply_async([n], link=step(task, "echo")),
-    "link_error": lambda task, n: task.apply_async([n], link_error=step(task, "echo")),
-    "first step": in_chain,
-    "last step": lambda task, n: (step(task, "echo", n) | task.s()).delay(),
-    "awaited chain": lambda task, n: asyncio.run((task.s(n) | step(task, "echo")).adelay()),
-    "group": lambda task, n: group(task.s(n), step(task, "echo", 0)).delay().results[0],
-    "chord member": lambda task, n: chord([task.s(n), step(task, "echo", 0)], step(task, "first")).delay(),
-    "chord body": lambda task, n: chord([step(task, "echo", 0), step(task, "echo", 0)], task.si(n)).delay(),
-    "replacement": lambda task, n: step(task, "replace", task.s(n)).delay(),
-    "durable call": lambda task, n: step(task, "caller", task.s(n)).delay(),
-    "batch": in_batch,
-    "transaction": in_transaction,
-    "stranger": from_stranger,
-}
 
 
 @both_options

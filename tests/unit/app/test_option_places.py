@@ -10,7 +10,10 @@ import pytest
 from celeriac import Celeriac, Limit, Task
 from celeriac.app.review import review_app
 from celeriac.cli.commands.doctor.attribute_checks import check_attributes
+from celeriac.core.lanes import LANE_HEADER
 from celeriac.model.options import OPTIONS, TASK_OPTIONS
+from celeriac.testing import Sandbox
+from support.ways import WAYS, add_helper_tasks, step
 
 PLACES = ("decorator", "register_task", "base_class", "task_class", "annotation", "assignment")
 
@@ -105,6 +108,38 @@ def test_an_option_has_the_same_effect_in_every_place(name):
     effects = {place: derived_from(declare(place, {name: VALUES[name], **others})) for place in PLACES}
     assert effects["decorator"] != derived_from(declare("decorator", others))
     assert effects == dict.fromkeys(PLACES, effects["decorator"])
+
+
+CALLS = {
+    **{name: call for name, call in WAYS.items() if name != "stranger"},  # which does not know the options
+    "by name": lambda task, value: task.app.send_task(task.name, [value]),
+    "callback": lambda task, value: step(task, "echo", value).apply_async(link=task.s()),
+    "error callback": lambda task, value: step(task, "first", []).on_error(task.si(value)).delay(),
+    "schedule": lambda task, value: task.app.schedules.trigger(task.app.schedules.add("job", task.s(value), 9000).name),
+}
+
+
+@pytest.mark.parametrize("name", sorted(VALUES.keys() - {"atomic"}))  # tests/integration/atomic has a database
+def test_every_way_of_calling_gives_the_message_that_delay_gives(name):
+    """The worker applies the other options to whatever has a message of its own."""
+    requests = {}
+
+    def record(self, tenant, _unused=None):
+        fields = self.request.fields
+        lane = fields.headers.get(LANE_HEADER, "").rpartition(":")[0]  # without the digest of the value
+        route = fields.queue, fields.priority, lane, fields.properties.get("delivery_mode")
+        times = fields.time_limit_s, fields.soft_time_limit_s, fields.expires is None
+        requests[tenant] = route, times, fields.content_type, fields.compression
+
+    task = declare("decorator", {key: VALUES[key] for key in (name, OPTIONS[name].needs) if key}, record)
+    task.app.conf.accept_content = ["json", "pickle"]
+    add_helper_tasks(task.app)
+    with Sandbox(task.app) as sandbox:
+        task.delay("delay")
+        for way, call in CALLS.items():
+            call(task, way)
+        sandbox.advance(60)
+    assert requests == dict.fromkeys(["delay", *CALLS], requests["delay"])
 
 
 class User(pydantic.BaseModel):
