@@ -7,7 +7,7 @@ its methods here, and adds only documented names to `Task`.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -15,10 +15,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import raise_original
-from celeriac.canvas.errbacks import takes_errors
+from celeriac.canvas.shared_chords import share_chords
 from celeriac.client.blobs import make_blobs
 from celeriac.client.calls import make_follow_ups
 from celeriac.client.declaration import explicit_option
+from celeriac.client.errbacks import takes_errors
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -630,7 +631,7 @@ class TaskInternals:
         A direct call passes the request, the exception and the traceback before the stored arguments. A callback that
         is sent as a task receives the id of the failed task instead.
         """
-        return takes_errors(self.task.run, errback)
+        return takes_errors(self.task, errback)
 
     def has_chord_store(self) -> bool:
         """Return True if the app's result backend supports chords."""
@@ -643,6 +644,10 @@ class TaskInternals:
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one finished header task. Return all header results if it completed the chord, else None."""
         return self.task.app._celeriac.result_consumer.chord_store().add_result(part)
+
+    def share_chords(self, actions: Iterable[Any]) -> Iterable[Any]:
+        """Return start actions with their chords in a form that Celery completes too, if the app asks for that."""
+        return share_chords(self.task.app, actions)
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record finished header tasks of one chord, without completing it."""

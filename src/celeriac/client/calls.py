@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from celeriac.client.embedded_calls import passed_argument, with_models
 from celeriac.client.encrypted_calls import embeds_encrypted, is_encrypted_run
+from celeriac.client.errbacks import check_errbacks
 from celeriac.client.hidden import with_hidden
 from celeriac.client.lanes import with_lane
 from celeriac.client.maps import map_options, routed_as
@@ -137,7 +138,9 @@ def _calling_request() -> Context | None:
 
 
 def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tuple[Call, Serializer]:
-    """Choose the serializer of a call, convert its models, and mask the arguments that must not be shown."""
+    """Check what a call embeds, choose its serializer, convert its models, and mask the arguments that are hidden."""
+    if call.errbacks:  # only signatures: nodes belong to a workflow, which its sender has checked
+        check_errbacks(app, (getattr(errback, "node", None) for errback in call.errbacks))
     is_map = call.task in MAP_TASKS
     if resolved.models is not None or resolved.check_positions or call.callbacks or call.errbacks or is_map:
         call = with_models(app, resolved, call)

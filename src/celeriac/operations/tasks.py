@@ -12,6 +12,7 @@ from traceback import format_exception_only
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.client.call_gate import forget_waiting_calls
 from celeriac.client.control import make_control_channel
 from celeriac.client.debounce import successor_of
 from celeriac.client.hidden import hidden_of
@@ -23,7 +24,7 @@ from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_reques
 from celeriac.control.messages import Request
 from celeriac.control.revocation import (
     can_revoke_waiting,
-    free_lanes,
+    make_revoked_due,
     unclaimed_unfinished_ids,
     warn_of_unstored_revocation,
 )
@@ -450,8 +451,9 @@ class TaskOperations:
             raise
         self._broadcast_revocation(broker, ids, options, send)
         if can_revoke_waiting(broker):
-            free_lanes(broker, ids)
-            self._write_revoked(broker.admin, [task_id for task_id in ids if task_id not in begun])
+            waiting = [task_id for task_id in ids if task_id not in begun]
+            self._write_revoked(broker.admin, waiting)
+            make_revoked_due(broker, waiting)  # last, because a call that a node has claimed is left to that node
 
     def _broadcast_revocation(
         self, broker: Broker, ids: Sequence[str], options: dict[str, object], send: Callable[[Request], object] | None
@@ -480,12 +482,16 @@ class TaskOperations:
         backend = results.backend()
         if backend.facts.addressed:
             return  # the worker that discards the task sends the reply
+        unfinished = unclaimed_unfinished_ids(admin, backend, ids)
+        if not unfinished:
+            return
+        forget_waiting_calls(self._connections.app, unfinished)
         error = TaskRevokedError("revoked")
         now = time.time()
         backend.write(
             [
                 encode_failure(make_record_head(self._connections.app, task_id, None), error, None, now, REVOKED)
-                for task_id in unclaimed_unfinished_ids(admin, backend, ids)
+                for task_id in unfinished
             ]
         )
 

@@ -44,6 +44,7 @@ from celery.local import PromiseProxy
 __all__ = ["Celery"]
 
 DEFAULTS = {
+    "result_chord_interop": True,
     "result_expires": timedelta(days=1),  # Celeriac's default, in the type that programs read
     "result_in_broker": False,
     "task_eager_serializes": False,
@@ -116,7 +117,7 @@ class _Internals(AppInternals):
             app._backend = backend  # noqa: SLF001 - the override may have changed this object
             return _make_configured_backend(app.conf)
         options = {"app": app, "result_formats": result_formats(app.conf), "make_user_backend": choose}
-        return backend.as_adapter("custom://", options)
+        return backend.as_adapter(backend.url or "custom://", options)
 
     def _chooses_backend(self) -> bool:
         return has_foreign(type(self.app), ["_get_backend"])
