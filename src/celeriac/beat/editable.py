@@ -12,7 +12,7 @@ class EditableSchedule:
     """Entries by name, and what a program has changed in them. The mapping and its entries stay the same objects."""
 
     def __init__(self) -> None:
-        self.entries: dict[str, ScheduleEntry] = {}
+        self.entries: dict[str, Any] = {}
         self._known_fields: dict[str, dict[str, Any]] = {}
 
     def show(self, current: Mapping[str, ScheduleEntry]) -> None:
@@ -27,28 +27,40 @@ class EditableSchedule:
             entry.options = dict(source.options)
         self._known_fields = self._read_fields()
 
-    def take_edits(self) -> dict[str, dict[str, Any] | None]:
-        """Return the fields that have changed since the last call or `show`, with None for a deleted entry."""
+    def take_edits(self, declared: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the entries that have changed since the last call or `show`, with None for a deleted one.
+
+        They have the form of `beat_schedule`, and keep their other fields from `declared`. A value that is no
+        `ScheduleEntry` is returned as it is, and leaves `entries` until the scheduler has accepted it.
+        """
+        others = {name: value for name, value in self.entries.copy().items() if not isinstance(value, ScheduleEntry)}
+        for name in others:
+            del self.entries[name]
         before = self._known_fields
         self._known_fields = self._read_fields()
-        edits: dict[str, dict[str, Any] | None] = dict.fromkeys(before.keys() - self._known_fields.keys())
+        edits: dict[str, Any] = dict.fromkeys(before.keys() - self._known_fields.keys())
         for name, fields in self._known_fields.items():
-            old_fields = before.get(name, {})
-            if fields != old_fields:
-                edits[name] = {field: value for field, value in fields.items() if old_fields.get(field) != value}
-        return edits
+            if name not in before:
+                edits[name] = fields
+            elif fields != before[name]:
+                changes = {field: value for field, value in fields.items() if before[name][field] != value}
+                edits[name] = {**declared.get(name, {}), **changes}
+        return {**edits, **others}
 
     def _read_fields(self) -> dict[str, dict[str, Any]]:
-        return {name: _fields_of(name, entry) for name, entry in self.entries.copy().items()}
+        return {name: _fields_of(entry) for name, entry in self.entries.copy().items()}
 
 
-def _fields_of(name: str, entry: object) -> dict[str, Any]:
-    if not isinstance(entry, ScheduleEntry):
-        raise TypeError(f"scheduler.schedule[{name!r}] is a {type(entry).__name__}; use scheduler.Entry(...)")
+def _fields_of(entry: ScheduleEntry) -> dict[str, Any]:
     return {
         "task": entry.task,
         "schedule": entry.schedule,
-        "args": tuple(entry.args or ()),
-        "kwargs": dict(entry.kwargs or {}),
-        "options": dict(entry.options or {}),
+        "args": _snapshot(entry.args),
+        "kwargs": _snapshot(entry.kwargs),
+        "options": _snapshot(entry.options),
     }
+
+
+def _snapshot(value: object) -> object:
+    """Copy a container that may be edited in place. Any other value is left for the scheduler to validate."""
+    return value.copy() if isinstance(value, (list, dict)) else value

@@ -2,7 +2,7 @@
 
 Each scheduler computes the due times of all entries. When one is due, it takes a lock with a lease, reads how far the
 entry has got, sends what is left, records that and releases the lock. A scheduler that dies between sending and
-recording leaves runs that the next one sends again, with the same task ids; workers drop those copies.
+recording leaves runs that the next one sends again, with the same ids; workers drop those copies.
 """
 
 from __future__ import annotations
@@ -148,6 +148,8 @@ class StoreScheduler(Scheduler):
         self._lease_s: float = kwargs.get("lease_s") or app.conf.seconds("beat_lease_s") or 5.0
         self._token = random_id().encode("ascii")
         self._declared: dict[str, Any] = {}
+        self._configured: dict[str, Any] | None = None
+        """`beat_schedule` as it was last read. None from the first tick on, when its changes no longer apply."""
         self._editable = EditableSchedule()
         self._stored: defaultdict[int, dict[str, StoredEntry]] = defaultdict(dict)
         """The unverified rows by bucket, so that a row in the wrong bucket cannot replace the right one."""
@@ -177,6 +179,7 @@ class StoreScheduler(Scheduler):
     def setup_schedule(self) -> None:
         """Take the entries in the code. The store is first used by `tick`, so it may be unavailable now."""
         self.merge_inplace({**default_entries(self.app), **self.app.conf["beat_schedule"]})
+        self._configured = dict(self.app.conf["beat_schedule"])
         if self.store.local_file is not None:
             logger.warning(
                 "There is no state store, so the schedule's state is kept in %s. Run only one scheduler, or set "
@@ -191,6 +194,7 @@ class StoreScheduler(Scheduler):
         Nothing is written to the store here, because a receiver of `beat_init` may be about to change the entries.
         """
         self._apply_edits()
+        self._follow_setting()
         now = self.app.times.wall()
         runs = RunIndex({})
         with suppress(BackendError):
@@ -211,16 +215,31 @@ class StoreScheduler(Scheduler):
         entries.clear()
         entries.update(replacement)
 
+    def _follow_setting(self) -> None:
+        """Take the entries that were added to `beat_schedule`, replaced or deleted, as by a receiver of `beat_init`."""
+        before = self._configured
+        if before is None:
+            return
+        self._configured = dict(self.app.conf["beat_schedule"])
+        for name in before.keys() | self._configured.keys():
+            if self._configured.get(name) is not before.get(name):
+                self._declare(name, self._configured.get(name))
+
     def _apply_edits(self) -> None:
-        for name, fields in self._editable.take_edits().items():
+        for name, fields in self._editable.take_edits(self._declared).items():
             if self.store.declared_by(self._row_of(name)) is None:
                 text = "Periodic task %r is stored, so scheduler.schedule cannot change it; use app.schedules"
                 logger.error(text, name, extra={"action": "beat.invalid"})
-            elif fields is None:
-                self._declared.pop(name, None)
             else:
-                self._declared[name] = {**self._declared.get(name, {}), **fields}
-            self._changed.add(name)
+                self._declare(name, fields)
+
+    def _declare(self, name: str, fields: object) -> None:
+        """Replace an entry of the code, or with None delete it. It is validated when it is loaded."""
+        if fields is None:
+            self._declared.pop(name, None)
+        else:
+            self._declared[name] = fields
+        self._changed.add(name)
 
     def update_from_dict(self, dict_: Mapping[str, Any]) -> None:
         """Add or replace entries of this scheduler, given as in `beat_schedule`."""
@@ -241,6 +260,8 @@ class StoreScheduler(Scheduler):
     def _refresh(self, now: float) -> None:
         """Load the entries that have changed."""
         self._apply_edits()
+        self._follow_setting()
+        self._configured = None
         if not self._has_pruned:
             with suppress(BackendRejected, ImproperlyConfigured):  # such rows are reported where they are loaded
                 adopt_shared_rows(self.store, self._declared)
@@ -542,7 +563,8 @@ class StoreScheduler(Scheduler):
             if not step.ids:
                 return replace(record, cursor=step.cursor)
             count = record.count + len(step.ids)
-            return replace(record, cursor=step.cursor, count=count, last_run_at=now, last_task_id=step.ids[-1])
+            task_id = step.active.entry.task_id or step.ids[-1]
+            return replace(record, cursor=step.cursor, count=count, last_run_at=now, last_task_id=task_id)
 
         if moved:
             self.store.runs.update(moved, advance)
@@ -568,8 +590,8 @@ class StoreScheduler(Scheduler):
 
     def _apply(self, step: _Step) -> None:
         entry = step.active.entry
-        for task_id in step.ids:
-            options = tick_options(self.store, entry, step.active.key, task_id, step.keep_s, entry.jitter_s)
+        for run_id in step.ids:
+            options = tick_options(self.store, entry, step.active.key, run_id, step.keep_s, entry.jitter_s)
             self._send_error = None
             # Through `apply_entry`, which subclasses and monitoring libraries wrap.
             self.apply_entry(self._as_schedule_entry(step.active, options))

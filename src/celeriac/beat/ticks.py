@@ -17,7 +17,7 @@ _KEEP_MAX_S = 7 * 86400
 
 
 def tick_id(seed: str, run_key: str, due_at: float) -> str:
-    """Return the task id of a run: a version 7 UUID that starts with `due_at`. `seed` is `ScheduleStore.id_seed`."""
+    """Return the id of a run: a version 7 UUID that starts with `due_at`. `seed` is `ScheduleStore.id_seed`."""
     text = f"{seed}\n{run_key}\n{due_at:.6f}"
     digits = blake2b(text.encode("utf-8", "surrogatepass"), digest_size=9).hexdigest()
     time = f"{max(int(due_at * 1000), 0):012x}"
@@ -33,7 +33,7 @@ def tick_options(
     store: ScheduleStore,
     entry: PeriodicEntry,
     run_key: str,
-    task_id: str,
+    run_id: str,
     keep_s: float = KEEP_MIN_S,
     jitter_s: float = 0.0,
 ) -> dict[str, Any]:
@@ -43,20 +43,21 @@ def tick_options(
         store: The app's schedule store.
         entry: The entry.
         run_key: The key of its record of runs.
-        task_id: The id of the run.
+        run_id: The id of the run, by which workers recognize its copies. It is the task id unless the entry has one.
         keep_s: For how many seconds a scheduler might send this run again.
         jitter_s: The longest added delay in seconds. The delay derives from the id, so all copies have the same.
     """
-    options: dict[str, Any] = {**entry.options, "task_id": task_id}
+    options: dict[str, Any] = {**entry.options, "task_id": entry.task_id or run_id}
     mark = {  # a `TickMark`
-        "id": task_id,
+        "id": run_id,
         "copy": new_id(),
         "keep_s": int(min(max(keep_s, KEEP_MIN_S), _KEEP_MAX_S)),
         "overlap_key": overlap_key(store, entry, run_key),
+        "task_id": entry.task_id,
     }
     options["headers"] = {**(options.get("headers") or {}), "periodic_task_name": entry.name, TICK_HEADER: mark}
     if jitter_s and options.get("eta") is None:
-        delay_s = jitter_s * int(task_id[-6:], 16) / 16**6
+        delay_s = jitter_s * int(run_id[-6:], 16) / 16**6
         task_options = resolve_options_by_name(store.app, entry.task).send.options
         options["countdown"] = (options.get("countdown") or 0) + delay_s
         expires = options.get("expires", task_options.get("expires"))

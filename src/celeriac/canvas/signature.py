@@ -22,6 +22,7 @@ from celeriac.client.blocking import count_internal_frames
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.core.workflow.build import concatenate
+from celeriac.core.workflow.build import keeps_own_id
 from celeriac.core.workflow.start import NewId, freeze
 from celeriac.model.call_options import CallOptions
 from celeriac.model.canvas import (
@@ -444,7 +445,7 @@ class Signature(NodeMapping, Generic[R_co]):
         }
         make: NewId = new_id
         node = apply_partial(self.node, options={name: value for name, value in position.items() if value is not None})
-        self.set_node(freeze(node, make, _id))
+        self.set_node(freeze(node, make, None if keeps_own_id(node) else _id))
         return cast("AsyncResult[R_co]", build_result(self.node, self.app))
 
     @property

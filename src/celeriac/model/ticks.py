@@ -12,13 +12,19 @@ class TickMark(Struct, frozen=True):
     """The value of `TICK_HEADER`."""
 
     id: str
-    """The task id. A task that passes its headers on to other tasks does not mark those."""
+    """The id of the run, which is also its task id unless there is a `task_id`."""
     copy: str
     """A random value that differs between two sends of the same run."""
     keep_s: int
     """Seconds for which workers remember which copy they have started."""
     overlap_key: str = ""
     """The key in the state store that the run holds while it is running, or "" if runs may overlap."""
+    task_id: str = ""
+    """The task id that an entry gives to all its runs, or ""."""
+
+    def belongs_to(self, task_id: str) -> bool:
+        """Return whether this marks a task. A task that passes its headers on to other tasks does not mark those."""
+        return task_id == (self.task_id or self.id)
 
     @property
     def started_key(self) -> str:

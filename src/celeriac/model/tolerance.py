@@ -46,6 +46,11 @@ def get_converter() -> Converter | None:
     return _converter
 
 
+def follows_celery() -> bool:
+    """Return whether the compatibility package is in use, for the rules of objects that belong to no app."""
+    return _converter is not None
+
+
 def convert_or_raise(name: str, value: Any, error: Exception) -> Any:
     """Return what to use in place of the invalid value of an option, or raise `error` if there is nothing."""
     converted = value if _converter is None else _converter.convert_option(name, value)

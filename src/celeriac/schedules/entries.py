@@ -10,6 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac.client.options import explicit_option
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import merge_options, nearest
 from celeriac.core.schedule.ticks import Missed
@@ -50,6 +51,11 @@ class PeriodicEntry(Struct, frozen=True):
     enabled: bool = True
 
     @property
+    def task_id(self) -> str:
+        """The task id of all runs, or "" if each has its own."""
+        return str(self.options.get("task_id") or "")
+
+    @property
     def is_single(self) -> bool:
         """Whether the schedule is a single time."""
         return isinstance(self.schedule, clocked)
@@ -88,6 +94,8 @@ def make_entry(name: str, fields: Mapping[str, Any], tasks: Mapping[str, TaskLik
         task = tasks.get(entry.task)
         if task is not None:
             _prefixed("args and kwargs", task.check_call_arguments, entry.args, entry.kwargs)
+            if entry.task_id:
+                _check_fixed_id(task)
     except (TypeError, ValueError, OverflowError) as exc:
         raise InvalidEntry(f"periodic task {name!r}: {exc}") from exc
     return entry
@@ -130,11 +138,13 @@ def _check_options(name: str, options: Mapping[str, Any]) -> None:
     _prefixed("options", merge_options, _EMPTY, options)
     for key in sorted(POLICY_FIELDS.intersection(options)):  # not refused, because Celery runs such an entry
         warn_no_effect(f"periodic task {name!r}: {key} has no effect in options; make it a field of the entry")
-    if options.get("task_id"):
-        warn_no_effect(
-            f"periodic task {name!r}: task_id has no effect in options, because each run has its own id; "
-            "remove it, and read last_task_id from app.schedules.get()"
-        )
+
+
+def _check_fixed_id(task: TaskLike) -> None:
+    """Raise ValueError if calls of the task that share an id count as one, so that later runs would be lost."""
+    for option in ("durable", "atomic", "debounce"):
+        if explicit_option(task, option):
+            raise ValueError(f"options: {task.name} has {option}, so each run needs its own id; remove task_id")
 
 
 def _policies(fields: Mapping[str, Any]) -> dict[str, Any]:

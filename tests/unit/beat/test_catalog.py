@@ -111,7 +111,7 @@ def test_an_invalid_field_is_refused_by_name_and_changes_nothing(world, fields, 
 
 
 @pytest.mark.parametrize(
-    ("field", "value"), [("timezone", "Asia/Tokyo"), ("enabled", False), ("overlap", "skip"), ("task_id", "nightly")]
+    ("field", "value"), [("timezone", "Asia/Tokyo"), ("enabled", False), ("overlap", "skip")]
 )
 def test_a_field_among_the_options_causes_a_warning(world, field, value):
     with pytest.warns(NoEffectWarning, match=f"'misplaced': {field} has no effect in options"):

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from celeriac.model.canvas import E_NESTED, Chain, Chord, Group, Leaf, Node, apply_partial, is_empty, set_immutable
 from celeriac.model.errors import EncodeError
+from celeriac.model.tolerance import follows_celery
 
 _OF_THE_END = frozenset({"task_id", "group_id", "group_index", "chord"})
 """The options of a chain or chord that belong to its last task. All others belong to its first tasks."""
@@ -161,7 +162,27 @@ def _as_steps(node: Node) -> tuple[Node, ...]:
     steps = (apply_partial(node.steps[0], options=_but(node.options, _OF_THE_END)), *node.steps[1:])
     if node.immutable:
         steps = (set_immutable(steps[0], True), *steps[1:])
-    return (*steps[:-1], apply_partial(steps[-1], options=_only(node.options, _OF_THE_END)))
+    return (*steps[:-1], apply_partial(steps[-1], options=_options_of_end(node, steps[-1])))
+
+
+def keeps_own_id(node: Node) -> bool:
+    """Return whether the end of a node has an id that one from outside does not replace, which is Celery's rule."""
+    if not follows_celery():
+        return False
+    if isinstance(node, Chord):
+        return keeps_own_id(node.body)
+    if isinstance(node, Chain):
+        steps = strip_empty_group(node).steps
+        return bool(steps) and keeps_own_id(steps[-1])
+    return bool(node.options.get("task_id"))
+
+
+def _options_of_end(workflow: Chain | Chord, last: Node) -> dict[str, Any]:
+    """Return the options of a workflow that go to its `last` part."""
+    options = _only(workflow.options, _OF_THE_END)
+    if "task_id" in options and keeps_own_id(last):
+        del options["task_id"]
+    return options
 
 
 def split_chord(chord: Chord) -> tuple[Group, Node]:
@@ -172,7 +193,7 @@ def split_chord(chord: Chord) -> tuple[Group, Node]:
     header = apply_partial(chord.header, options=options)
     body = chord.body
     assert isinstance(header, Group)
-    options = {**_but(options, _OF_THE_START), **_only(chord.options, _OF_THE_END)}
+    options = {**_but(options, _OF_THE_START), **_options_of_end(chord, body)}
     return header, apply_partial(body, options=options)
 
 

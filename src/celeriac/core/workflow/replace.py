@@ -32,7 +32,12 @@ class ReplacedTask(Struct, frozen=True):
 
 
 def replacement(node: Node, standing: ReplacedTask, new_id: NewId) -> Iterator[StartAction]:
-    """Return the actions that start `node` in place of a task.
+    """Return the actions that start `node` in place of a task. Raises as `in_place_of`."""
+    return starts(in_place_of(node, standing, new_id), rest=standing.rest)
+
+
+def in_place_of(node: Node, standing: ReplacedTask, new_id: NewId) -> Node:
+    """Return `node` frozen, with all that it inherits from a task except the later steps.
 
     A node that ends in a group produces the list of the group's results.
 
@@ -49,9 +54,8 @@ def replacement(node: Node, standing: ReplacedTask, new_id: NewId) -> Iterator[S
         node = add_error_link(node, errback)
     node = with_tasks(node, lambda leaf: _in_place(leaf, standing))
     frozen = freeze(node, new_id, standing.task_id, standing.reply_to)
-    if standing.place:
-        frozen = as_part(frozen, standing.place)
-    return starts(frozen, rest=standing.rest)
+    # Also in place of an id of its own, or the task's result would never arrive.
+    return as_part(frozen, {**standing.place, "task_id": standing.task_id})
 
 
 def _in_place(leaf: Leaf, standing: ReplacedTask) -> Leaf:

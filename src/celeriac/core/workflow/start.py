@@ -9,7 +9,7 @@ from typing import Any, Union
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.core.workflow.build import chain_of, delay_of, flat_members, flatten, split_chord, strip_empty_group
+from celeriac.core.workflow.build import chain_of, delay_of, flat_members, flatten, keeps_own_id, split_chord, strip_empty_group
 from celeriac.model.canvas import Chain, Chord, FollowingSteps, Group, Leaf, Node, apply_partial, is_empty
 from celeriac.model.chords import SIZE_UNKNOWN
 
@@ -50,8 +50,8 @@ StartAction = Union[SendCall, BeginChord]
 def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str = "") -> Node:
     """Return the node with an id for every task and group, keeping existing ids.
 
-    `task_id` goes to the last step of a chain, the body of a chord, or the group itself. Nested groups are flattened
-    and group members are numbered.
+    `task_id` goes to the last step of a chain, the body of a chord, or the group itself; but see `keeps_own_id`.
+    Nested groups are flattened and group members are numbered.
     """
     if isinstance(node, Leaf):
         options = {**node.options, "task_id": task_id or node.options.get("task_id") or new_id()}
@@ -59,6 +59,8 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
             options.setdefault("reply_to", reply_to)
         return Leaf(node.task, node.args, node.kwargs, options, node.immutable, node.links, node.errlinks)
     chosen = task_id or node.options.get("task_id")
+    if chosen and not isinstance(node, Group) and keeps_own_id(node):
+        chosen = None
     if isinstance(node, Chain):
         steps = [*strip_empty_group(node).steps]
         last = len(steps) - 1

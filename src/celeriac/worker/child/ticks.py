@@ -35,14 +35,14 @@ class OverlapLock(NamedTuple):
 
     key: str
     value: bytes
-    """The task id and which run of it this is."""
+    """The id of the run, and which attempt at it this is."""
 
 
 def overlap_lock(job: JobFrame) -> OverlapLock | None:
     """Return the lock that a job holds while it runs, if any."""
     headers = read_tick_headers(job.message.headers)
     mark = headers.mark
-    if mark is None or mark.id != job.message.id or not mark.overlap_key:
+    if mark is None or not mark.belongs_to(job.message.id) or not mark.overlap_key:
         return None
     return OverlapLock(mark.overlap_key, f"{mark.id} {mark.copy} {headers.retries} {job.attempt}".encode())
 
@@ -66,7 +66,7 @@ class TickGuard:
         """
         mark = self._headers.mark
         message = self._message
-        if self._task is None or mark is None or mark.id != message.id:
+        if self._task is None or mark is None or not mark.belongs_to(message.id):
             return final_state
         if COPY_BYTES in message.properties:  # a continuation; the journal decides, and `release` renews its mark
             return final_state
