@@ -16,6 +16,7 @@ import pytest
 if TYPE_CHECKING:
     from celeriac import Celeriac
     from celeriac.testing import Sandbox
+    from celeriac.testing.forked_worker import ForkedWorker
     from celeriac.worker.embedded import EmbeddedWorker
 
 
@@ -72,7 +73,7 @@ def celery_enable_logging() -> bool:
 
 @pytest.fixture(scope="session")
 def celery_worker_pool() -> str:
-    """Return the test worker's pool name, for compatibility with Celery. Tasks always run on threads of the test."""
+    """Return the test worker's pool name. See `celeriac.testing.start_worker`."""
     return "solo"
 
 
@@ -142,7 +143,7 @@ def celery_session_worker(
     celery_class_tasks: Sequence[type],
     celery_worker_pool: str,
     celery_worker_parameters: Mapping[str, Any],
-) -> Iterator[EmbeddedWorker | None]:
+) -> Iterator[EmbeddedWorker | ForkedWorker | None]:
     """Provide one worker of `celery_session_app` for the whole test session."""
     from celeriac.testing.fixtures import optional_worker, register_tasks
 
@@ -157,8 +158,8 @@ def celery_worker(
     celery_includes: Sequence[str],
     celery_worker_pool: str,
     celery_worker_parameters: Mapping[str, Any],
-) -> Iterator[EmbeddedWorker | None]:
-    """Provide a worker of `celery_app` for one test, running on threads of the test process."""
+) -> Iterator[EmbeddedWorker | ForkedWorker | None]:
+    """Provide a worker of `celery_app` for one test, by default on threads of the test process."""
     from celeriac.testing.fixtures import optional_worker, register_tasks
 
     register_tasks(celery_app, celery_includes)

@@ -532,6 +532,66 @@ def test_the_objects_of_kombu_choose_the_broker_and_its_replaced_classes_are_rep
     run(KOMBU_OBJECTS, redis_url.rpartition("/")[0])
 
 
+CHANGED_VIRTUAL_HOST = """
+    import sys, kombu
+    from celery import Celery, group
+    app = Celery(broker=sys.argv[1])
+    with app.connection() as connection:
+        connection.virtual_host = kombu.Connection(sys.argv[2]).virtual_host
+        app.send_task("t", connection=connection)
+        group(app.signature("t"), app.signature("t")).apply_async(connection=connection)
+    app.send_task("t")
+    counts = [kombu.Connection(url).default_channel.queue_purge("celery") for url in sys.argv[1:]]
+    assert counts == [1, 3], counts
+"""
+
+
+def test_a_task_goes_to_the_virtual_host_that_was_assigned_to_its_connection(run, rabbit_server, rabbit_url):
+    other = OTHERVHOST
+    run(CHANGED_VIRTUAL_HOST, rabbit_url, other.url())
+
+
+BROKER_IN_PARTS = """
+    import sys, kombu, warnings
+    from celery import Celery
+    server = kombu.Connection(sys.argv[1])
+    warnings.simplefilter("error")
+    app = Celery()
+    app.conf.update(broker_host=server.hostname, broker_port=server.port, broker_vhost=server.virtual_host)
+    app.conf.update(broker_user=server.userid, broker_password=server.password)
+    app.send_task("t")
+    assert server.default_channel.queue_purge("celery") == 1
+"""
+
+
+def test_without_a_url_the_broker_is_rabbitmq_as_changed_by_the_settings_for_its_parts(run, rabbit_url, tmp_path):
+    run(BROKER_IN_PARTS, rabbit_url)
+    assert not (tmp_path / "celeriac.db").exists()
+
+
+def test_without_a_url_work_in_the_default_file_is_an_error_that_names_both_choices(run):
+    run("""
+        import pytest
+        from celery import Celery
+        from celeriac import Celeriac
+        from celeriac.exceptions import ImproperlyConfigured
+        assert Celery().conf.broker_url is None
+        assert Celery().connection().as_uri() == "amqp://guest:**@localhost:5672//"
+        native = Celeriac()
+        for options in ({}, {"countdown": 600}):
+            native.send_task("t", **options)
+            with pytest.raises(ImproperlyConfigured, match="to sqlite:///celeriac.db to go on .* or to amqp://"):
+                Celery(broker_port=1).send_task("t")
+            assert Celery(broker="sqlite:///celeriac.db").control.purge() == 1
+        with pytest.warns(Warning, match="tasks go to amqp://.*broker=None"), pytest.raises(Exception, match="nowhere"):
+            Celery(broker=None, broker_login_method="nowhere").send_task("t")
+        Celery(broker_transport="memory").send_task("t")
+        native.send_task("t")
+    """)
+    worker = run("from celery import Celery; Celery(broker_port=1).worker_main(['worker'])", code=78)
+    assert "tasks are waiting in" in worker.stderr
+
+
 def test_a_kombu_connection_of_the_app_does_not_reach_the_broker_during_a_sandbox(run):
     run("""
         import pytest

@@ -63,6 +63,17 @@ def test_a_project_prints_the_same_as_under_celery(everywhere, name, app, client
         assert lines == printed, place
 
 
+def test_tasks_have_the_ids_and_replacements_the_runs_that_they_have_under_celery(everywhere):
+    printed = everywhere("identities", "jobs", "client.py")
+    expected = printed.get("celery", printed["redis"])
+    assert expected[:2] == ["chain, call: own-0", "chain, call: given-1"]
+    assert "jobs.by_hand, task, chain: [[[0, 'a'], 'next'], 'last'] a last next" in expected
+    for place, lines in printed.items():
+        open("/tmp/df/"+place,"w").write("\n".join(lines)) # TMP
+    for place, lines in printed.items():
+        assert lines == expected, place
+
+
 def test_the_first_steps(project):
     printed = project("first_steps").run_with_worker("tasks", "python", "shell.py").splitlines()
     assert printed[0] == "8 True True SUCCESS"

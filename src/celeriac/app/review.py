@@ -38,7 +38,8 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
     """Yield the likely mistakes of an app whose tasks have been imported."""
     doubt = app.doubt_default_store()
     if doubt is not None:
-        yield Remark(f"the broker is the default file celeriac.db: {doubt.text}", setting="broker_url")
+        broker = "the default file celeriac.db" if app.conf["broker_in_file"] else "RabbitMQ on this machine"
+        yield Remark(f"the broker is {broker}: {doubt.text}", setting="broker_url")
     if unread := app.doubt_django_settings():
         yield Remark(unread)
     for signal, fix in (

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import split_start_actions
@@ -13,10 +13,12 @@ from celeriac.client.embedded_calls import check_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.protocols import TaskLike
 from celeriac.client.seeds import read_id_secret
-from celeriac.core.workflow.replace import ReplacedTask, replacement
-from celeriac.core.workflow.start import as_part, freeze, options_of, part_ids
+from celeriac.core.workflow.build import chain_of
+from celeriac.core.workflow.replace import ReplacedTask, in_place_of, replacement
+from celeriac.core.workflow.start import StartAction, as_part, freeze, options_of, part_ids, starts
 from celeriac.execution.chords import chord_life_s, retry_backend_call
 from celeriac.model.call import RequestFields
+from celeriac.model.canvas import Node
 from celeriac.model.context import amend_fields, get_current_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import Replacing
@@ -29,23 +31,60 @@ from celeriac.wire.signatures import node_of
 def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     """Implement `Task.replace`. If the task was called as a plain function, run `sig` eagerly and return its result."""
     _refuse_if_atomic(task, "replace")
+    node = _outside_chord(sig)
+    fields = _fields_of_run(task)
+    if fields is None:
+        return Signature.of(node, task.app).apply(throw=True).get()
+    ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
+    return _end_with(task, replacement(_checked(task, node), _describe_replaced_task(fields), ids))
+
+
+def place_replacement(task: TaskLike, sig: Mapping[str, Any]) -> Signature[Any]:
+    """Do the first half of `replace_task`: return `sig` with the task's id, position and later steps."""
+    node = _outside_chord(sig)
+    fields = _fields_of_run(task)
+    if fields is not None:
+        ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
+        node = in_place_of(node, _describe_replaced_task(fields), ids)
+        if fields.chain:
+            node = chain_of((node, *map(as_node, reversed(fields.chain))))
+    return Signature.of(node, task.app)
+
+
+def send_replacement(task: TaskLike, sig: Mapping[str, Any]) -> Any:
+    """Do the second half of `replace_task`: end the task, and send `sig` as it is with that outcome."""
+    _refuse_if_atomic(task, "replace")
+    node = as_node(sig)
+    fields = _fields_of_run(task)
+    if fields is None:
+        return Signature.of(node, task.app).apply(throw=True).get()
+    ids = _derived_ids(task, fields.id, f"SENT {fields.replaced_task_nesting}")
+    return _end_with(task, starts(freeze(_checked(task, node), ids, None, fields.reply_to)))
+
+
+def _outside_chord(sig: Mapping[str, Any]) -> Node:
     node = as_node(sig)
     if "chord" in node.options:
         raise ImproperlyConfigured(
             "the replacement of a task must not belong to a chord: it inherits the chord of the task that it replaces"
         )
+    return node
+
+
+def _fields_of_run(task: TaskLike) -> RequestFields | None:
+    """Return the task's message with its changes to its request, or None if it was called as a plain function."""
     request = task.request
-    fields = request.fields
-    if request.called_directly or fields is None:
-        return Signature.of(node, task.app).apply(throw=True).get()
+    return None if request.called_directly or request.fields is None else amend_fields(request.fields, request)
+
+
+def _checked(task: TaskLike, node: Node) -> Node:
     check_workflow(task.app, node)
-    if has_encrypted_task(task.app, (node,)):
-        node = as_encrypted(node)
-    ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
-    sends, headers = split_start_actions(
-        task.app, replacement(node, _describe_replaced_task(amend_fields(fields, request)), ids)
-    )
-    if headers and not request.is_eager:
+    return as_encrypted(node) if has_encrypted_task(task.app, (node,)) else node
+
+
+def _end_with(task: TaskLike, actions: Iterable[StartAction]) -> NoReturn:
+    sends, headers = split_start_actions(task.app, actions)
+    if headers and not task.request.is_eager:
         task.app.result_consumer.require_chords()
     messages = [
         message

@@ -110,6 +110,8 @@ def _default_app(invocation: Invocation) -> Celeriac:
     # A program may have made its own app current before it runs the command line.
     if app.main != "default" or app.conf["broker_url"] != app.conf.defaults["broker_url"]:
         return app
+    if not app.conf["broker_in_file"]:
+        return app
     where = Path.cwd()
     if _needs_store() and not app.conf["result_backend"] and app.operations.servers.missing_database():
         raise CommandError(

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.tolerance import warn_no_effect
+from celeriac.settings.default_broker import is_used_part
 from celeriac.settings.defaults import ENVIRONMENT, OLD_NAMES, SETTINGS
 from celeriac.settings.harmless import is_harmless
 from celeriac.settings.near_misses import describe_ineffective, find_near_misses
@@ -316,7 +317,7 @@ class Settings(MutableMapping[str, Any]):
         names = sorted(names)
         # A setting at its default asks for nothing, as when a program copies all settings of another app.
         changed = (name for name in names if _no_effect_reason(name) and self[name] != SETTINGS[name].default)
-        findings = [(name, _no_effect_reason(name)) for name in changed]
+        findings = [(name, _no_effect_reason(name)) for name in changed if not is_used_part(self, name)]
         self.warn_once([*findings, *find_near_misses(names, self.without_defaults())])
 
 

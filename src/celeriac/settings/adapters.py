@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple, TypeGuard
 
@@ -25,6 +26,7 @@ from celeriac.model.state_keys import schedule_prefix
 from celeriac.model.tls import find_tls_options
 from celeriac.model.urls import mask_url, parse_url
 from celeriac.settings import Settings
+from celeriac.settings.default_broker import DEFAULT_URL, default_broker_url, has_broker_url
 from celeriac.settings.near_misses import find_in_environment
 from celeriac.settings.serializers import key_ring_names, result_serializer_name
 from celeriac.settings.transport_options import (
@@ -67,10 +69,6 @@ def _declared(given: Any) -> Iterator[Queue]:
             yield queue_of(value)
 
 
-DEFAULT_URL = "sqlite:///celeriac.db"
-"""The broker and result backend of an unconfigured app: a file in the working directory."""
-
-
 _SQLALCHEMY_SQLITE = re.compile(r"^(?:sqla|sqlalchemy)\+sqlite(?:\+pysqlite)?:", re.IGNORECASE)
 """Celery's scheme for a queue in a SQLite file, which the embedded broker serves."""
 
@@ -89,7 +87,7 @@ def _split_class(url: str) -> tuple[str, str]:
 
 def _configured_broker(conf: Settings, for_writing: bool) -> tuple[str, str]:
     """Return `_split_class` of the setting. Several URLs are joined by semicolons."""
-    url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or DEFAULT_URL
+    url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or default_broker_url(conf)
     return _split_class(";".join(url) if isinstance(url, (list, tuple)) else str(url))
 
 
@@ -232,8 +230,28 @@ def make_broker(conf: Settings, for_writing: bool = False, url: str | None = Non
     """Return a new, unopened broker for `url` or the configured URL. Raises BrokerMisconfigured."""
     broker = make_broker_at(conf, broker_address(conf, for_writing, url))
     if url is None:
+        conf.derived(_refuse_work_in_default_file)
         conf.warn_once(_ineffective_for_broker(conf))
     return broker
+
+
+def _refuse_work_in_default_file(conf: Settings) -> None:
+    """Raise BrokerMisconfigured if an app that defaults to a server has tasks in the file, where nobody would run them."""
+    if conf["broker_in_file"] or has_broker_url(conf):
+        return
+    path = conf.resolve_path("celeriac.db")
+    if not os.path.exists(path):  # noqa: PTH110 - pathlib is slow to import
+        return
+    with closing(open_broker_class(DEFAULT_URL, _options(conf), "")) as broker:
+        broker.open()
+        assert broker.admin is not None
+        depths = broker.admin.depth()
+    if any(depth.ready or depth.delayed or depth.claimed or depth.parked for depth in depths):
+        server = mask_url(default_broker_url(conf))
+        raise BrokerMisconfigured(
+            f"broker_url is not set, which means {server}, but tasks are waiting in {path}. Set broker_url to "
+            f"{DEFAULT_URL} to go on with that file, or to {server} to leave its tasks behind"
+        )
 
 
 def make_broker_at(conf: Settings, address: BrokerAddress) -> Broker:

@@ -13,9 +13,10 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from celeriac.core.options import nearest
+from celeriac.model.urls import mask_url
 from celeriac.settings import Settings
+from celeriac.settings.default_broker import URL_PARTS, default_broker_url, has_broker_url, is_used_part
 
-_URL_SETTINGS = ("broker_url", "broker_read_url", "broker_write_url")
 _VARIABLES = ("CELERY_BROKER_URL", "CELERIAC_BROKER_URL")
 _PREFIX = re.compile(r"^celer[a-z]*_+")
 _BROKER_NAMES = ("broker", "broker_url", "broker_host", "url_broker")
@@ -35,8 +36,17 @@ class Doubt(NamedTuple):
 
 
 def uses_default_store(conf: Settings) -> bool:
-    """Return whether no broker URL is in effect."""
-    return not any(conf[name] for name in _URL_SETTINGS)
+    """Return whether no setting names a broker."""
+    return not (has_broker_url(conf) or any(is_used_part(conf, name) for name in URL_PARTS))
+
+
+def describe_doubt(conf: Settings, doubt: Doubt) -> str:
+    """Return the warning for a sender that uses the default broker."""
+    url = mask_url(default_broker_url(conf))
+    if not conf["broker_in_file"]:
+        return f"tasks go to {url}: {doubt.text}. If that is intended, set broker_url to amqp://"
+    path = conf.resolve_path("celeriac.db")
+    return f"tasks go to the file {path}: {doubt.text}. If the file is intended, set broker_url to {url}"
 
 
 def django_broker_setting() -> str | None:

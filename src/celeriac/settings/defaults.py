@@ -125,6 +125,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("broker_heartbeat", "number?", 10, "BROKER_HEARTBEAT", _USED, "RabbitMQ: seconds between connection heartbeats, of which two may be missed; 0 or None: no heartbeats"),
     Setting("broker_heartbeat_checkrate", "number?", 3.0, "BROKER_HEARTBEAT_CHECKRATE", _MOOT, "heartbeats are checked every second"),
     Setting("broker_host", "any?", None, "BROKER_HOST", _MOOT, "put it in broker_url"),
+    Setting("broker_in_file", "flag", True, "", _USED, "without broker_url, use the file celeriac.db; False: RabbitMQ on this machine, or what broker_host and its like name"),
     Setting("broker_login_method", "text?", None, "BROKER_LOGIN_METHOD", _USED, "RabbitMQ: PLAIN, AMQPLAIN or EXTERNAL (client certificate); None: password login"),
     Setting("broker_native_delayed_delivery_queue_type", ("quorum", "classic"), "quorum", "BROKER_NATIVE_DELAYED_DELIVERY_QUEUE_TYPE", _USED, "RabbitMQ: type of the queues that hold delayed tasks"),
     Setting("broker_password", "any?", None, "BROKER_PASSWORD", _MOOT, "put it in broker_url"),

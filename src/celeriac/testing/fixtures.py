@@ -11,6 +11,7 @@ from typing import Any
 
 from celeriac.app.base import Celeriac
 from celeriac.testing.app import TestApp, setup_default_app
+from celeriac.testing.forked_worker import ForkedWorker
 from celeriac.testing.worker import start_worker
 from celeriac.worker.embedded import EmbeddedWorker
 
@@ -43,6 +44,6 @@ def register_tasks(app: Celeriac, includes: Sequence[str], class_tasks: Sequence
 
 def optional_worker(
     app: Celeriac, pool: str, parameters: Mapping[str, Any]
-) -> AbstractContextManager[EmbeddedWorker | None]:
+) -> AbstractContextManager[EmbeddedWorker | ForkedWorker | None]:
     """Return a context manager for a worker. It yields None if ``NO_WORKER`` is set, for external workers."""
     return nullcontext() if os.environ.get("NO_WORKER") else start_worker(app, pool=pool, **parameters)

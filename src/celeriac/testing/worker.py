@@ -1,4 +1,4 @@
-"""A worker that runs inside the test process. Compatible with Celery's module of the same name."""
+"""A worker that runs beside a test. Compatible with Celery's module of the same name."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from typing import Any
 
 from celeriac._state import use_as_current
 from celeriac.app.base import Celeriac
+from celeriac.app.worker import AppWorker
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.result.in_tasks import allow_join_result
 from celeriac.runtime import logger_names
 from celeriac.runtime.dispatch import Signal
 from celeriac.runtime.signals import worker_init, worker_process_init
+from celeriac.testing.forked_worker import ForkedWorker, reason_against_fork
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.embedded import EmbeddedWorker
 
@@ -43,27 +45,28 @@ def start_worker(
     ping_task_timeout: float = 10.0,
     shutdown_timeout: float = 10.0,
     **worker: Any,
-) -> Iterator[EmbeddedWorker]:
-    """Context manager that runs a worker on threads of this process and makes `app` the current app.
+) -> Iterator[EmbeddedWorker | ForkedWorker]:
+    """Context manager that runs a worker beside the test and makes `app` the current app.
 
     Args:
         app: The app whose tasks to run.
         concurrency: The number of tasks that run at once.
-        pool: Tasks always run on threads, so any other than ``solo`` and ``threads`` causes a warning.
+        pool: With ``solo`` and ``threads``, tasks run on threads of this process. Any other pool runs in a fork of it.
+            If a store is in memory, or the system cannot fork safely, threads are used with a warning.
         loglevel: The level of the ``celeriac`` logger, unless the app has logging disabled.
         logfile: Passed to `app.worker_config`.
         perform_ping_check: Wait until the worker has run the ``celery.ping`` task.
         ping_task_timeout: Seconds to wait for the ping.
         shutdown_timeout: Seconds to wait for the worker to stop.
         **worker: Further options, as for `app.worker_config`. `WorkController` is a subclass of ``app.Worker``, which
-            is created with these options. Its hooks for creation and readiness are called; its `start` is not.
+            is created with these options. Its hooks for creation and readiness are called; its `start` is
+            called only in a fork.
 
     Raises:
         TimeoutError: The worker did not answer the ping in time (`celeriac.exceptions.TimeoutError`).
         RuntimeError: The worker failed, or did not stop in time.
     """
-    if pool not in ("solo", "threads"):
-        warn_no_effect(f"pool={pool!r} has no effect: a test worker uses threads; for that pool, run `celeriac worker`")
+    needs_processes = _needs_processes(app, pool)
     importlib.import_module("celeriac.testing.tasks")
     for name in _WITHOUT:
         worker.pop(name, None)
@@ -73,31 +76,50 @@ def start_worker(
     with use_as_current(app), _logging(app, loglevel):
         test_worker_starting.send(app)
         app.load_tasks()
-        worker.update(pool="solo", logfile=logfile, startup_outage_max_s=0.0)
+        worker.update(logfile=logfile, startup_outage_max_s=0.0)
         own_class = worker.pop("WorkController", None)
-        own = own_class and own_class(app=app, **worker)  # it sends the signals itself
-        config = own.config if own else app.worker_config(**worker)
-        embedded = EmbeddedWorker(own or WorkController(app, config.hostname), config, concurrency)
-        if not own:
-            worker_init.send(embedded)
-        worker_process_init.send(config.hostname)
-        embedded.start()
+        running: EmbeddedWorker | ForkedWorker
+        if needs_processes:
+            worker.update(pool=pool, concurrency=concurrency, loglevel=loglevel or "ERROR", quiet=True)
+            running = ForkedWorker((own_class or AppWorker)(app=app, **worker))
+        else:
+            running = _make_embedded(app, own_class, concurrency, {**worker, "pool": "solo"})
+        running.start()
         try:
             if perform_ping_check:
-                _check(app, config.queues[0], ping_task_timeout)
-            if not own:
-                test_worker_started.send(app, worker=embedded, consumer=embedded)
-            yield embedded
+                _check(app, running.config.queues[0], ping_task_timeout)
+            if needs_processes or not own_class:
+                test_worker_started.send(app, worker=running, consumer=running)
+            yield running
         finally:
-            ended = embedded.stop(shutdown_timeout)
-            test_worker_stopped.send(app, worker=embedded)
-        if embedded.error is not None:
-            raise RuntimeError("the test worker failed") from embedded.error
+            ended = running.stop(shutdown_timeout)
+            test_worker_stopped.send(app, worker=running)
+        if running.error is not None:
+            raise RuntimeError("the test worker failed") from running.error
         if not ended:
             raise RuntimeError(
                 f"the worker did not stop within {shutdown_timeout:g} s: a task is still running. Let it finish, or raise "
                 "shutdown_timeout"
             )
+
+
+def _needs_processes(app: Celeriac, pool: str) -> bool:
+    if pool in ("solo", "threads"):
+        return False
+    reason = reason_against_fork(app)
+    if reason is not None:
+        warn_no_effect(f"pool={pool!r} has no effect: this test worker uses threads, because {reason}")
+    return reason is None
+
+
+def _make_embedded(app: Celeriac, own_class: Any, concurrency: int, options: dict[str, Any]) -> EmbeddedWorker:
+    own = own_class and own_class(app=app, **options)  # it sends the signals itself
+    config = own.config if own else app.worker_config(**options)
+    embedded = EmbeddedWorker(own or WorkController(app, config.hostname), config, concurrency)
+    if not own:
+        worker_init.send(embedded)
+    worker_process_init.send(config.hostname)
+    return embedded
 
 
 def _check(app: Celeriac, queue: str, timeout_s: float) -> None:

@@ -166,3 +166,10 @@ def test_the_command_line_manages_entries_and_shows_local_time(world, command):
     assert "no periodic task named 'poll'" in command("remove", "poll", code=1)
     assert "day_of_month" in command("add", "bad", "note", "--cron", "0 0 31 2 *", code=65)
     assert "--every" in command("add", "bad", "note", "--every", "soon", code=2)
+
+
+@pytest.mark.parametrize("option", [{"durable": True}, {"atomic": True}, {"debounce": 5}], ids=str)
+def test_a_fixed_id_is_refused_for_a_task_whose_calls_are_told_apart_by_id(world, option):
+    task = world.app.task(name="by_id", **option)(lambda: None)
+    with pytest.raises(InvalidEntry, match="each run needs its own id; remove task_id"):
+        world.app.add_periodic_task(10, task.s(), task_id="nightly")

@@ -30,10 +30,10 @@ def test_a_worker_that_has_ended_leaves_no_file_open():
         eventually(lambda: files() <= before)
 
 
-def test_a_pool_of_processes_is_reported_as_having_no_effect():
+def test_a_pool_of_processes_is_reported_as_having_no_effect_on_a_store_in_memory():
     with (
         Celeriac("pool", broker="memory://pool", set_as_current=False) as app,
-        pytest.warns(NoEffectWarning, match="pool='prefork' has no effect: a test worker uses threads"),
+        pytest.warns(NoEffectWarning, match="pool='prefork' has no effect: this test worker uses threads"),
         start_worker(app, pool="prefork"),
     ):
         pass

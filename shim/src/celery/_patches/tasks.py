@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac import Task
+from celeriac import Task, signature
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.app.retry import raise_original
@@ -17,10 +17,12 @@ from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context, queue_of_request
 from celeriac.model.introspection import passes_arguments_on
 from celeriac.model.message import strip_broker_headers
+from celeriac.runtime.off_loop import call_with_queries
 from celery._attributes import derived, extends
 from celery._state import RequestStack
 from celery._values import convert_task_options
 
+_PICKLE = "application/x-python-serialize"
 _SAME_NAME = (
     "root_id", "parent_id", "group_index", "shadow", "chord", "chain", "expires", "reply_to", "retries",
     "replaced_task_nesting", "origin",
@@ -30,7 +32,7 @@ _CALL_OPTIONS = (
     "time_limit", "soft_time_limit", "immediate", "mandatory",
 )  # fmt: skip
 _SET_BY_BINDING = frozenset({"_resolved", "_policy", "_checks_arguments", "_read_models", "_autoretry_for"})
-_bind, _on_replace, _from_settings = Task.bind, Task.on_replace, Task._from_settings  # noqa: SLF001 - extended below
+_bind, _from_settings = Task.bind, Task._from_settings  # noqa: SLF001 - extended below
 _read_options = Task._read_options  # noqa: SLF001 - extended below
 
 
@@ -43,6 +45,14 @@ class _Context:
         if self.is_eager:
             self.stamps = {name: list(as_signatures(value)) for name, value in (stamps or {}).items()} or None
         return self.stamps
+
+    @derived
+    def chain(self: Any) -> list[Any] | None:
+        """The later steps in reverse order. As in Celery, those of a pickled message are signatures."""
+        steps = self.__getattr__("chain")
+        if steps and self.fields.content_type == _PICKLE:
+            self.chain = [signature(step) for step in steps]
+        return self.chain
 
     def as_execution_options(self: Any) -> dict[str, Any]:
         """Return the call options that repeat this request, with its id and its place in its workflow."""
@@ -88,6 +98,21 @@ def _bind_class(cls: Any, app: Celeriac) -> Any:
     return app
 
 
+def _replace_without_stamps(task: Any, sig: Any) -> Any:
+    from celeriac.canvas.replace import place_replacement, replace_task
+
+    request = task.request
+    fields = request.fields
+    request.fields = fields and replace(fields, stamps={})
+    try:
+        if getattr(task.on_replace, "__func__", None) is _default_on_replace:
+            return replace_task(task, sig)  # no hook looks at the later steps, so they need not be decoded
+        placed = place_replacement(task, sig)
+    finally:
+        request.fields = fields
+    return task.on_replace(placed)
+
+
 @extends(Task)
 class _Task:
     name = _app = __trace__ = None
@@ -128,15 +153,17 @@ class _Task:
     def _end_direct_call(self: Any, exc: BaseException | None, current: BaseException | None) -> None:
         raise_original(exc, None if exc is None else current)  # without `exc`, Retry also while an error is handled
 
+    def replace(self: Any, sig: Any) -> Any:
+        """End the current task and run `sig` in its place. As in Celery, `sig` does not get the stamps of this task."""
+        if self.request.called_directly:
+            return self.on_replace(sig)
+        return call_with_queries(functools.partial(_replace_without_stamps, self, sig))
+
     def on_replace(self: Any, sig: Any) -> Any:
-        """Perform the replacement for `replace`. As in Celery, it has only its own stamps, not those of this task."""
-        request = self.request
-        fields = request.fields
-        request.fields = fields and replace(fields, stamps={})
-        try:
-            return _on_replace(self, sig)
-        finally:
-            request.fields = fields
+        """End the current task and send `sig` as it is. `replace` has given it the task's id and later steps."""
+        from celeriac.canvas.replace import send_replacement
+
+        return send_replacement(self, sig)
 
     @classmethod
     def add_around(cls, attr: str, around: Callable[..., Any]) -> None:
@@ -161,6 +188,8 @@ class _Task:
 
     subtask_from_request = signature_from_request
 
+
+_default_on_replace = Task.on_replace
 
 for _option, _setting in FROM_SETTINGS.items():
     setattr(Task, _option, _Setting(_setting))

@@ -37,6 +37,7 @@ from celery.local import PromiseProxy
 __all__ = ["Celery"]
 
 DEFAULTS = {
+    "broker_in_file": False,
     "result_expires": timedelta(days=1),  # Celeriac's default, in the type that programs read
     "result_in_broker": False,
     "task_eager_serializes": False,

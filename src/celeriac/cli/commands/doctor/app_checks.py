@@ -28,6 +28,7 @@ from celeriac.core.options import ADDRESS, nearest, override_route
 from celeriac.model.errors import AccessDenied, BackendUnavailable, BrokerRejected, BrokerUnavailable, CeleriacError
 from celeriac.model.urls import mask_url
 from celeriac.settings.adapters import backend_url, broker_url, is_same_server
+from celeriac.settings.default_broker import URL_PARTS, is_used_part
 from celeriac.settings.defaults import SETTINGS
 from celeriac.settings.harmless import is_harmless
 from celeriac.settings.near_misses import find_near_misses
@@ -114,7 +115,9 @@ def check_settings(loaded: Loaded, source: Source) -> Iterator[Finding]:
             places = {name: one.place for name, one in literal.items()}
             yield from _review({name: one.value for name, one in literal.items()}, places.get)
         return
-    yield from _review(loaded.settings, source.place_of)
+    used_parts = {name for name in URL_PARTS if loaded.app is not None and is_used_part(loaded.app.conf, name)}
+    reviewed = {name: value for name, value in loaded.settings.items() if name not in used_parts}
+    yield from _review(reviewed, source.place_of)
     reported = {one.name for one in written if nearest(one.name, SETTINGS)}
     for name, advice in find_near_misses(sorted(loaded.settings.keys() - reported), loaded.settings):
         yield Finding("warning", "setting", f"{name} is {advice}", source.place_of(name))
@@ -143,6 +146,8 @@ def _review(given: Mapping[str, Any], place_of: Callable[[str], Place | None]) -
 def _differing_defaults(conf: Mapping[str, Any], given: Mapping[str, Any]) -> Iterator[Finding]:
     # The environment and the compatibility package also replace defaults.
     differences = [one for one in DIFFERENCES if one.name not in given and conf[one.name] == SETTINGS[one.name].default]
+    if not conf["broker_in_file"]:
+        differences = [one for one in differences if one.name != "broker_url"]
     for one in differences:
         if one.name in _SPELLED_OUT:
             text = (

@@ -1,0 +1,44 @@
+"""The broker of an app without `broker_url`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import quote
+
+DEFAULT_URL = "sqlite:///celeriac.db"
+"""The broker and result backend of an unconfigured app: a file in the working directory."""
+
+URL_PARTS = ("broker_transport", "broker_user", "broker_password", "broker_host", "broker_port", "broker_vhost")
+_URL_SETTINGS = ("broker_url", "broker_read_url", "broker_write_url")
+
+
+def has_broker_url(conf: Mapping[str, Any]) -> bool:
+    """Return whether any URL of a broker is set."""
+    return any(conf[name] for name in _URL_SETTINGS)
+
+
+def is_used_part(conf: Mapping[str, Any], name: str) -> bool:
+    """Return whether a setting such as `broker_host` is set and names the broker."""
+    return name in URL_PARTS and bool(conf[name]) and not conf["broker_in_file"] and not has_broker_url(conf)
+
+
+def default_broker_url(conf: Mapping[str, Any]) -> str:
+    """Return the file or, without `broker_in_file`, RabbitMQ on this machine as changed by the `URL_PARTS`."""
+    if conf["broker_in_file"]:
+        return DEFAULT_URL
+    host = str(conf["broker_host"] or "localhost")
+    if "://" in host:
+        return host
+    scheme = conf["broker_transport"] or "amqp"
+    is_amqp = "amqp" in str(scheme)
+    default_login = "guest" if is_amqp else ""
+    user = _escaped(conf["broker_user"] or default_login)
+    password = _escaped(conf["broker_password"] or default_login)
+    login = f"{user}:{password}@" if user or password else ""
+    port = f":{conf['broker_port']}" if conf["broker_port"] else ""
+    return f"{scheme}://{login}{host}{port}/{_escaped(conf['broker_vhost'] or '')}"
+
+
+def _escaped(part: object) -> str:
+    return quote(str(part), safe="")
