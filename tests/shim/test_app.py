@@ -10,6 +10,7 @@ import pytest
 from shim.conftest import PYTHON
 from support.paths import ROOT
 from support.processes import run_python
+from support.servers.vhosts import vhosts_of
 
 
 @pytest.fixture
@@ -547,8 +548,8 @@ CHANGED_VIRTUAL_HOST = """
 
 
 def test_a_task_goes_to_the_virtual_host_that_was_assigned_to_its_connection(run, rabbit_server, rabbit_url):
-    other = OTHERVHOST
-    run(CHANGED_VIRTUAL_HOST, rabbit_url, other.url())
+    with vhosts_of(rabbit_server).lent(False) as other:
+        run(CHANGED_VIRTUAL_HOST, rabbit_url, other.url())
 
 
 BROKER_IN_PARTS = """

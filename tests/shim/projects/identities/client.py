@@ -35,10 +35,7 @@ for shape, way, has_own in product(SHAPES, WAYS, (True, False)):
 CALLS = [(by_hand, "task"), (sending, "task"), *((delegating, shape) for shape in REPLACEMENTS)]
 for (task, shape), place in product(CALLS, PLACES):
     Path("steps").write_text("")
-    try:
-        value = PLACES[place](task.si(shape)).delay().get(timeout=8)
-    except Exception as e:
-        value = repr(e)
+    value = PLACES[place](task.si(shape)).delay().get(timeout=30)
     own_id.delay().get(timeout=30)  # a repeated step would be ahead of it
     print(f"{task.name}, {shape}, {place}:", value, *sorted(Path("steps").read_text().split()))
 
