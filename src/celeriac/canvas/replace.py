@@ -85,11 +85,11 @@ def _checked(task: TaskLike, node: Node) -> Node:
 def _end_with(task: TaskLike, actions: Iterable[StartAction]) -> NoReturn:
     sends, headers = split_start_actions(task.app, actions)
     if headers and not task.request.is_eager:
-        task.app.result_consumer.require_chords()
+        task.app._celeriac.result_consumer.require_chords()
     messages = [
         message
         for send in sends
-        for message in task.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
+        for message in task._celeriac.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
     ]
     run = get_current_run()
     if run is not None and run.durable is not None and run.durable.is_in_body:
@@ -103,7 +103,7 @@ def _derived_ids(task: TaskLike, task_id: str, purpose: str) -> DerivedIds:
 
 
 def _refuse_if_atomic(task: TaskLike, method: str) -> None:
-    if task.atomic:
+    if task._celeriac.is_atomic:
         raise ImproperlyConfigured(
             f"{task.name}: {method}() cannot be committed with the transaction of an atomic task; call it in another task"
         )
@@ -144,7 +144,7 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
             add_to_eager_chord(fields.group)
         return made if lazy else made.apply(throw=False)
     for task_id in part_ids(node):
-        task.app.result_consumer.chord_store().add_header_task(
+        task.app._celeriac.result_consumer.chord_store().add_header_task(
             fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires"))
         )
     return made if lazy else made.delay()

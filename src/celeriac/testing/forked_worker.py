@@ -35,7 +35,7 @@ def reason_against_fork(app: Celeriac) -> str | None:
     """Return why a `ForkedWorker` could not serve an app, with the fix, or None if it can."""
     if not FORK_IS_SAFE:
         return "this system cannot fork a test safely; for that pool, run `celeriac worker`"
-    stores = (app.make_broker(), app.make_backend())
+    stores = (app._celeriac.make_broker(), app._celeriac.make_backend())
     if not all(store is None or store.facts.shared for store in stores):
         return "other processes cannot reach a store in memory; use a file, such as sqlite:///test.db, or a server"
     return None

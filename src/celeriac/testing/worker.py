@@ -54,11 +54,11 @@ def start_worker(
         pool: With ``solo`` and ``threads``, tasks run on threads of this process. Any other pool runs in a fork of it.
             If a store is in memory, or the system cannot fork safely, threads are used with a warning.
         loglevel: The level of the ``celeriac`` logger, unless the app has logging disabled.
-        logfile: Passed to `app.worker_config`.
+        logfile: Passed to `app.Worker`.
         perform_ping_check: Wait until the worker has run the ``celery.ping`` task.
         ping_task_timeout: Seconds to wait for the ping.
         shutdown_timeout: Seconds to wait for the worker to stop.
-        **worker: Further options, as for `app.worker_config`. `WorkController` is a subclass of ``app.Worker``, which
+        **worker: Further options, as for `app.Worker`. `WorkController` is a subclass of ``app.Worker``, which
             is created with these options. Its hooks for creation and readiness are called; its `start` is
             called only in a fork.
 
@@ -72,10 +72,10 @@ def start_worker(
         worker.pop(name, None)
     worker.setdefault("grace_s", shutdown_timeout * _GRACE_PART)
     worker.setdefault("without_heartbeat", True)
-    worker.setdefault("hostname", app.producer.origin)
+    worker.setdefault("hostname", app._celeriac.producer.origin)
     with use_as_current(app), _logging(app, loglevel):
         test_worker_starting.send(app)
-        app.load_tasks()
+        app._celeriac.load_tasks()
         worker.update(logfile=logfile, startup_outage_max_s=0.0)
         own_class = worker.pop("WorkController", None)
         running: EmbeddedWorker | ForkedWorker
@@ -114,7 +114,7 @@ def _needs_processes(app: Celeriac, pool: str) -> bool:
 
 def _make_embedded(app: Celeriac, own_class: Any, concurrency: int, options: dict[str, Any]) -> EmbeddedWorker:
     own = own_class and own_class(app=app, **options)  # it sends the signals itself
-    config = own.config if own else app.worker_config(**options)
+    config = own.config if own else app._celeriac.worker_config(**options)
     embedded = EmbeddedWorker(own or WorkController(app, config.hostname), config, concurrency)
     if not own:
         worker_init.send(embedded)
