@@ -425,7 +425,7 @@ def test_control_events_registry_and_fixups_can_be_replaced(run):
 
 
 def test_the_loader_option_selects_the_loader_of_the_app(run, tmp_path):
-    (tmp_path / "shop.py").write_text("from celery import Celery\napp = Celery()\n")
+    (tmp_path / "shop.py").write_text("from celery import Celery\napp = Celery(broker='memory://')\n")
     (tmp_path / "own.py").write_text(
         "from celery.loaders.base import BaseLoader\n"
         "class Loader(BaseLoader):\n"

@@ -69,9 +69,16 @@ def test_tasks_have_the_ids_and_replacements_the_runs_that_they_have_under_celer
     assert expected[:2] == ["chain, call: own-0", "chain, call: given-1"]
     assert "jobs.by_hand, task, chain: [[[0, 'a'], 'next'], 'last'] a last next" in expected
     for place, lines in printed.items():
-        open("/tmp/df/"+place,"w").write("\n".join(lines)) # TMP
-    for place, lines in printed.items():
         assert lines == expected, place
+
+
+@pytest.mark.parametrize("has_backend", [True, False])
+def test_a_task_stores_its_results_in_its_own_backend(project, redis_url, has_backend):
+    apart = project("apart")
+    results = apart.environment.pop("CELERY_RESULT_BACKEND")
+    apart.environment.update(SERVER=redis_url.rpartition("/")[0], RESULTS=results if has_backend else "")
+    apart.run_with_worker("jobs", "python", "client.py")
+    assert "no effect" not in apart.log
 
 
 def test_the_first_steps(project):

@@ -18,6 +18,7 @@ from celeriac.app.batches import batch_decorator
 from celeriac.app.task import CoroutineTask, Task
 from celeriac.app.task_options import check_task_options, task_options_signature, would_hide_method
 from celeriac.model.errors import DuplicateTaskNameWarning
+from celeriac.result.backend import is_task_backend
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -28,7 +29,7 @@ R = TypeVar("R")
 T = TypeVar("T")
 
 _WITHOUT_EFFECT = frozenset({"app", "backend", "filter", "lazy", "shared"})
-"""Ignored options of Celery's decorator: those that control its internals, and `backend`, which causes a warning."""
+"""Ignored options of Celery's decorator: those that control its internals, and `backend`, unless it takes effect."""
 
 
 class TaskDecorator(Protocol):
@@ -154,6 +155,8 @@ def task_class(
         "abstract": False,
         **{option: value for option, value in options.items() if option not in ignored},
     }
+    if is_task_backend(options.get("backend")):
+        attributes["backend"] = options["backend"]
     if "preload" in options:
         attributes.update(preload=staticmethod(options["preload"]), _has_preload_option=True)
     return type(short_name, (base,), attributes)

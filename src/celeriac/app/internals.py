@@ -39,7 +39,6 @@ from celeriac.result.diagnosis import warn_if_stuck
 from celeriac.result.remote_tracebacks import attach_frames
 from celeriac.runtime.signals import import_modules
 from celeriac.settings.adapters import (
-    DEFAULT_URL,
     BrokerAddress,
     backend_url,
     broker_url,
@@ -52,7 +51,13 @@ from celeriac.settings.adapters import (
     make_state_store,
     result_formats,
 )
-from celeriac.settings.default_store import Doubt, django_settings, doubt_default_store, uses_default_store
+from celeriac.settings.default_store import (
+    Doubt,
+    describe_doubt,
+    django_settings,
+    doubt_default_store,
+    uses_default_store,
+)
 from celeriac.settings.near_misses import find_unread
 from celeriac.settings.sources import outside_namespace
 from celeriac.wire.records import ResultMeta, decode_record
@@ -161,10 +166,7 @@ class AppInternals:
             raise BrokerMisconfigured(doubt.text)
         if doubt is not None:
             self._has_doubted_store = True
-            text = f"tasks go to the file {self.app.conf.resolve_path('celeriac.db')}: {doubt.text}"
-            warnings.warn(
-                f"{text}. If the file is intended, set broker_url to {DEFAULT_URL}", CeleriacWarning, stacklevel=2
-            )
+            warnings.warn(describe_doubt(self.app.conf, doubt), CeleriacWarning, stacklevel=2)
 
     # Tasks and schedules
 
@@ -221,6 +223,10 @@ class AppInternals:
     def make_backend(self) -> Backend | None:
         """Return a new, unopened result backend for the current settings, or None if results are disabled."""
         return make_backend(self.app.conf)
+
+    def with_backends(self, backends: Sequence[Any]) -> Celeriac:
+        """Return the app through which results in `backends` are reached. Only the compatibility package has others."""
+        return self.app
 
     def make_state_store(self, needed_by: str) -> StateBackend:
         """Return a new, unopened store for state that all processes share.

@@ -65,6 +65,8 @@ def publish_call(
         else:
             task_id = send_unique(task, encoded, args, kwargs, options)
     message = encoded.message
+    if resolved.policy.has_own_backend and task is not None:
+        app = task._celeriac.result_app()
     result = AsyncResult(task_id, task_name=message.task, app=app, ignored=encoded.ignores_result, sent=True)
     if task_id == message.id and not message.exchange:  # with an exchange, the queue is only a label
         result.destination = (message.queue, message.eta_at)

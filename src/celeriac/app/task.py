@@ -45,7 +45,7 @@ from celeriac.model.states import READY_STATES
 from celeriac.model.tolerance import convert_or_raise, warn_no_effect
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
-from celeriac.result.backend import write_state
+from celeriac.result.backend import is_task_backend, write_state
 from celeriac.runtime.alchemy import is_asynchronous
 from celeriac.runtime.off_loop import call_with_queries, refuses_queries
 
@@ -330,11 +330,11 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         If a subclass overrides this method, `delay` and `apply_async` return what it returns.
         """
-        return Result(task_id, app=self.app, task_name=self.name, **kwargs)
+        return Result(task_id, app=self._celeriac.result_app(), task_name=self.name, **kwargs)
 
     @property
     def backend(self) -> ResultStore:
-        """The app's result store. Assigning another warns, because only code that reads this attribute uses it."""
+        """The app's result store. Another one takes effect only with the compatibility package; otherwise it warns."""
         assigned: ResultStore | None = self.__dict__.get("backend")
         return self.app.backend if assigned is None else assigned
 
@@ -343,12 +343,14 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if store is None or ("app" in self.__dict__ and store is self.app.backend):
             del self.backend
             return
+        self.__dict__["backend"] = store
+        if is_task_backend(store):
+            return
         name = getattr(self, "name", None) or type(self).__name__
         warn_no_effect(
             f"task {name}: assigning 'backend' has no effect on where its states and results are stored: "
             "an app has one result_backend for all its tasks"
         )
-        self.__dict__["backend"] = store
 
     @backend.deleter
     def backend(self) -> None:
@@ -455,15 +457,16 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         own = request if target == request.id else None
         state = state or "PROGRESS"
         traceback = kwargs.get("traceback")
+        app = self._celeriac.result_app()
 
         def store() -> None:
             if hides_all(request):  # a backend that is written for Celery would store it in the clear
-                write_state(self.app, target, state, meta, own, traceback)
+                write_state(app, target, state, meta, own, traceback)
             else:
-                self.app.backend.store_result(target, meta, state, traceback, own)
+                app.backend.store_result(target, meta, state, traceback, own)
 
         try:
-            if refuses_queries() and self.app._celeriac.result_consumer.user_backend() is not None:
+            if refuses_queries() and app._celeriac.result_consumer.user_backend() is not None:
                 call_with_queries(store)
             else:
                 store()

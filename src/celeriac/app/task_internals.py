@@ -58,8 +58,10 @@ from celeriac.model.message import Message, Record
 from celeriac.model.policy import Batching, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.run import JobResult
+from celeriac.model.states import PENDING
 from celeriac.model.tolerance import warn_no_effect
 from celeriac.result import AsyncResult as Result
+from celeriac.result.backend import is_task_backend
 from celeriac.wire.arguments import TaskModels, may_name_models
 
 if TYPE_CHECKING:
@@ -496,9 +498,29 @@ class TaskInternals:
 
     # The worker's access to the app's stores
 
+    def has_own_backend(self) -> bool:
+        """Return whether the task declares a result backend that takes effect. A property is not evaluated."""
+        declared = vars(self.task).get("backend") or inspect.getattr_static(type(self.task), "backend")
+        return declared is not vars(self._base)["backend"] and is_task_backend(declared)
+
+    def result_app(self) -> Celeriac:
+        """Return the app through which the task's results are read and written."""
+        app = self.task.app
+        is_own = self.is_bound and self.policy.has_own_backend
+        return app._celeriac.with_backends([self.task.backend]) if is_own else app
+
     def write_record(self, record: Record) -> None:
-        """Write a record to the app's result backend."""
-        self.task.app._celeriac.result_consumer.backend().write([record])
+        """Write a record to the task's result backend, unless results are disabled."""
+        results = self.result_app()._celeriac.result_consumer
+        if results.keeps_results():
+            results.backend().write([record])
+
+    def read_state(self, task_id: str) -> tuple[str, Any]:
+        """Return the stored state of a call, and its value or exception. Raises BackendError."""
+        internals = self.result_app()._celeriac
+        results = internals.result_consumer
+        record = results.read(task_id) if results.keeps_results() else None
+        return (PENDING, None) if record is None else (record.state, internals.decode_result(record).result)
 
     def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""

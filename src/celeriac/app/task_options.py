@@ -13,6 +13,7 @@ from celeriac.core.options import TASK_OPTIONS, advice_on_name, check_spelling
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.message import Priority
 from celeriac.model.tolerance import warn_no_effect
+from celeriac.result.backend import is_task_backend
 
 _Errors = type[BaseException] | Sequence[type[BaseException]]
 _Parameters = str | Sequence[str] | None
@@ -125,8 +126,8 @@ def find_ineffective_task_options(
 
     for name, advice in _WITHOUT_EFFECT.items():
         declared = [vars(cls)[name] for cls in base.__mro__ if name in vars(cls)]
-        is_overridden = len(declared) > 1 and declared[0] is not None
-        if options.get(name) or is_overridden:
+        value = options.get(name) or (declared[0] if len(declared) > 1 else None)
+        if value is not None and not is_task_backend(value):
             yield name, advice
     for name, value in options.items():
         advice = advice_on_name(name, TASK_OPTIONS)

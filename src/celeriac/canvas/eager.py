@@ -329,7 +329,11 @@ class _EagerSession:
 def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, outcome: Outcome) -> None:
     """Write the result to the backend if the task has `store_eager_result` set."""
     ignored = resolved.policy.ignore_result if fields.ignore_result is None else fields.ignore_result
-    if not task.store_eager_result or ignored or not task.app._celeriac.result_consumer.keeps_results():
+    if (
+        not task.store_eager_result
+        or ignored
+        or not task._celeriac.result_app()._celeriac.result_consumer.keeps_results()
+    ):
         return
     conf = task.app.conf
     head = RecordHead(
@@ -340,11 +344,9 @@ def _store(task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, out
         compression=conf["result_compression"],
     )
     if outcome.state == states.SUCCESS:
-        task.app._celeriac.result_consumer.backend().write([encode_success(head, outcome.value, time.time())])
+        task._celeriac.write_record(encode_success(head, outcome.value, time.time()))
     elif outcome.state == states.FAILURE and outcome.error is not None:
-        task.app._celeriac.result_consumer.backend().write(
-            [encode_failure(head, outcome.error, outcome.traceback, time.time())]
-        )
+        task._celeriac.write_record(encode_failure(head, outcome.error, outcome.traceback, time.time()))
 
 
 def _meta(task: TaskLike, fields: RequestFields, run: Run, outcome: Outcome) -> ResultMeta:

@@ -24,6 +24,8 @@ def build_result(
         if known is None:
             task = app.tasks.get(node.task)
             ignored = task is not None and task._celeriac.policy.ignore_result
+            if task is not None and task._celeriac.policy.has_own_backend:
+                app = task._celeriac.result_app()
             return AsyncResult(task_id, task_name=node.task, app=app, parent=parent, ignored=ignored)
         meta = known.get(task_id) or ResultMeta(task_id=task_id, status=states.PENDING)
         eager: EagerResult[Any] = EagerResult.of(meta, node.task, app, known)
@@ -31,6 +33,8 @@ def build_result(
         return eager
     if isinstance(node, Group):
         members = [result for member in node.members if (result := build_result(member, app, known)) is not None]
+        elsewhere = [member for member in members if member.app is not app]
+        app = app._celeriac.with_backends([leaf.app.backend for member in elsewhere for leaf in member.leaves()])
         return GroupResult(node.options["task_id"], members, parent=parent, app=app)
     steps = (node.header, node.body) if isinstance(node, Chord) else node.steps
     for step in steps:

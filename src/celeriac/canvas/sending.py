@@ -119,7 +119,7 @@ def _send_flat_chain(
         if not isinstance(step, Leaf) or step.links or step.errlinks:
             return None
         task = tasks.get(step.task)
-        if task is None or task._celeriac.models() is not None:
+        if task is None or task._celeriac.models() is not None or task._celeriac.policy.has_own_backend:
             return None
         if step.options:
             check_node_options(step, app)

@@ -21,8 +21,7 @@ from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.client.blocking import count_internal_frames
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.unawaited import logged_unless_awaited
-from celeriac.core.workflow.build import concatenate
-from celeriac.core.workflow.build import keeps_own_id
+from celeriac.core.workflow.build import concatenate, keeps_own_id
 from celeriac.core.workflow.start import NewId, freeze
 from celeriac.model.call_options import CallOptions
 from celeriac.model.canvas import (

@@ -562,5 +562,6 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         hidden=hidden_by_settings(conf, task.run, explicit_option(task, "serializer")),
         is_durable=task._celeriac.is_durable,
         is_atomic=task._celeriac.is_atomic,
+        has_own_backend=task._celeriac.has_own_backend(),
         stats_by=make_stats_split(task.name, partial(explicit_option, task), task.run, conf),
     )

@@ -57,6 +57,14 @@ class TaskInternalsLike(RunnableInternals, Protocol):
         """Return the converters for the models in the task's annotations, or None if there are none."""
         ...
 
+    def has_own_backend(self) -> bool:
+        """Return whether the task declares a result backend that takes effect."""
+        ...
+
+    def result_app(self) -> AppLike:
+        """Return the app through which the task's results are read and written."""
+        ...
+
     def resolved(self) -> ResolvedOptions:
         """Return the task's effective options."""
         ...
@@ -142,6 +150,10 @@ class AppInternalsLike(Protocol):
 
     def make_broker(self) -> Broker:
         """Return a new, unopened broker."""
+        ...
+
+    def with_backends(self, backends: Sequence[Any]) -> AppLike:
+        """Return the app through which results in `backends` are reached."""
         ...
 
     def make_backend(self) -> Backend | None:

@@ -14,6 +14,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac.core.execute import raised_outcome
 from celeriac.core.workflow.advance import Links, after_success, errback_starts
 from celeriac.core.workflow.chords import first_tasks
 from celeriac.core.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
@@ -56,6 +57,7 @@ from celeriac.model.handling import call_while_handling
 from celeriac.model.message import Message, Record
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import ChordCounter, Outcome, Runnable
+from celeriac.model.tolerance import follows_celery
 from celeriac.model.unfit import UNFIT_PROPERTY
 from celeriac.wire.exceptions import caught_error_record, format_exception
 from celeriac.wire.records import RecordHead
@@ -185,7 +187,8 @@ class Workflow(Struct, eq=False):
             return
         token = enter_run(self.run)
         try:
-            ends = self._ends(outcome)
+            counted = self._as_counted(outcome)
+            ends = () if counted is None else self._ends(counted)
             records = list[Record]()
             for item in join_chords(self, ends) if ends else ():
                 if isinstance(item, Message):
@@ -197,6 +200,25 @@ class Workflow(Struct, eq=False):
                 retry_backend_call(partial(self._counter().register_chords, self.headers))
         finally:
             leave_run(token)
+
+    def _as_counted(self, outcome: Outcome) -> Outcome | None:
+        """Return the outcome with which a run counts in its chords, or None if they go on waiting.
+
+        A task that is written for Celery raises Ignore after it has stored its own state, or has sent a call that takes
+        its place.
+        """
+        if outcome.state != states.IGNORED or not follows_celery():
+            return outcome
+        if self.position is None and not any(skipped_positions(map(plain, self.fields.chain or ()), "")):
+            return None
+        if self.run.context.is_eager:  # nothing else could complete the chord
+            return Outcome(states.SUCCESS)
+        state, value = retry_backend_call(partial(self.run.task._celeriac.read_state, self.fields.id))
+        if state == states.SUCCESS:
+            return Outcome(states.SUCCESS, value=value)
+        if state not in states.PROPAGATE_STATES:
+            return None
+        return raised_outcome(value) if isinstance(value, Exception) else outcome
 
     def _ends(self, outcome: Outcome) -> Sequence[HeaderOutcome]:
         """Return the outcomes of the chord header tasks that end with this run, unless the node counts them."""

@@ -164,6 +164,8 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     """Whether the body commits in the broker's database, so that only a child can tell whether the task has succeeded."""
     stats_by: tuple[KeyArgument, ...] = ()
     """The arguments by whose values the task's statistics are split. None of them is hidden."""
+    has_own_backend: bool = False
+    """Whether the task's records go to its `backend` instead of the app's."""
 
     @property
     def ends_in_child(self) -> bool:

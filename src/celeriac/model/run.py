@@ -254,7 +254,11 @@ class RunnableInternals(ChordCounter, Protocol):
         ...
 
     def write_record(self, record: Record) -> None:
-        """Write a record to the app's result backend."""
+        """Write a record to the task's result backend."""
+        ...
+
+    def read_state(self, task_id: str) -> tuple[str, Any]:
+        """Return the stored state of a call, and its value or exception. Raises BackendError."""
         ...
 
     def open_state_store(self, needed_by: str) -> AtomicKvStore:

@@ -89,7 +89,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if not id.isascii():
             require_text("id", id)  # a backend would reject it, and with it every id in the same request
         self.id = id
-        self._app: AppLike | None = app if backend is None else backend.app
+        self._app: AppLike | None = app if backend is None else backend.app._celeriac.with_backends([backend])
         self._name = task_name
         self._ignored = ignored
         self._sent = sent
@@ -113,7 +113,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     @backend.setter
     def backend(self, backend: ResultStore) -> None:
-        self._app = backend.app
+        self._app = backend.app._celeriac.with_backends([backend])
 
     @property
     def task_id(self) -> str:

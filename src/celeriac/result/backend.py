@@ -21,6 +21,7 @@ from celeriac.model.hidden import hides_all
 from celeriac.model.message import Record
 from celeriac.model.ports import Backend
 from celeriac.model.shield import shielded
+from celeriac.model.tolerance import follows_celery
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.model.urls import mask_url
 from celeriac.result.groups import GroupResult
@@ -376,8 +377,16 @@ def store_class(app: AppLike) -> type[ResultStore]:
     return STORE_CLASSES.get(backend_row(backend_url(app.conf)).name, ResultStore) if STORE_CLASSES else ResultStore
 
 
+def is_task_backend(value: object) -> bool:
+    """Return whether a value of `Task.backend`, which may be a property, decides where the task's results are stored."""
+    return follows_celery() and (isinstance(value, ResultStore) or hasattr(type(value), "__get__"))
+
+
 def _warn_of_workflow(request: Context | None) -> None:
-    if request is not None and any(getattr(request, name, None) for name in ("chord", "chain", "errbacks")):
+    run = get_current_run()
+    is_counted = follows_celery() and run is not None and run.context is request  # also if the task raises Ignore
+    links = ("chain", "errbacks") if is_counted else ("chord", "chain", "errbacks")
+    if request is not None and any(getattr(request, name, None) for name in links):
         warnings.warn(
             f"marking task {request.id} manually only stores its result: its chord, chain and error callbacks run only "
             "when the task itself returns or raises",

@@ -87,7 +87,9 @@ def _split_class(url: str) -> tuple[str, str]:
 
 def _configured_broker(conf: Settings, for_writing: bool) -> tuple[str, str]:
     """Return `_split_class` of the setting. Several URLs are joined by semicolons."""
-    url = conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or default_broker_url(conf)
+    url = (
+        conf["broker_write_url" if for_writing else "broker_read_url"] or conf["broker_url"] or default_broker_url(conf)
+    )
     return _split_class(";".join(url) if isinstance(url, (list, tuple)) else str(url))
 
 

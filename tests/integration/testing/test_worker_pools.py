@@ -55,7 +55,7 @@ def test_no_process_is_left():
 """
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+@pytest.mark.parametrize("pool", ["prefork", pytest.param("gevent", marks=pytest.mark.proof)])
 def test_tasks_run_in_the_processes_of_the_pool(tmp_path, pool):
     if pool == "gevent":
         pytest.importorskip("gevent")

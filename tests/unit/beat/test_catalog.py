@@ -110,9 +110,7 @@ def test_an_invalid_field_is_refused_by_name_and_changes_nothing(world, fields, 
     assert schedules.list() == before
 
 
-@pytest.mark.parametrize(
-    ("field", "value"), [("timezone", "Asia/Tokyo"), ("enabled", False), ("overlap", "skip")]
-)
+@pytest.mark.parametrize(("field", "value"), [("timezone", "Asia/Tokyo"), ("enabled", False), ("overlap", "skip")])
 def test_a_field_among_the_options_causes_a_warning(world, field, value):
     with pytest.warns(NoEffectWarning, match=f"'misplaced': {field} has no effect in options"):
         world.app.schedules.add("misplaced", "note", 5, options={field: value})

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable
 from typing import Any
 
@@ -18,6 +19,7 @@ from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context, queue_of_request
 from celeriac.model.introspection import passes_arguments_on
 from celeriac.model.message import strip_broker_headers
+from celeriac.result.backend import ResultStore
 from celeriac.runtime.off_loop import call_with_queries
 from celery._attributes import derived, extends
 from celery._state import RequestStack
@@ -117,6 +119,9 @@ def _replace_without_stamps(task: Any, sig: Any) -> Any:
 class _TaskInternals:
     def read_options(self: Any) -> None:
         convert_task_options(self.task)
+        backend = inspect.getattr_static(self.task, "_backend", None)  # where Celery's property keeps its value
+        if isinstance(backend, ResultStore):
+            vars(self.task).setdefault("backend", backend)
         _read_options(self)
         if passes_arguments_on(self.task.run):  # Celery checks against the wrapper, which may supply arguments
             self.checks_arguments = False

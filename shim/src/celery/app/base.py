@@ -27,6 +27,8 @@ from celeriac.app.integration import Integration
 from celeriac.app.internals import AppInternals
 from celeriac.app.task import TaskBase
 from celeriac.app.task_options import check_task_options
+from celeriac.client.results import ResultConsumer
+from celeriac.result.backend import ResultStore
 from celeriac.settings.adapters import backend_url, make_backend
 from celeriac.settings.sources import read_source, resolve
 from celeriac.system.machine import SYSTEM_NAME
@@ -87,6 +89,18 @@ class _Internals(AppInternals):
         if not stores_through_class(self.app.conf):
             return super().make_backend()
         return make_backend(self.app.conf, cls=celery_class(self.app.conf))
+
+    def with_backends(self, backends: Sequence[Any]) -> Any:
+        """Return the app, or a view of it if some of `backends` are not its own."""
+        others = [
+            backend for backend in backends if isinstance(backend, ResultStore) and backend is not self.app.backend
+        ]
+        is_in_sandbox = type(self.result_consumer) is not ResultConsumer
+        if not others or is_in_sandbox:
+            return self.app
+        from celery.backends._views import view_with_backends
+
+        return view_with_backends(self.app, tuple(dict.fromkeys(others)))
 
     def worker_config(self, **options: Any) -> Any:
         """Return the configuration of one worker. A replaced method for storing runs in the process of the task."""

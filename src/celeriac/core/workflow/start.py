@@ -9,7 +9,15 @@ from typing import Any, Union
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.core.workflow.build import chain_of, delay_of, flat_members, flatten, keeps_own_id, split_chord, strip_empty_group
+from celeriac.core.workflow.build import (
+    chain_of,
+    delay_of,
+    flat_members,
+    flatten,
+    keeps_own_id,
+    split_chord,
+    strip_empty_group,
+)
 from celeriac.model.canvas import Chain, Chord, FollowingSteps, Group, Leaf, Node, apply_partial, is_empty
 from celeriac.model.chords import SIZE_UNKNOWN
 

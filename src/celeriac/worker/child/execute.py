@@ -400,7 +400,7 @@ class JobSlot(ExecutionSlot):
             source = RequestSource(request, policy, env.run_environment)
             run = Run(task, source.context(message.id), collects, self.log, self.waiting, env.propagates, self.guard)
             ignores_result = policy.ignore_result if job.ignore_result is None else job.ignore_result
-            ignored = ignores_result or env.results.is_disabled
+            ignored = ignores_result or (env.results.is_disabled and not policy.has_own_backend)
             try:
                 ended: Outcome | BaseException | None = None
                 if ignored and not (is_watched or job.wants_summary):
@@ -544,7 +544,7 @@ def _builder_of(
     collects = True
     run = Run(task, source.context(call.id), collects, slot.log, slot.waiting, env.propagates)
     ignores_result = policy.ignore_result if ignore_result is None else ignore_result
-    ignored = ignores_result or env.results.is_disabled
+    ignored = ignores_result or (env.results.is_disabled and not policy.has_own_backend)
     return OutcomeBuilder(env, run, policy, source, call.reply_to, ignored, slot.wants_summary)
 
 

@@ -178,7 +178,7 @@ class OutcomeBuilder(Struct, eq=False):
                 self.workflow.discard_success()
             self.store_error(failure, states.FAILURE)
             return failure
-        is_written = env.results.written_by_task and self._write(record)
+        is_written = (env.results.written_by_task or self.policy.has_own_backend) and self._write(record)
         self.run.record = None if is_written else record
         return outcome
 
@@ -298,7 +298,8 @@ class OutcomeBuilder(Struct, eq=False):
         bytes_max = self.env.results.body_bytes_max
         now = self.env.clock.wall()
         record = failure_record(self._head(), error, outcome.traceback, now, state, bytes_max)
-        writes = self.env.results.written_by_task and self.run.ended_by is None  # otherwise the node decides
+        is_writer = self.env.results.written_by_task or self.policy.has_own_backend
+        writes = is_writer and self.run.ended_by is None  # otherwise the node decides
         self.run.record = None if writes and self._write(record) else record
 
     def _write(self, record: Record) -> bool:
@@ -335,8 +336,8 @@ class OutcomeBuilder(Struct, eq=False):
             self.has_reported_start = True
             meta = {"pid": os.getpid(), "hostname": self.env.run_environment.hostname}
             record = encode_state(self._head(), state, meta if state == states.STARTED else None)
-            if self.env.results.written_by_task:  # through the node, it could overwrite the outcome
-                call_with_queries(partial(self._write, record))
+            if self.env.results.written_by_task or self.policy.has_own_backend:
+                call_with_queries(partial(self._write, record))  # through the node, it could overwrite the outcome
             else:
                 self.run.started = DeferredStart(record, on_started)
                 on_started(record)

@@ -248,6 +248,9 @@ def _assemble(
 def _make_consumer(context: NodeContext, refusals: RefusedOutcomes, trimmer: FailureTrimmer | None) -> BrokerConsumer:
     broker = context.broker
     committer = Committer(broker, context.backend, log_server_error, refusals, trimmer)
+    committer.tasks_with_backend = {
+        name: task for name, task in context.tasks.items() if task._celeriac.policy.has_own_backend
+    }
     arguments = committer, context.config.queues, context.pool.selector, context.clock, log_server_error
     if broker.wakeups is not None:
         return BrokerConsumer(broker, *arguments)

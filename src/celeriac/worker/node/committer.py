@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Protocol
 
@@ -41,6 +41,7 @@ from celeriac.model.ports import (
     Broker,
 )
 from celeriac.model.ports.broker import publish_and_clear
+from celeriac.model.run import Runnable
 from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.worker.node.chords import PendingHeaderResults
 from celeriac.worker.node.failures import FailureTrimmer
@@ -146,6 +147,8 @@ class Committer:
         """The header results that children leave to the node, if the store counts them in batches."""
         if backend is not None and backend.chords is not None and backend.chords.counts_in_batches:
             self.chords = PendingHeaderResults(backend.chords, report)
+        self.tasks_with_backend: Mapping[str, Runnable] = {}
+        """By name, the tasks whose records go to a backend of their own before a commit."""
         self._published: dict[int, tuple[Settlement, list[Message]]] = {}
         """By `id()`, uncommitted settlements with follow-ups, and those of them that have yet to be published."""
 

@@ -50,6 +50,7 @@ from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Commit, Committer, ErrorReporter, log_dropped
 from celeriac.worker.node.deferred import DeferredOutcomes
+from celeriac.worker.node.task_backends import write_to_task_backends
 
 log = logging.getLogger("celeriac.worker")
 
@@ -399,6 +400,8 @@ class BrokerConsumer:
         """Commit the pending settlements and return what `claim` has delivered. Raises one of `UNAVAILABLE_ERRORS`."""
         if self.chords is not None and self.chords.is_due and not self._is_deferring:
             self.chords.before_commit(self._pending)
+        if self._committer.tasks_with_backend:
+            write_to_task_backends(self._committer.tasks_with_backend, self._pending)
         commit = self._committer.commit(self._pending, claim)
         if self._confirm or commit.settled.stale:
             events.append(self._confirmed(commit))

@@ -4,7 +4,7 @@ from itertools import count, product
 from pathlib import Path
 
 from celery import chain, chord, group
-from jobs import REPLACEMENTS, by_hand, delegating, later_tasks, own_id, sending, step
+from jobs import REPLACEMENTS, by_hand, delegating, ignoring, later_tasks, marking, own_id, sending, step
 
 SHAPES = {
     "chain": lambda last: chain(own_id.si(), last),
@@ -39,4 +39,7 @@ for (task, shape), place in product(CALLS, PLACES):
     own_id.delay().get(timeout=30)  # a repeated step would be ahead of it
     print(f"{task.name}, {shape}, {place}:", value, *sorted(Path("steps").read_text().split()))
 
+print(PLACES["header"](marking.si(True)).delay().get(timeout=30))
+print(type(PLACES["header"](marking.si(False)).delay().get(timeout=30, propagate=False)).__name__)
+print(PLACES["header"](ignoring.si()).apply().get())
 print((later_tasks.s() | step.s("pickled")).delay().get(timeout=30))

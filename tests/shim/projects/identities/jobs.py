@@ -64,3 +64,17 @@ def by_hand(self, shape):
     for later in reversed(request.chain or ()):
         new |= signature(later, app=app)
     return self.on_replace(new)
+
+
+@app.task(bind=True)
+def marking(self, succeeds):
+    if succeeds:
+        self.backend.mark_as_done(self.request.id, "marked", request=self.request)
+    else:
+        self.backend.mark_as_failure(self.request.id, KeyError("marked"), request=self.request)
+    raise Ignore
+
+
+@app.task
+def ignoring():
+    raise Ignore

@@ -10,7 +10,10 @@ from typing import Any, TypeVar
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from celeriac.app.base import Celeriac
 from celeriac.result.backend import STORE_CLASSES, ResultStore
+from celeriac.settings import Settings
+from celery.app.base import Celery
 from celery.backends import base  # noqa: F401 - it extends `ResultStore`
 from celery.backends.database.models import Row, Task, TaskSet
 
@@ -39,10 +42,30 @@ def retry(function: Callable[..., T]) -> Callable[..., T]:
     return retrying
 
 
+class _FixedSettings(Settings):
+    """Settings whose result backend is not replaced by ``CELERY_RESULT_BACKEND``."""
+
+    def __getitem__(self, key: str) -> Any:
+        return self.changes[key] if key == "result_backend" else super().__getitem__(key)
+
+
+def _app_with_results_at(app: Celeriac, url: str) -> Celeriac:
+    """Return an app with the settings of `app`, which are read at its first use, and another result backend."""
+    other = Celery(app.main, set_as_current=False)
+    other.conf = _FixedSettings({"result_backend": url}, app.conf.without_defaults, owner=other)
+    return other
+
+
 class DatabaseBackend(ResultStore):
-    """The class of `app.backend` if results are in a SQL database."""
+    """The class of `app.backend` if results are in a SQL database. With a `url`, it uses that database."""
 
     taskset_cls = TaskSet
+
+    def __init__(self, app: Celeriac, url: str | None = None, dburi: str | None = None) -> None:
+        super().__init__(app)
+        url = url or dburi
+        if url:
+            self.app = _app_with_results_at(app, f"db+{url.removeprefix('db+')}")
 
     def ResultSession(self) -> orm.Session:  # noqa: N802 - Celery's public name
         """Return a new session on the result database, whose tables then exist."""
