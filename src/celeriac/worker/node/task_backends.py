@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import BackendRejected
 from celeriac.model.message import Settlement
 from celeriac.model.run import Runnable
-from celeriac.logs.errors import log_server_error
 
 
 def write_to_task_backends(tasks: Mapping[str, Runnable], settlements: list[Settlement]) -> None:
