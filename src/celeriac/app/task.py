@@ -183,7 +183,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         if self.app.send_task != self.app._default_send_task:  # noqa: SLF001 - our own class
             return internals.send_through_app(args, kwargs, {"producer": producer, "shadow": shadow, **options})
         result = publish_call(self.app, resolved, args, kwargs, options, self)
-        if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT:
+        if type(self).AsyncResult is _DEFAULT_ASYNC_RESULT and not resolved.policy.has_own_backend:
             return result
         return as_own_result(result, self.AsyncResult)
 

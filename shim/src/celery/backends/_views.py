@@ -24,7 +24,8 @@ class _View:
     """An object with the attributes of `target`, except for those given."""
 
     def __init__(self, target: object, **attributes: object) -> None:
-        vars(self).update(attributes, _target=target)
+        self._target = target
+        vars(self).update(attributes)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._target, name)

@@ -33,6 +33,7 @@ for task, (ending, options, state, text) in CALLS:
     result.forget()
     assert task.backend.get_state(result.id) == "PENDING"
 
+assert app.send_task("assigned", ["by name"]).get(timeout=30) == "by name"
 assert (plain.s("chain") | assigned.s()).delay().get(timeout=30) == "chain"
 members = [task.s(task.name) for task in ([plain, *APART] if has_backend else APART)]
 names = [member.task for member in members]
