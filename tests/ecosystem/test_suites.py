@@ -53,11 +53,10 @@ SUITES = {
         353,
         {
             "celery": "",
-            # By line: a number as a task's id (two lines); RabbitMQ as the default broker; the word "celery" in a bug report and
+            # By line: a number as a task's id (two lines); the word "celery" in a bug report and
             # a private method; reading a task does not keep it in memory, and a task event is no heartbeat.
             "shim": """test_apply_timeout_expiry_returns_state test_apply_unserializable_result_returns_repr
             test_async_apply_countdown test_async_apply_eta test_async_apply_expires test_async_apply_expires_datetime
-            test_print_banner test_print_banner_with_ssl test_empty_page
             test_default test_with_app test_autodiscovery
             test_event_removes_the_actual_least_recently_used_task test_tasks""",
         },
