@@ -9,7 +9,7 @@ from typing import Any, NoReturn
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import split_start_actions
 from celeriac.canvas.signature import Signature
-from celeriac.client.embedded_calls import check_workflow
+from celeriac.client.embedded_calls import dump_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac.client.protocols import TaskLike
 from celeriac.client.seeds import read_id_secret
@@ -36,7 +36,7 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     if fields is None:
         return Signature.of(node, task.app).apply(throw=True).get()
     ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
-    return _end_with(task, replacement(_checked(task, node), _describe_replaced_task(fields), ids))
+    return _end_with(task, replacement(_as_sent(task, node), _describe_replaced_task(fields), ids))
 
 
 def place_replacement(task: TaskLike, sig: Mapping[str, Any]) -> Signature[Any]:
@@ -59,7 +59,7 @@ def send_replacement(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     if fields is None:
         return Signature.of(node, task.app).apply(throw=True).get()
     ids = _derived_ids(task, fields.id, f"SENT {fields.replaced_task_nesting}")
-    return _end_with(task, starts(freeze(_checked(task, node), ids, None, fields.reply_to)))
+    return _end_with(task, starts(freeze(_as_sent(task, node), ids, None, fields.reply_to)))
 
 
 def _outside_chord(sig: Mapping[str, Any]) -> Node:
@@ -77,8 +77,8 @@ def _fields_of_run(task: TaskLike) -> RequestFields | None:
     return None if request.called_directly or request.fields is None else amend_fields(request.fields, request)
 
 
-def _checked(task: TaskLike, node: Node) -> Node:
-    check_workflow(task.app, node)
+def _as_sent(task: TaskLike, node: Node) -> Node:
+    node = dump_workflow(task.app, node)
     return as_encrypted(node) if has_encrypted_task(task.app, (node,)) else node
 
 

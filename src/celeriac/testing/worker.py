@@ -30,9 +30,6 @@ test_worker_stopped = Signal(name="test_worker_stopped", providing_args=["worker
 _GRACE_PART = 0.8
 """Fraction of the shutdown timeout during which running tasks may finish."""
 
-_WITHOUT = ("without_mingle", "without_gossip")
-"""Celery worker options that are ignored, because this worker does not use the features they disable."""
-
 
 @contextmanager
 def start_worker(
@@ -68,8 +65,8 @@ def start_worker(
     """
     needs_processes = _needs_processes(app, pool)
     importlib.import_module("celeriac.testing.tasks")
-    for name in _WITHOUT:
-        worker.pop(name, None)
+    worker.pop("without_gossip", None)  # it is off anyway
+    worker.setdefault("mingle", False)
     worker.setdefault("grace_s", shutdown_timeout * _GRACE_PART)
     worker.setdefault("without_heartbeat", True)
     worker.setdefault("hostname", app._celeriac.producer.origin)
