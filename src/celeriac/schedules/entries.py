@@ -10,7 +10,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.client.options import explicit_option
+from celeriac.client.declaration import explicit_option
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import merge_options, nearest
 from celeriac.core.schedule.ticks import Missed
