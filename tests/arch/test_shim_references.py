@@ -29,7 +29,7 @@ INTERNALS = {
     "celeriac.app.task_internals:TaskInternals": """bind_on_use call_through check_arguments checks_arguments
         end_direct_call perform policy pydantic_options read_options retry_automatically runs_on_loop""",
     "celeriac._state:Proxy": "_get_current_object",
-    "celeriac.adapters.base.key_value:KeyValueBackend": "_calling _connect _delete _get _set _translate _write",
+    "celeriac.adapters.base.key_value:KeyValueBackend": "_calling _connect _delete _disconnect _get _set _translate _write",
     "celeriac.app.control:Inspect": "_ask",
     "celeriac.app.log:Logging": "_options",
     "celeriac.events.state:State": "_worker_event",

@@ -7,7 +7,7 @@ its methods here, and adds only documented names to `Task`.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -16,9 +16,9 @@ from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import raise_original
 from celeriac.canvas.errbacks import takes_errors
+from celeriac.canvas.shared_chords import share_chords
 from celeriac.client.blobs import make_blobs
-from celeriac.client.calls import can_roll_back, make_follow_ups
-from celeriac.client.debounce import is_repeat_superseded
+from celeriac.client.calls import make_follow_ups
 from celeriac.client.declaration import explicit_option
 from celeriac.client.options import (
     FROM_SETTINGS,
@@ -52,6 +52,7 @@ from celeriac.model.context import (
     leave_run,
 )
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
+from celeriac.model.equal_calls import CallGate
 from celeriac.model.errors import Retry
 from celeriac.model.ids import new_id
 from celeriac.model.introspection import passes_arguments_on
@@ -61,7 +62,6 @@ from celeriac.model.policy import Batching, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.run import JobResult
 from celeriac.model.states import PENDING
-from celeriac.model.tolerance import warn_no_effect
 from celeriac.result import AsyncResult as Result
 from celeriac.result.backend import is_task_backend
 from celeriac.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
@@ -432,13 +432,7 @@ class TaskInternals:
             args, kwargs = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
         options = with_declared_options(resolved, options)
         options.update(result_cls=self.task.AsyncResult, task_type=self.task)
-        result = self.task.app.send_task(self.task.name, args, kwargs, **options)
-        is_stored = type(result) is Result and not result._sent  # noqa: SLF001 - our own class
-        if is_stored and resolved.policy.compares_calls and options["task_id"] is None:
-            warn_no_effect(
-                f"{self.task.name}: unique_for and debounce have no effect, because send_task() stores the call"
-            )
-        return result
+        return self.task.app.send_task(self.task.name, args, kwargs, **options)
 
     def on_commit(self, send: Callable[[], object], *, is_elsewhere: bool = False) -> None:
         """Call `send` when the current transaction commits. `is_elsewhere` means that it sends to another broker."""
@@ -446,7 +440,7 @@ class TaskInternals:
             from celeriac.app.django_commit import send_on_commit  # imported lazily: it imports Django
 
             transactions = None if is_elsewhere else self.task.app._celeriac.producer.transactions()
-            if transactions is not None and transactions.is_default and can_roll_back(self.task, transactions):
+            if transactions is not None and transactions.is_default and not self.resolved().always_eager:
                 send()
             else:
                 send_on_commit(send)
@@ -612,9 +606,11 @@ class TaskInternals:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         return self.task.app._celeriac.state_store.open(needed_by)
 
-    def is_superseded(self, fields: RequestFields) -> bool:
-        """Return whether a debounced call that has run before must give way to a later one. Asks the state store."""
-        return is_repeat_superseded(self.task, fields.id, fields.args, fields.kwargs)
+    def open_gate(self, fields: RequestFields) -> CallGate:
+        """Return what decides whether a delivery of a unique or debounced task runs."""
+        from celeriac.client.call_gate import StoredGate  # imported lazily: only workers need it
+
+        return StoredGate(self.task, fields)
 
     def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
         """Claim the journal of a durable task for the current run, or return how to settle its message instead."""
@@ -670,6 +666,10 @@ class TaskInternals:
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one finished header task. Return all header results if it completed the chord, else None."""
         return self.task.app._celeriac.result_consumer.chord_store().add_result(part)
+
+    def share_chords(self, actions: Iterable[Any]) -> Iterable[Any]:
+        """Return start actions with their chords in a form that Celery completes too, if the app asks for that."""
+        return share_chords(self.task.app, actions)
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record finished header tasks of one chord, without completing it."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -15,6 +15,7 @@ from celeriac.model.canvas import Leaf
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.dumped import ErrbackLoader
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
+from celeriac.model.equal_calls import CallGate
 from celeriac.model.failures import FailureLimits
 from celeriac.model.message import Message, Record, Verdict
 from celeriac.model.policy import TaskPolicy
@@ -193,6 +194,10 @@ class RunnableInternals(ChordCounter, Protocol):
     batch_buffer: Any
     preload_function: Callable[[], object] | None
 
+    def share_chords(self, actions: Iterable[Any]) -> Iterable[Any]:
+        """Return start actions with their chords in a form that Celery completes too, if the app asks for that."""
+        ...
+
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Record finished header tasks of one chord. See `celeriac.model.ports.ChordStore`."""
         ...
@@ -274,8 +279,8 @@ class RunnableInternals(ChordCounter, Protocol):
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...
 
-    def is_superseded(self, fields: RequestFields) -> bool:
-        """Return whether a debounced call that has run before must give way to a later one. Asks the state store."""
+    def open_gate(self, fields: RequestFields) -> CallGate:
+        """Return what decides whether a delivery of a unique or debounced task runs."""
         ...
 
     def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:

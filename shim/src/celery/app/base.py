@@ -42,6 +42,7 @@ __all__ = ["Celery"]
 
 DEFAULTS = {
     "broker_in_file": False,
+    "result_chord_interop": True,
     "result_expires": timedelta(days=1),  # Celeriac's default, in the type that programs read
     "result_in_broker": False,
     "task_eager_serializes": False,
