@@ -400,7 +400,7 @@ def _compared_call(fields: RequestFields, stamp: SendStamp | None, now: float) -
     if stamp.arrived_at is None and not stamp.is_debounced_by_sender:
         stamp = replace(stamp, sent_at=min(stamp.sent_at, now), arrived_at=now)
     tick = fields.headers.get(TICK_HEADER)
-    is_tick = isinstance(tick, dict) and tick.get("id") == fields.id
+    is_tick = isinstance(tick, dict) and fields.id in (tick.get("id"), tick.get("task_id"))
     return ComparedCall(
         fields.id,
         stamp,

@@ -25,6 +25,11 @@ def tick(self, file):
     note(file, f"{self.request.id} {time.time()}")
 
 
+@app.task(bind=True, name="unique_tick", unique_for=600)
+def unique_tick(self, file):
+    note(file, self.request.id)
+
+
 @app.task(bind=True, name="hold")
 def hold(self, file):
     note("pids", os.getpid())

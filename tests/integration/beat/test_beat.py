@@ -81,12 +81,15 @@ def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, b
     assert not (here.folder / "beat.pid").exists()
 
 
-@pytest.mark.parametrize("broker", ["sqlite", "redis", pytest.param("rabbit", marks=pytest.mark.proof)])
-def test_an_entry_with_a_fixed_id_runs_once_for_each_due_time(site, broker, request):
+@pytest.mark.parametrize(
+    ("broker", "task"),
+    [("sqlite", "unique_tick"), ("redis", "tick"), pytest.param("rabbit", "tick", marks=pytest.mark.proof)],
+)
+def test_an_entry_with_a_fixed_id_runs_once_for_each_due_time(site, broker, task, request):
     urls = {"sqlite": [], "redis": ["redis_url"], "rabbit": ["rabbit_url", "redis_url"]}[broker]
     here = site(*map(request.getfixturevalue, urls))
     with pytest.warns(match="not registered"):
-        here.app.schedules.add("fixed", "tick", 0.2, args=["fixed"], options={"task_id": "nightly"}, missed="all")
+        here.app.schedules.add("fixed", task, 0.2, args=["fixed"], options={"task_id": "nightly"}, missed="all")
     worker = here.start_worker("-c", "1")
     assert start_beat(here, DIES_AFTER_SENDING="1", LEASE_S="0.2").wait(30 * SCALE) == -signal.SIGKILL
     beat = start_beat(here)
