@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import raise_original
-from celeriac.canvas.errbacks import takes_errors
 from celeriac.canvas.shared_chords import share_chords
 from celeriac.client.blobs import make_blobs
 from celeriac.client.calls import make_follow_ups
 from celeriac.client.declaration import explicit_option
+from celeriac.client.errbacks import takes_errors
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -653,7 +653,7 @@ class TaskInternals:
         A direct call passes the request, the exception and the traceback before the stored arguments. A callback that
         is sent as a task receives the id of the failed task instead.
         """
-        return takes_errors(self.task.run, errback)
+        return takes_errors(self.task, errback)
 
     def has_chord_store(self) -> bool:
         """Return True if the app's result backend supports chords."""
