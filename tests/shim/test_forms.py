@@ -55,6 +55,11 @@ BACKENDS = {
     "inherited": ("app = choosing(lambda app: Celery._get_backend(app), backend='sqlite:///store.db')", "done 0"),
     "own": ("app = choosing(lambda app: Files(app))", "done 1"),
     "instead": ("app = choosing(lambda app: Files(app), backend='sqlite:///store.db')", "done 1"),
+    "database": (
+        "from celery.backends.database import DatabaseBackend\n"
+        "app = choosing(lambda app: DatabaseBackend(app=app, url='sqlite:///own.db'), backend='sqlite:///store.db')",
+        "done 0",
+    ),
     "disabled": ("app = choosing(lambda app: DisabledBackend(app), backend='shop:Files')", "disabled 0"),
     "loader": ("app = Celery(backend='redis://'); app.loader.override_backends = {'redis': 'shop:Files'}", "done 1"),
     "loader-class": (

@@ -26,6 +26,8 @@ def build_result(
         if known is None:
             task = app.tasks.get(node.task)
             ignored = task is not None and task._celeriac.policy.ignore_result
+            if task is not None and task._celeriac.policy.has_own_backend:
+                app = task._celeriac.result_app()
             if node.task in MAP_TASKS:
                 ignored = {**inherited_options(app, node.kwargs), **node.options}.get("ignore_result", ignored)
             return AsyncResult(task_id, task_name=node.task, app=app, parent=parent, ignored=ignored)
@@ -35,6 +37,8 @@ def build_result(
         return eager
     if isinstance(node, Group):
         members = [result for member in node.members if (result := build_result(member, app, known)) is not None]
+        elsewhere = [member for member in members if member.app is not app]
+        app = app._celeriac.with_backends([leaf.app.backend for member in elsewhere for leaf in member.leaves()])
         return GroupResult(node.options["task_id"], members, parent=parent, app=app)
     steps = (node.header, node.body) if isinstance(node, Chord) else node.steps
     for step in steps:

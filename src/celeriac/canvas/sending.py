@@ -125,7 +125,9 @@ def _send_flat_chain(
         if not isinstance(step, Leaf) or step.links or step.errlinks or step.task in MAP_TASKS:
             return None
         task = tasks.get(step.task)
-        if task is None or ((models := task._celeriac.models()) is not None and models.has_parameters):
+        if task is None or task._celeriac.policy.has_own_backend:
+            return None
+        if (models := task._celeriac.models()) is not None and models.has_parameters:
             return None
         if step.options:
             check_node_options(step, app)

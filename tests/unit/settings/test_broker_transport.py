@@ -12,7 +12,7 @@ from celeriac.settings.adapters import broker_url
         ("https://host:8443", "sqs", "sqs://host:8443?ssl=true"),
         ("http://host:9324", "sqs", "sqs://host:9324"),
         ("host", "redis", "redis://host"),
-        (None, "memory", "memory://"),
+        (None, "redis", "redis://localhost/"),
         ("rediss://host", "redis", "rediss://host"),
         ("amqps://host", "pyamqp", "amqps://host"),
         ("amqp://host", "librabbitmq", "amqp://host"),

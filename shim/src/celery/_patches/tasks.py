@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Callable
 from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac import Task
+from celeriac import Task, signature
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.app.retry import raise_original
@@ -20,17 +21,19 @@ from celeriac.model.introspection import is_function_proxy, passes_arguments_on
 from celeriac.model.message import strip_broker_headers
 from celeriac.model.options import ADDED_OPTIONS, CALL_DEFAULTS
 from celeriac.result import denied_join_result
+from celeriac.result.backend import ResultStore
+from celeriac.runtime.off_loop import call_with_queries
 from celery._attributes import derived, extends
 from celery._state import RequestStack
 from celery._values import convert_task_options
 
+_PICKLE = "application/x-python-serialize"
 _SAME_NAME = (
     "root_id", "parent_id", "group_index", "shadow", "chord", "chain", "expires", "reply_to", "retries",
     "replaced_task_nesting", "origin",
 )  # fmt: skip
 _CALL_OPTIONS = (*CALL_DEFAULTS, "immediate", "mandatory")
 _bind = Task.bind
-_on_replace = Task.on_replace
 _read_options = TaskInternals.read_options
 _apply_eagerly = TaskInternals.apply_eagerly
 _pydantic_options = TaskInternals.pydantic_options
@@ -46,6 +49,14 @@ class _Context:
         if self.is_eager:
             self.stamps = {name: list(as_signatures(value)) for name, value in (stamps or {}).items()} or None
         return self.stamps
+
+    @derived
+    def chain(self: Any) -> list[Any] | None:
+        """The later steps in reverse order. As in Celery, those of a pickled message are signatures."""
+        steps = self.__getattr__("chain")
+        if steps and self.fields.content_type == _PICKLE:
+            self.chain = [signature(step) for step in steps]
+        return self.chain
 
     def as_execution_options(self: Any) -> dict[str, Any]:
         """Return the call options that repeat this request, with its id and its place in its workflow."""
@@ -96,10 +107,28 @@ def _bind_class(cls: Any, app: Celeriac) -> Any:
     return app
 
 
+def _replace_without_stamps(task: Any, sig: Any) -> Any:
+    from celeriac.canvas.replace import place_replacement, replace_task
+
+    request = task.request
+    fields = request.fields
+    request.fields = fields and replace(fields, stamps={})
+    try:
+        if getattr(task.on_replace, "__func__", None) is _default_on_replace:
+            return replace_task(task, sig)  # no hook looks at the later steps, so they need not be decoded
+        placed = place_replacement(task, sig)
+    finally:
+        request.fields = fields
+    return task.on_replace(placed)
+
+
 @extends(TaskInternals)
 class _TaskInternals:
     def read_options(self: Any) -> None:
         convert_task_options(self.task)
+        backend = inspect.getattr_static(self.task, "_backend", None)  # where Celery's property keeps its value
+        if isinstance(backend, ResultStore):
+            vars(self.task).setdefault("backend", backend)
         _read_options(self)
         if passes_arguments_on(self.task.run):  # Celery checks against the wrapper, which may supply arguments
             self.checks_arguments = False
@@ -151,15 +180,17 @@ class _Task:
         """A function that raises TypeError for arguments that the task does not take."""
         return lambda *args, **kwargs: self._celeriac.check_arguments(args, kwargs)
 
+    def replace(self: Any, sig: Any) -> Any:
+        """End the current task and run `sig` in its place. As in Celery, `sig` does not get the stamps of this task."""
+        if self.request.called_directly:
+            return self.on_replace(sig)
+        return call_with_queries(functools.partial(_replace_without_stamps, self, sig))
+
     def on_replace(self: Any, sig: Any) -> Any:
-        """Perform the replacement for `replace`. As in Celery, it has only its own stamps, not those of this task."""
-        request = self.request
-        fields = request.fields
-        request.fields = fields and replace(fields, stamps={})
-        try:
-            return _on_replace(self, sig)
-        finally:
-            request.fields = fields
+        """End the current task and send `sig` as it is. `replace` has given it the task's id and later steps."""
+        from celeriac.canvas.replace import send_replacement
+
+        return send_replacement(self, sig)
 
     @classmethod
     def add_around(cls, attr: str, around: Callable[..., Any]) -> None:
@@ -184,6 +215,8 @@ class _Task:
 
     subtask_from_request = signature_from_request
 
+
+_default_on_replace = Task.on_replace
 
 for _option, _setting in FROM_SETTINGS.items():
     setattr(Task, _option, _Setting(_setting))

@@ -27,7 +27,7 @@ from celeriac.app.integration import Integration
 from celeriac.app.internals import AppInternals
 from celeriac.app.task import TaskBase
 from celeriac.app.task_options import check_task_options
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac.client.results import ResultConsumer
 from celeriac.result.backend import STORE_CLASSES, DisabledBackend, ResultStore
 from celeriac.settings import Settings
 from celeriac.settings.adapters import broker_address, make_backend, result_formats
@@ -44,6 +44,7 @@ from celery.local import PromiseProxy
 __all__ = ["Celery"]
 
 DEFAULTS = {
+    "broker_in_file": False,
     "result_chord_interop": True,
     "result_expires": timedelta(days=1),  # Celeriac's default, in the type that programs read
     "result_in_broker": False,
@@ -112,15 +113,25 @@ class _Internals(AppInternals):
         if isinstance(backend, DisabledBackend):
             return None
         if type(backend) in (ResultStore, *STORE_CLASSES.values()):
-            if backend.app is not app:
-                raise ImproperlyConfigured("_get_backend() returns the backend of another app; set result_backend")
             app._backend = backend  # noqa: SLF001 - the override may have changed this object
-            return _make_configured_backend(app.conf)
+            return _make_configured_backend(backend.app.conf)
         options = {"app": app, "result_formats": result_formats(app.conf), "make_user_backend": choose}
         return backend.as_adapter(backend.url or "custom://", options)
 
     def _chooses_backend(self) -> bool:
         return has_foreign(type(self.app), ["_get_backend"])
+
+    def with_backends(self, backends: Sequence[Any]) -> Any:
+        """Return the app, or a view of it if some of `backends` are not its own."""
+        others = [
+            backend for backend in backends if isinstance(backend, ResultStore) and backend is not self.app.backend
+        ]
+        is_in_sandbox = type(self.result_consumer) is not ResultConsumer
+        if not others or is_in_sandbox:
+            return self.app
+        from celery.backends._views import view_with_backends
+
+        return view_with_backends(self.app, tuple(dict.fromkeys(others)))
 
     def worker_config(self, **options: Any) -> Any:
         """Return the configuration of one worker. A replaced method for storing runs in the process of the task."""
