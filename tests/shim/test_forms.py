@@ -11,6 +11,7 @@ HEAD = """
 import os
 from pathlib import Path
 from celery import Celery
+from celery.app.backends import by_name
 from celery.backends.base import DisabledBackend, KeyValueStoreBackend
 from celery.loaders.app import AppLoader
 
@@ -56,8 +57,7 @@ BACKENDS = {
     "own": ("app = choosing(lambda app: Files(app))", "done 1"),
     "instead": ("app = choosing(lambda app: Files(app), backend='sqlite:///store.db')", "done 1"),
     "database": (
-        "from celery.backends.database import DatabaseBackend\n"
-        "app = choosing(lambda app: DatabaseBackend(app=app, url='sqlite:///own.db'), backend='sqlite:///store.db')",
+        "app = choosing(lambda app: by_name('db')(app=app, url='sqlite:///own.db'), backend='sqlite:///store.db')",
         "done 0",
     ),
     "disabled": ("app = choosing(lambda app: DisabledBackend(app), backend='shop:Files')", "disabled 0"),
