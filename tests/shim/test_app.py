@@ -7,7 +7,7 @@ import textwrap
 
 import pytest
 
-from shim.conftest import PYTHON
+from shim.conftest import PYTHON, celery_python
 from support.paths import ROOT
 from support.processes import run_python
 from support.servers.vhosts import vhosts_of
@@ -784,3 +784,31 @@ def test_maps_and_error_callbacks_are_sent_only_for_options_that_celery_lacks(ru
                 sandbox.advance(1)
         assert in_place == [True, True, False, False], in_place
     """)
+
+
+QUEUES_OF_MAPS = """
+from celery import Celery, chord, group, signals
+
+app = Celery(broker="memory://", backend="cache+memory://", task_routes={"routed": {"queue": "routed"}})
+def body(*args): pass
+
+@signals.before_task_publish.connect
+def show(sender, routing_key, **_):
+    if "map" in sender:
+        print(routing_key)
+
+for task in (app.task(name="routed")(body), app.task(name="own", queue="own")(body)):
+    task.map([1]).delay()
+    task.starmap([(1,)]).delay()
+    task.map([1]).apply_async(queue="given")
+    task.chunks([(1,), (2,)], 1).delay()
+    group(task.map([1]), task.map([2])).delay()
+    (task.map([1]) | task.s()).delay()
+    chord([task.map([1]), task.map([2])], task.s()).delay()
+"""
+
+
+def test_maps_go_to_the_queues_that_they_go_to_under_celery(tmp_path):
+    expected = ["routed", "routed", "given", *["celery"] * 9, "given", *["celery"] * 7]
+    for python in filter(None, (PYTHON, celery_python())):
+        assert run_python(["-c", QUEUES_OF_MAPS], cwd=tmp_path, python=python).stdout.split() == expected, python

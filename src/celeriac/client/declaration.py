@@ -16,7 +16,7 @@ from celeriac.core.durations import seconds_of
 from celeriac.core.limits import check_concurrency, key_arguments
 from celeriac.model.introspection import is_plain_data
 from celeriac.model.options import ADDED_OPTIONS, OPTIONS
-from celeriac.model.tolerance import get_converter, refuse_or_warn
+from celeriac.model.tolerance import follows_celery, refuse_or_warn
 from celeriac.settings.pools import check_task_pool
 
 
@@ -26,7 +26,7 @@ def explicit_option(task: TaskLike, name: str) -> Any:
     A program for Celery may use the name of an option that Celery lacks. So with the compatibility package, a method,
     a property or an invalid value is not that option, and is not evaluated.
     """
-    if name not in ADDED_OPTIONS or get_converter() is None:
+    if name not in ADDED_OPTIONS or not follows_celery():
         try:
             return object.__getattribute__(task, name)
         except AttributeError:

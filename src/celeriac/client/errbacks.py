@@ -7,17 +7,18 @@ from collections.abc import Iterable
 from inspect import Parameter
 from typing import Any
 
-from celeriac.client.own_message import keeps_celery_rules, options_needing_message
+from celeriac.client.own_message import options_needing_message
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.model.canvas import Leaf
 from celeriac.model.introspection import signature_of
+from celeriac.model.tolerance import follows_celery
 
 _POSITIONAL_KINDS = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 def takes_errors(task: TaskLike, errback: Leaf) -> bool:
     """Return whether an error callback is called in place. An immutable one takes no error, so only Celery does that."""
-    if errback.immutable and (not keeps_celery_rules() or options_needing_message(task)):
+    if errback.immutable and (not follows_celery() or options_needing_message(task)):
         return False
     return _fits_call_in_place(task.run, errback)
 

@@ -7,12 +7,12 @@ from typing import Any
 
 from celeriac.client.declaration import explicit_option
 from celeriac.client.options import MAP_TASKS, resolve_options_by_name
-from celeriac.client.own_message import celery_options, keeps_celery_rules, native_options, options_needing_message
+from celeriac.client.own_message import celery_options, native_options, options_needing_message
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import ADDRESS, override_route
 from celeriac.model.canvas import Leaf, Node, apply_partial, parts_of
 from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.tolerance import warn_no_effect
+from celeriac.model.tolerance import follows_celery, warn_no_effect
 from celeriac.wire.signatures import node_of
 
 _ADDRESS = ADDRESS | {"exchange_type"}
@@ -56,6 +56,8 @@ def map_options(
     is_expanded = task is not None and expands(task)
     if task is not None and not is_expanded:
         _warn_of_unused_options(task)
+    if follows_celery() and not is_expanded:
+        return _routed_as_in_celery(app, kwargs, options)
     inherited = inherited_options(app, kwargs)
     routed = _with_route(app, map_name, kwargs, options, is_expanded=is_expanded)
     if "order_key" in inherited:  # an ordered call ignores the priority of a route, but refuses its own
@@ -69,7 +71,7 @@ def inherited_options(app: AppLike, kwargs: Mapping[str, Any]) -> dict[str, Any]
     if task is None:
         return {}
     is_expanded = expands(task)
-    if keeps_celery_rules() and not is_expanded:
+    if follows_celery() and not is_expanded:
         return {}
     options = {name: value for name in _INHERITED if (value := explicit_option(task, name)) is not None}
     items = kwargs.get("it")
@@ -86,6 +88,13 @@ def _name_in(kwargs: Mapping[str, Any]) -> str:
     signature = kwargs.get("task")
     name = signature.get("task") if isinstance(signature, Mapping) else None
     return name if isinstance(name, str) else ""
+
+
+def _routed_as_in_celery(app: AppLike, kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Apply the routes for `route_name`, which only a map that is sent by itself has. The task's `queue` does not count."""
+    if not options.get("route_name"):
+        return options
+    return override_route(app._celeriac.router().route(options["route_name"], (), kwargs), options)
 
 
 def _with_route(
@@ -140,7 +149,7 @@ def routed_as(
 
 def _warn_of_unused_options(task: TaskLike) -> None:
     unused = celery_options(task)
-    if keeps_celery_rules():
+    if follows_celery():
         unused += [name for name in _TIME_LIMITS if explicit_option(task, name)]
     if explicit_option(task, "acks_late") is False and task.app.conf["task_acks_late"] is not False:
         unused.append("acks_late=False")

@@ -6,17 +6,12 @@ from celeriac.client.declaration import explicit_option
 from celeriac.client.protocols import TaskLike
 from celeriac.core.limits import rate_interval_s
 from celeriac.model.policy import TaskLimits
-from celeriac.model.tolerance import get_converter
-
-
-def keeps_celery_rules() -> bool:
-    """Return whether the compatibility package is in use, under which Celery's options mean what they do there."""
-    return get_converter() is not None
+from celeriac.model.tolerance import follows_celery
 
 
 def options_needing_message(task: TaskLike) -> list[str]:
     """Return the options for whose sake a task is sent where it could be called: in a map, or as an error callback."""
-    if keeps_celery_rules():
+    if follows_celery():
         return native_options(task)
     return native_options(task) + celery_options(task)
 

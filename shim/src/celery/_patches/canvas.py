@@ -13,6 +13,7 @@ from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
 from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import as_node
+from celeriac.canvas.maps import xmap, xstarmap
 from celeriac.model.canvas import Chain, Leaf, as_signatures
 from celery._attributes import extends
 
@@ -164,3 +165,12 @@ class _Chord:
         for name in ("interval", "countdown", "max_retries", "eager", "header_delay"):  # those of Celery's polling
             options.pop(name, None)
         return chord(header, body, app=app or self.app, **self.options).apply_async(partial_args, **options)
+
+
+def _send_map(self: Any, args: Any = None, kwargs: Any = None, route_name: Any = None, **options: Any) -> Any:
+    """Send a map by itself. As in Celery, only then does it follow the routes of its task."""
+    return Signature.apply_async(self, args, kwargs, route_name or self.kwargs["task"]["task"], **options)
+
+
+for _map in (xmap, xstarmap):
+    setattr(_map, "apply_async", _send_map)  # noqa: B010 - type checkers refuse an assignment

@@ -19,7 +19,7 @@ from celeriac.model.canvas import as_signatures
 from celeriac.model.context import Context, queue_of_request
 from celeriac.model.introspection import is_function_proxy, passes_arguments_on
 from celeriac.model.message import strip_broker_headers
-from celeriac.model.options import ADDED_OPTIONS, CALL_DEFAULTS
+from celeriac.model.options import ADDED_OPTIONS
 from celeriac.result.backend import ResultStore
 from celeriac.runtime.off_loop import call_with_queries
 from celery._attributes import derived, extends
@@ -31,7 +31,10 @@ _SAME_NAME = (
     "root_id", "parent_id", "group_index", "shadow", "chord", "chain", "expires", "reply_to", "retries",
     "replaced_task_nesting", "origin",
 )  # fmt: skip
-_CALL_OPTIONS = (*CALL_DEFAULTS, "immediate", "mandatory")
+_CALL_OPTIONS = (  # in Celery's order
+    "queue", "routing_key", "exchange", "priority", "expires", "serializer", "delivery_mode", "compression",
+    "time_limit", "soft_time_limit", "immediate", "mandatory",
+)  # fmt: skip
 _bind = Task.bind
 _read_options = TaskInternals.read_options
 _pydantic_options = TaskInternals.pydantic_options
