@@ -55,7 +55,7 @@ from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.equal_calls import CallGate
 from celeriac.model.errors import Retry
 from celeriac.model.ids import new_id
-from celeriac.model.introspection import passes_arguments_on
+from celeriac.model.introspection import passes_arguments_on, wrapper_parameters
 from celeriac.model.message import Message, Record
 from celeriac.model.options import OPTIONS, TASK_OPTIONS
 from celeriac.model.policy import Batching, TaskPolicy
@@ -96,7 +96,9 @@ class TaskInternals:
         """The `BatchBuffer` of a batch task, from its first item in this process on."""
         self.checks_arguments = False
         self.hides_signature = False
-        """Whether a decorator stands before the function without listing its parameters, and so may supply some."""
+        """Whether a decorator or a `__call__` stands before the function, and may supply some of its arguments."""
+        self._consumed: Sequence[str] = ()
+        """The parameters that only such a decorator has."""
         self._has_unread_options = False
         self._pydantic_options: Mapping[str, Any] = {}
         self._validated_run: Any = None
@@ -145,11 +147,12 @@ class TaskInternals:
         body = task.run
         function = getattr(body, "__func__", body)
         is_method = function is not body  # its first parameter is the task, not an argument of the call
-        self.hides_signature = self.batching is None and passes_arguments_on(body)
         self.check_arguments = ArgumentCheck(function, task.name, skip_first=is_method)
         self._apply_pydantic()
         self._choose_body()
-        if not self._calls_itself and not self.hides_signature:  # either may inject the values
+        self.hides_signature = self.batching is None and (self._calls_itself or passes_arguments_on(body))
+        self._consumed = wrapper_parameters(body) if passes_arguments_on(body) else []
+        if not self.hides_signature:  # or else the values may be injected
             refuse_dependencies(task.name, function)
         self._models = None
         self._read_models = None
@@ -363,22 +366,22 @@ class TaskInternals:
         if left_out := self._maybe_supplied(args, kwargs):
             positions = [key.position for key in keys if key.position is not None and key.parameter not in kwargs]
             # Nothing can precede the first parameter. It is in doubt only if it may be supplied itself.
-            if any(positions) or (positions and self.check_arguments.missing(args, kwargs)):
+            if any(positions) or (positions and (self._consumed or self.check_arguments.missing(args, kwargs))):
                 raise self._unclear_positions(left_out)
         argument_values(keys, args, kwargs)
 
     def _maybe_supplied(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-        """Return the parameters that a call leaves out, if as many may be put before its positional arguments."""
+        """Return the parameters because of which the positional arguments of a call may be shifted."""
         if args and self.hides_signature:
-            return self.check_arguments.left_out(args, kwargs)
+            return [*self._consumed, *self.check_arguments.left_out(args, kwargs)]
         if args and self.may_change_arguments:
             return self.check_arguments.missing(args, kwargs)
         return []
 
     def _unclear_positions(self, left_out: Sequence[str]) -> TypeError:
         return TypeError(
-            f"{self.task.name}: the call leaves out {left_out} and a decorator or the task's class may supply arguments, "
-            "so it is unclear which parameters the positional ones are for; keys and models are found by name, so pass "
+            f"{self.task.name}: a decorator or the task's class may add or remove arguments (see {', '.join(left_out)}), "
+            "so it is unclear which parameters the positional ones are for; keys and types are found by name, so pass "
             "the arguments by keyword"
         )
 

@@ -369,15 +369,16 @@ class ArgumentCheck:
             raise TypeError(f"{self._name}{signature}: {exc}{hint}") from None
 
     def left_out(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
-        """Return the parameters that could be passed by position, and that a call leaves out."""
+        """Return the parameters that could be passed by position, and that a call leaves out or does not exhaust."""
         later = [*self._signature.parameters.values()][len(args) :]
         names = (parameter.name for parameter in later if parameter.kind is parameter.POSITIONAL_OR_KEYWORD)
-        return [name for name in names if name not in kwargs]
+        variadic = (name for name, one in self._signature.parameters.items() if one.kind is one.VAR_POSITIONAL)
+        return [name for name in (*names, *variadic) if name not in kwargs]
 
     def missing(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
         """Return those of `left_out` that have no default."""
-        parameters = self._signature.parameters
-        return [name for name in self.left_out(args, kwargs) if parameters[name].default is inspect.Parameter.empty]
+        parameters = (self._signature.parameters[name] for name in self.left_out(args, kwargs))
+        return [one.name for one in parameters if one.default is one.empty and one.kind is not one.VAR_POSITIONAL]
 
     def _bind_hint(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return a hint if the call would fit with the opposite value of the option `bind`."""

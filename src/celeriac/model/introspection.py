@@ -44,6 +44,23 @@ def passes_arguments_on(function: Callable[..., Any]) -> bool:
     return _is_variadic(function) and hasattr(function, "__wrapped__") and not hasattr(function, "__signature__")
 
 
+def wrapper_parameters(function: Callable[..., Any]) -> list[str]:
+    """Return the positional parameters of a function's wrappers that it lacks, as `tenant` in ``(tenant, *args)``.
+
+    The first parameter of a method is left out.
+    """
+    first = int(hasattr(function, "__func__"))
+    wrappers: list[Any] = []
+    inner = inspect.unwrap(function, stop=wrappers.append)
+    declared = _positional_names(inner)
+    return [name for wrapper in wrappers for name in _positional_names(wrapper)[first:] if name not in declared]
+
+
+def _positional_names(function: Any) -> tuple[str, ...]:
+    code = getattr(function, "__code__", None)
+    return () if code is None else code.co_varnames[: code.co_argcount]
+
+
 def is_function_proxy(function: Callable[..., Any]) -> bool:
     """Return whether an object passes for the function or method that it wraps, as a decorator made with wrapt does."""
     return type(function) is not function.__class__ and function.__class__ in (FunctionType, MethodType)

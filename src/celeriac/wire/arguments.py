@@ -191,7 +191,16 @@ class TaskModels:
             return not is_pickle(serializer) and holds_model(args)
         is_left_out = any(self._by_name.get(name) for name in missing)
         others = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
-        return self.has_parameters and not is_pickle(serializer) and (is_left_out or holds_model(others))
+        is_misplaced = holds_model(others) or (not self._only_models and self._is_meant_for_later_parameter(args))
+        return self.has_parameters and not is_pickle(serializer) and (is_left_out or is_misplaced)
+
+    def _is_meant_for_later_parameter(self, args: Sequence[Any]) -> bool:
+        """Return whether a value has the class of a later parameter, while the one in its position has no codec."""
+        for position, (value, parameter) in enumerate(zip(args, self._by_position, strict=False)):
+            later = filter(None, self._by_position[position + 1 :])
+            if parameter is None and any(other.codec.names_class_of(value) for other in later):
+                return True
+        return False
 
     def dump_result(self, value: Any, serializer: Serializer) -> Any:
         """Return a result as it is serialized. Raises EncodeError if it would not arrive equal."""

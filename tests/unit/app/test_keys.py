@@ -1,6 +1,7 @@
 """Every option that takes a key compares and stores it in the same way."""
 
 import dataclasses
+import enum
 import subprocess
 import sys
 from functools import wraps
@@ -9,7 +10,7 @@ import msgspec
 import pydantic
 import pytest
 
-from celeriac import Celeriac, Limit, group, uuid
+from celeriac import Celeriac, Limit, Task, group, uuid
 from celeriac.client.unique import call_key
 from celeriac.core.keys import key_of
 from celeriac.core.lanes import lane_of
@@ -180,3 +181,36 @@ def test_a_missing_field_is_refused(options):
             task_by_field(app, options, AsDataclass | None, "request.tenat")
         with pytest.raises(TypeError, match="has no 'tenant_id'"):
             task_by_field(app, options, dict).delay({"page": 1})
+
+
+class WithSession(Task):
+    def __call__(self, *args, **kwargs):
+        return super().__call__("session", *args, **kwargs)
+
+
+SHIFTS = {
+    "class": (WithSession, lambda session, tenant, channel="mail": None),
+    "variadic function": (Task, wraps(lambda session, tenant, *channels: None)(lambda *_, **__: None)),
+    "consuming wrapper": (Task, wraps(lambda tenant, channel="mail": None)(lambda region, *_, **__: None)),
+}
+
+
+@pytest.mark.parametrize(("base", "body"), SHIFTS.values(), ids=SHIFTS)
+@pytest.mark.parametrize("options", OPTIONS)
+def test_each_kind_of_shift_is_refused(options, base, body):
+    with Celeriac(uuid(), broker="memory://", set_as_current=False) as app:
+        task = app.task(base=base, **options)(body)
+        with pytest.raises(TypeError, match="pass the arguments by keyword"):
+            task.delay("first", "second")
+
+
+def test_an_enum_before_its_parameter_reveals_a_shift():
+    plans = enum.Enum("Plan", "FREE PRO")
+
+    def change(session, plan: plans, note=""): ...
+
+    with Celeriac(uuid(), broker="memory://", set_as_current=False) as app:
+        task = app.task(wraps(change)(lambda *_: None))
+        assert task.delay("session", plans.PRO).id
+        with pytest.raises(TypeError, match="pass the arguments by keyword"):
+            task.delay(plans.PRO, "note")

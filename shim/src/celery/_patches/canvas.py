@@ -13,7 +13,7 @@ from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
 from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import as_node
-from celeriac.canvas.maps import xmap, xstarmap
+from celeriac.canvas.sending import send_node
 from celeriac.model.canvas import Chain, Leaf, as_signatures
 from celery._attributes import extends
 
@@ -169,7 +169,8 @@ class _Chord:
 
 def _send_map(self: Any, args: Any = None, kwargs: Any = None, route_name: Any = None, **options: Any) -> Any:
     """Send a map by itself. As in Celery, only then does it follow the routes of its task."""
-    return Signature.apply_async(self, args, kwargs, route_name or self.kwargs["task"]["task"], **options)
+    options["route_name"] = route_name or self.kwargs["task"]["task"]
+    return send_node(self.node, self.app, args or (), kwargs or {}, options)
 
 
 for _map in (xmap, xstarmap):

@@ -11,7 +11,7 @@ from functools import cached_property, lru_cache
 from typing import Any
 
 from celeriac.model.errors import EncodeError
-from celeriac.wire.codec.annotations import changes_in_json, models_in
+from celeriac.wire.codec.annotations import changes_in_json, models_in, parts_of
 from celeriac.wire.codec.forms import Form, Transmit, dump_models, form_of
 from celeriac.wire.codec.libraries import is_ambiguous
 from celeriac.wire.serialization.json import has_own_encoding
@@ -40,6 +40,10 @@ class Codec:
     def is_enforced(self) -> bool:
         """Whether an argument must fit. Annotations are often wrong, so only one that determines a model is a contract."""
         return self.names_models and not is_ambiguous(self._annotation)
+
+    def names_class_of(self, value: Any) -> bool:
+        """Return whether the annotation names a class of the value that JSON does not keep, such as an enum."""
+        return any(part in type(value).__mro__ and changes_in_json(part) for part in parts_of(self._annotation))
 
     def load(self, data: Any) -> Any:
         """Give deserialized data the annotated type. Raises ValueError if it does not fit."""
