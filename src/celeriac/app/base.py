@@ -675,6 +675,8 @@ class Celeriac(MissingAttributeHints):
         )
         if resolved.policy.has_own_backend:
             return as_own_result(result, result_cls or self.tasks[name].AsyncResult)
+        if self._celeriac.has_own_results:
+            return as_own_result(result, result_cls or self.AsyncResult)
         if result_cls is None or getattr(result_cls, "__func__", None) is TaskBase.AsyncResult:
             return result
         return as_own_result(result, result_cls)

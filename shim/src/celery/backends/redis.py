@@ -10,6 +10,7 @@ from celeriac.adapters.base.records import record_of
 from celeriac.app.base import Celeriac
 from celeriac.core.workflow.chords import HeaderEntry, results_of
 from celeriac.execution.chords import UNPACK_HOOKS, UnpackEntry
+from celeriac.model.errors import BackendUnavailable
 from celeriac.model.states import EXCEPTION_STATES
 from celeriac.result.backend import STORE_CLASSES, ResultStore
 from celeriac.result.outcomes import as_dict
@@ -84,6 +85,10 @@ class RedisBackend(KeyValueStoreBackend):
         """The exceptions after which an operation is retried."""
         return (self.redis.ConnectionError, self.redis.TimeoutError, OSError)
 
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        """Return whether `exc` is an error of the connection."""
+        return isinstance(exc, (*self.connection_errors, BackendUnavailable))
+
     def ensure(self, fun: Callable[..., Any], args: Sequence[Any], **policy: Any) -> Any:
         """Return ``fun(*args)``, retried after connection errors as `retry_policy` and `policy` say."""
         from kombu.utils.functional import retry_over_time
@@ -123,9 +128,10 @@ class BuiltInRedisBackend(RedisBackend):
     def __init__(self, app: Celeriac) -> None:
         super().__init__(app, str(backend_url(app.conf)))
 
-    store_result, get_task_meta, forget = ResultStore.store_result, ResultStore.get_task_meta, ResultStore.forget
+    store_result, get_task_meta, forget = ResultStore.store_result, ResultStore.get_task_meta, ResultStore.forget  # type: ignore[assignment]
     save_group, restore_group = ResultStore.save_group, ResultStore.restore_group
     delete_group, as_uri = ResultStore.delete_group, ResultStore.as_uri
+    get_group_meta = vars(ResultStore)["get_group_meta"]  # added by `celery.backends.base`
     _meta = ResultStore._meta  # noqa: SLF001 - the inherited one calls `get_task_meta`, which calls this
 
     def decode_result(self, payload: Any) -> Any:
@@ -152,7 +158,7 @@ def _replaced_unpacking() -> UnpackEntry | None:
     cls = celery_class(app.conf) if backend is None else type(backend)
     if cls is None or not issubclass(cls, RedisBackend) or not has_foreign(cls, ["_unpack_chord_result"]):
         return None
-    instance = backend or BuiltInRedisBackend(app)
+    instance: Any = backend or BuiltInRedisBackend(app)
 
     def unpack(entry: HeaderEntry) -> Any:
         value = instance.prepare_exception(entry.value) if isinstance(entry.value, BaseException) else entry.value

@@ -15,7 +15,7 @@ from dateutil.tz import tzlocal
 
 from celeriac.core.retry import backoff_s
 from celeriac.core.schedule.interval import next_rounded
-from celeriac.wire.headers import parse_iso
+from celeriac.model.iso import parse_iso
 
 DAYNAMES = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 MONTHNAMES = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -107,6 +107,8 @@ def remaining(start: datetime, ends_in: timedelta, now: datetime | None = None, 
     if relative:
         end = next_rounded(start.timestamp(), ends_in, start.tzinfo or timezone.local)
         return timedelta(seconds=end - (now or datetime.now(start.tzinfo)).timestamp())
+    if not is_naive(start):
+        start = to_utc(start)  # so that a change of the clocks does not change the length
     return start + ends_in - (now or datetime.now(start.tzinfo))
 
 
