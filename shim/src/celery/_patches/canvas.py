@@ -9,7 +9,7 @@ from typing import Any
 from msgspec.structs import replace
 
 import celeriac
-from celeriac import Signature, chain, chord, chunks, group
+from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
 from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import as_node
