@@ -10,6 +10,8 @@ import inspect
 import re
 import typing
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
 from functools import partial, wraps
 from typing import Any, NamedTuple
 
@@ -23,7 +25,7 @@ from celeriac.wire.codec.annotations import models_in
 from celeriac.wire.codec.codec import Codec, codec_of, mark_models
 from celeriac.wire.codec.forms import Converted, Form, Transmit
 from celeriac.wire.codec.libraries import Converter, import_pydantic
-from celeriac.wire.serialization.models import by_name_option, holds_model, validate_marked, without_input
+from celeriac.wire.serialization.models import add_marks, by_name_option, holds_model, validate_marked, without_input
 from celeriac.wire.serialization.serializers import JSON, PickleSerializer, is_built_in, is_pickle, serializer_named
 from celeriac.wire.serialization.unset import without_marks
 
@@ -57,10 +59,15 @@ class _Parameter(NamedTuple):
 
 
 class _LeftToOption(Form):
-    """Models that the option ``pydantic`` validates. The sender only marks their unset fields."""
+    """Models that the option ``pydantic`` validates. The sender keeps their unset fields, and refuses nothing."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
 
     def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
-        del path
+        if holds_model(value):
+            with suppress(ValueError, EncodeError):
+                return self._codec.dump(value, transmit, path)
         return mark_models(value, transmit)
 
 
@@ -73,7 +80,7 @@ def _task_codec(annotation: Any, *, only_models: bool, has_pydantic_option: bool
     if only_models and not codec.is_enforced:  # the data stays plain, so a call with an instance is refused
         return Codec(annotation, Converted(without_marks))
     if has_pydantic_option and _names_base_model(annotation):
-        return Codec(annotation, _LeftToOption())
+        return Codec(annotation, _LeftToOption(codec))
     return codec
 
 
@@ -285,12 +292,14 @@ def with_pydantic_validation(
     options: Mapping[str, Any],
     extra_context: Mapping[str, object],
     hides: Callable[[], bool],
+    run_to_mark: Callable[[], Run | None],
 ) -> Callable[..., Any]:
     """Wrap a task function to implement Celery's ``pydantic=True`` option.
 
     The wrapper validates the arguments into models on every call, including direct calls, and dumps a returned model
     that matches the return annotation. `options` are the task's options; validators get `extra_context` too.
     If `hides` returns true, validation errors do not quote their input, which may be a whole model with its secrets.
+    `run_to_mark` returns the run, if any, that passes the unset fields of a returned model on.
     """
     pydantic = import_pydantic()
     dump_options = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
@@ -316,7 +325,12 @@ def with_pydantic_validation(
         return bound
 
     def dumped(value: Any) -> Any:
-        return value.model_dump(**dump_options) if result is not None and isinstance(value, result) else value
+        if result is None or not isinstance(value, result):
+            return value
+        data = value.model_dump(**dump_options)
+        if (run := run_to_mark()) is not None:
+            run.dump_result = partial(_marked_dump, value, data)
+        return data
 
     if inspect.iscoroutinefunction(function):
 
@@ -333,6 +347,11 @@ def with_pydantic_validation(
         return dumped(function(*bound.args, **bound.kwargs))
 
     return call
+
+
+def _marked_dump(model: Any, data: Any, result: Any, serializer: Serializer) -> Any:
+    """Return a result with marks if it is still the model's dump, which a task's own ``__call__`` may replace."""
+    return add_marks(model, deepcopy(data)) if result is data and not is_pickle(serializer) else result
 
 
 def pydantic_validators(

@@ -45,11 +45,21 @@ class Cash:
     cents: int
 
 
-class Patch(pydantic.BaseModel, extra="forbid"):
+class Patch(pydantic.BaseModel):
     title: str | None = None
     owner: str | None = None
     id: UUID = pydantic.Field(default_factory=uuid4)
     parts: dict[int, list["Patch"]] = pydantic.Field({}, alias="Parts")
+
+
+class ClosedPatch(pydantic.BaseModel, extra="forbid"):
+    title: str | None = None
+    tags: list[str] = pydantic.Field(default_factory=list, alias="Tags")
+    inner: Patch | None = None
+
+
+class NotNullPatch(Patch):
+    title: str = None
 
 
 TYPES = {
@@ -78,9 +88,11 @@ TYPES = {
     "optional": (Card | None, Card("4")),
     "union": (Card | Cash, Cash(5)),
     "pydantic": (Patch, Patch(title="new", Parts={1: [Patch(owner=None)]})),
+    "no extra keys": (ClosedPatch, ClosedPatch(inner=Patch(owner=None))),
+    "invalid default": (NotNullPatch, NotNullPatch(owner=None)),
     "mixed union": (Card | Patch, Patch(owner=None)),
 }
-IN_CI = ("Enum", "int keys", "union", "pydantic")
+IN_CI = ("Enum", "int keys", "union", "pydantic", "no extra keys")
 
 
 class Positions:
@@ -216,7 +228,7 @@ def test_a_value_arrives_as_its_annotated_type(positions, name, position):
     _, sent = TYPES[name]
     received = getattr(positions[name], position)()
     assert (type(received), received) == (type(sent), sent)
-    if isinstance(sent, Patch):
+    if isinstance(sent, pydantic.BaseModel):
         assert received.model_dump(exclude_unset=True) == sent.model_dump(exclude_unset=True)
 
 

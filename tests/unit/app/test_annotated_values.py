@@ -6,7 +6,8 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path, PurePosixPath
-from typing import Any
+from typing import Any, Literal
+from uuid import UUID, uuid4
 
 import pydantic
 import pytest
@@ -139,6 +140,99 @@ def test_the_message_has_every_field_and_names_the_unset_ones(app):
     with Sandbox(app) as sandbox:
         task.delay([PATCH, Patch(**PLAIN_PATCH)])
         assert sandbox.sent[0].fields.args[0] == [{**PLAIN_PATCH, "__unset_fields__": ["owner"]}, PLAIN_PATCH]
+
+
+@pytest.mark.parametrize("extra", ["forbid", "allow"])
+def test_pydantic_alone_reads_a_model_that_does_not_ignore_extra_keys(app, extra):
+    class Edit(Patch, extra=extra):
+        kind: Literal["edit"] = "edit"
+        id: UUID = pydantic.Field(default_factory=uuid4)
+        untouched: Patch = pydantic.Field(default_factory=Patch)
+        appended: list[int] = pydantic.Field(default_factory=list)
+
+    edit = Edit(owner=None)
+    edit.appended.append(1)
+    task, _ = echo_task(app, Edit)
+    with Sandbox(app) as sandbox:
+        result = task.delay(edit)
+        assert result.get().model_dump() == edit.model_dump()
+        for data in (sandbox.sent[0].fields.args[0], app.AsyncResult(result.id).get()):
+            assert data.keys() == {"owner", "kind", "id", "appended"}
+            assert Edit.model_validate(data).model_dump() == edit.model_dump()
+
+
+@pytest.mark.parametrize("options", [{}, {"pydantic": True}], ids=repr)
+def test_a_validator_need_not_expect_the_default(app, options):
+    class Stripped(Patch):
+        @pydantic.field_validator("owner")
+        @classmethod
+        def strip(cls, owner):
+            return owner.strip()
+
+    task, received = echo_task(app, Stripped, **options)
+    with Sandbox(app):
+        task.delay(Stripped(title="new")).get()
+    assert received[0].model_dump(exclude_unset=True) == {"title": "new"}
+
+
+@pytest.mark.parametrize(
+    ("extra", "options", "plain"),
+    [
+        ("ignore", {}, PLAIN_PATCH),
+        ("ignore", {"durable": True}, PLAIN_PATCH),
+        ("forbid", {"pydantic_dump_kwargs": {"exclude_unset": True}}, {"title": "new"}),
+    ],
+)
+def test_the_pydantic_option_passes_unset_fields_on(app, extra, options, plain):
+    class Edit(Patch, extra=extra):
+        pass
+
+    @app.task
+    def save(edits: Edit | list[Edit]):
+        return [*(edits[0] if isinstance(edits, list) else edits).model_fields_set]
+
+    task, _ = echo_task(app, Edit, pydantic=True, **options)
+    edit = Edit(title="new")
+    with Sandbox(app):
+        assert task.delay(edit).get() == plain
+        assert (task.s(edit) | save.s()).delay().get() == ["title"]
+        assert chord([task.s(edit)], save.s()).delay().get() == ["title"]
+
+
+def test_a_direct_call_with_the_pydantic_option_leaves_the_callers_result_alone(app):
+    task, _ = echo_task(app, Patch, pydantic=True)
+
+    @app.task
+    def outer() -> set[Color]:
+        assert task(PATCH) == task.run(PATCH) == PLAIN_PATCH
+        return {Color.RED}
+
+    with Sandbox(app):
+        assert outer.delay().get() == {Color.RED}
+
+
+class Approve(pydantic.BaseModel, extra="forbid"):
+    comment: str = ""
+
+
+class Reject(pydantic.BaseModel, extra="forbid"):
+    reason: str = ""
+
+
+class Review(pydantic.BaseModel):
+    decision: Approve | Reject
+
+
+@pytest.mark.parametrize("options", [{}, {"pydantic": True}], ids=repr)
+@pytest.mark.parametrize(("annotation", "value"), [(Approve | Reject, Reject()), (Review, Review(decision=Reject()))])
+def test_defaults_are_sent_if_a_union_needs_them(app, annotation, value, options):
+    task, received = echo_task(app, annotation, **options)
+    wait = app.task(name="wait", durable=True)(lambda: repr(durable.wait_for("review", annotation)))
+    with Sandbox(app):
+        task.delay(value).get()
+        result = wait.delay()
+        result.notify("review", value)
+        assert repr(received[0]) == result.get() == repr(value)
 
 
 def test_a_retry_sends_the_data_of_a_union_on(app):

@@ -132,8 +132,14 @@ def _is_data(value: Any, received: Any) -> bool:
 
 def dump_models(value: Any, load: Converter, transmit: Transmit, path: str) -> Any:
     """Let msgspec and pydantic dump a value, and check that `load` rebuilds it. Raises like `Form.dump`."""
+    with suppress(ValueError, EncodeError):  # a union may need the defaults to tell its members apart
+        return _checked_dump(value, load, transmit, path, may_omit=True)
+    return _checked_dump(value, load, transmit, path, may_omit=False)
+
+
+def _checked_dump(value: Any, load: Converter, transmit: Transmit, path: str, *, may_omit: bool) -> Any:
     try:
-        data = marked_value(value)
+        data = marked_value(value, may_omit=may_omit)
     except (TypeError, ValueError, RecursionError):  # the serializer knows more types, or else names the culprit
         data = value
     try:
@@ -480,6 +486,9 @@ class _Union(Form):
                 problem = exc
             except ValueError:
                 continue
+        if holds_model(value):
+            with suppress(ValueError, EncodeError):  # the members may differ only in the defaults that they omit
+                return _checked_dump(value, partial(self.load, path=path), transmit, path, may_omit=False)
         raise problem
 
 

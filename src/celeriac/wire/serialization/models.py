@@ -7,11 +7,12 @@ import importlib
 import inspect
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from functools import cache, partial
 from pathlib import PurePath
-from typing import Any
+from typing import Any, Literal, get_args, get_origin
 from uuid import UUID
 
 import msgspec
@@ -65,37 +66,98 @@ def plain_model(value: Any) -> Any:
         raise TypeError(f"object of type {cls.__name__} is not plain data")
     if not is_pydantic(cls):
         return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=plain_model)
+    with suppress(Exception):  # validators are user code, and need not expect a default, which pydantic never checks
+        return _checked(value, _dump(value))
+    data = _dump(value)
+    for model, mapping in _with_mappings(value, data):
+        _omit_defaults(model, mapping)
+    return _checked(value, data)
+
+
+def _dump(value: Any) -> Any:
+    cls = type(value)
     options: dict[str, Any] = {"mode": "json", "by_alias": False, "round_trip": True, "warnings": False}
     if dataclasses.is_dataclass(cls):
         dump = vars(cls)["__pydantic_serializer__"].to_python(value, **options)
     else:
         dump = value.model_dump(**options)
-    data = _with_input_keys(value, dump)
+    return _with_input_keys(value, dump)
+
+
+def _checked(value: Any, data: Any) -> Any:
+    """Return the data of a pydantic model, or raise ValueError if it does not rebuild the model."""
+    cls = type(value)
     changed = difference(value, _validate(cls.__pydantic_validator__, data), cls.__name__)
     if changed is not None:
         raise ValueError(f"{changed}, because the model's dump masks, excludes or converts it")
     return data
 
 
-def marked_value(value: Any) -> Any:
-    """Return plain data for a reader that has the annotation, with marks for unset fields. Raises like `plain_model`."""
+def _unset_fields(model: Any) -> list[str]:
+    return [name for name in _pydantic_fields(type(model)) if name not in model.model_fields_set]
+
+
+def _omit_defaults(model: Any, mapping: dict[str, Any]) -> None:
+    for name in _unset_fields(model):
+        if _can_omit(model, name):
+            mapping.pop(_input_key(type(model), name), None)
+
+
+def _can_omit(model: Any, name: str) -> bool:
+    """Return whether the class alone gives an unset field its value, in any process and at any time."""
+    field = _pydantic_fields(type(model))[name]
+    value = vars(model).get(name)
+    if field.default_factory is None:
+        is_tag = get_origin(field.annotation) is Literal and len(get_args(field.annotation)) == 1  # a union needs it
+        return not is_tag and is_same(value, field.default)
+    if field.default_factory in (list, dict, set, frozenset, tuple):
+        return not value
+    if field.default_factory is type(value) and hasattr(value, "model_fields_set"):
+        return not value.model_fields_set and all(_can_omit(value, inner) for inner in _unset_fields(value))
+    return False
+
+
+def _ignores_extra_keys(model: Any) -> bool:
+    return model.model_config.get("extra") in (None, "ignore")
+
+
+def marked_value(value: Any, *, may_omit: bool = False) -> Any:
+    """Return plain data for a reader that has the annotation, with marks for unset fields. Raises like `plain_model`.
+
+    With `may_omit`, a model that cannot have a mark omits its defaults. The caller must check that it is still read.
+    """
     if isinstance(value, (list, tuple)):  # msgspec would take a pydantic dataclass for an ordinary one
-        return [marked_value(item) for item in value]
+        return [marked_value(item, may_omit=may_omit) for item in value]
     if is_pydantic(type(value)):
-        return _marked_object(value)
-    return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=_marked_object)
+        return _marked_object(value, may_omit=may_omit)
+    return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=partial(_marked_object, may_omit=may_omit))
 
 
-def _marked_object(value: Any) -> Any:
+def _marked_object(value: Any, *, may_omit: bool) -> Any:
     if isinstance(value, PurePath):
         return str(value)
     if isinstance(value, deque):
         return list(value)
     data = plain_model(value)
     for model, mapping in _with_mappings(value, data):
-        if unset := [name for name in _pydantic_fields(type(model)) if name not in model.model_fields_set]:
+        if may_omit and not _ignores_extra_keys(model):
+            _omit_defaults(model, mapping)
+    return add_marks(value, data)
+
+
+def add_marks(value: Any, data: Any) -> Any:
+    """Add marks to the data of a value, in place, and return it. Celery validates them too, so a model must ignore them."""
+    for model, mapping in _with_mappings(value, data):
+        unset = [name for name in _unset_fields(model) if _key_in(mapping, type(model), name) in mapping]
+        if unset and _ignores_extra_keys(model):
             mapping[UNSET_KEY] = unset
     return data
+
+
+def _key_in(mapping: Mapping[str, Any], cls: type, name: str) -> str:
+    """A dump by the option ``pydantic`` has names instead of aliases."""
+    key = _input_key(cls, name)
+    return key if key in mapping else name
 
 
 def validate_marked(validate: Callable[[Any], Any], data: Any) -> Any:
@@ -116,7 +178,7 @@ def _with_mappings(value: Any, data: Any) -> Iterator[tuple[Any, dict[str, Any]]
     if getattr(cls, "__pydantic_root_model__", False):
         parts = [(value.root, data)]
     elif is_model(cls) and isinstance(data, dict):
-        parts = [(item, data.get(_input_key(cls, name))) for name, item in _fields(value).items()]
+        parts = [(item, data.get(_key_in(data, cls, name))) for name, item in _fields(value).items()]
         if hasattr(cls, "model_fields_set"):
             yield value, data
     elif isinstance(value, Mapping) and isinstance(data, dict):
