@@ -63,7 +63,7 @@ def ignore_errno(*errnos: str | int, types: tuple[type[BaseException], ...] = (E
     try:
         yield
     except types as exc:
-        if getattr(exc, "errno", None) not in map(get_errno_name, errnos):
+        if getattr(exc, "errno", None) not in set(map(get_errno_name, errnos)):
             raise
 
 
@@ -187,7 +187,7 @@ ignore_signal, reset_signal = signals.ignore, signals.reset
 
 def signal_name(signum: int) -> str:
     """Return the name of a signal without ``SIG``."""
-    return SIGMAP[signum].removeprefix("SIG")
+    return SIGMAP[signum].removeprefix("SIG")  # type: ignore[index]
 
 
 def set_pdeathsig(name: str) -> None:

@@ -61,6 +61,7 @@ class CeleryBackendAdapter(KeyValueBackend):
         super().__init__(url, options)
         self._cls = cls
         self._app = options["app"]
+        self._make_user_backend = options.get("make_user_backend", self._instantiate)
         self._thread = threading.local()
         self.facts = BackendFacts(
             cls.__name__,
@@ -81,8 +82,11 @@ class CeleryBackendAdapter(KeyValueBackend):
     def user_backend(self) -> Any:
         """This thread's instance of the backend, which is `app.backend`."""
         if not hasattr(self._thread, "backend"):
-            self._thread.backend = self._cls(app=self._app, url=self._store_url() or None)
+            self._thread.backend = self._make_user_backend()
         return self._thread.backend
+
+    def _instantiate(self) -> Any:
+        return self._cls(app=self._app, url=self._store_url() or None)
 
     def _store_url(self) -> str:
         """Return the URL without the name of the class, or "" if there is only that name."""
