@@ -35,7 +35,6 @@ from celeriac.client.overrides import with_declared_options
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.seeds import read_id_secret
 from celeriac.core.keys import argument_values
-from celeriac.model.context import Run, get_current_run
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import backoff_s, retries_automatically
 from celeriac.core.unfit import as_unfit
@@ -185,7 +184,11 @@ class TaskInternals:
         if self._pydantic_options:
             context = {"celery_app": task.app, "celery_task_name": task.name}
             self._validated_run = with_pydantic_validation(
-                task.run, self._pydantic_options, context, lambda: task.app.conf["task_hidden_arguments"], self._run_to_mark
+                task.run,
+                self._pydantic_options,
+                context,
+                lambda: task.app.conf["task_hidden_arguments"],
+                self._run_to_mark,
             )
             vars(task)["run"] = self._validated_run
 
