@@ -125,7 +125,7 @@ def _send_unique(
         publish()
         first_id = message.id
     else:
-        first_id = send_once(task.app, key, uniqueness.for_s, message, publish)
+        first_id = send_once(task.app, key, uniqueness.for_s, encoded, publish)
     if encoded.on_published is not None and first_id == message.id:
         encoded.on_published()
     return first_id

@@ -19,13 +19,14 @@ from msgspec.structs import replace
 from celeriac.client.debounce import SENT_KEY, is_repeat_superseded
 from celeriac.client.key_renewal import Lease, key_renewer
 from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.client.unique import RUN_KEY, SKIPPED_KEY, call_key, forget_calls, last_purge, update_state
+from celeriac.client.unique import CALL_KEY, RUN_KEY, SKIPPED_KEY, call_key, last_purge, update_state
 from celeriac.core import equal_calls as rules
 from celeriac.core.durable import JOURNAL_S
 from celeriac.core.equal_calls import Burst, ComparedCall, KeyHistory
 from celeriac.core.lanes import ORDER
-from celeriac.execution.chords import retry_backend_call
+from celeriac.execution.chords import resolve_next_step, retry_backend_call
 from celeriac.model.call import RequestFields
+from celeriac.model.canvas import Chain, Chord, Leaf, Node, parts_of
 from celeriac.model.durable import COPY_PROPERTY, caller_of
 from celeriac.model.equal_calls import (
     WAITING_PROPERTY,
@@ -55,7 +56,7 @@ from celeriac.model.states import READY_STATES, REVOKED, SUCCESS
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.model.unfit import UNFIT_PROPERTY
 from celeriac.runtime.throttle import LogThrottle
-from celeriac.wire.signatures import iter_task_ids, plain
+from celeriac.wire.signatures import iter_task_ids, node_of, plain
 
 log = logging.getLogger("celeriac.client")
 
@@ -89,6 +90,9 @@ class _Run(Struct, frozen=True, omit_defaults=True):
     queue: str = ""
     purge: str = ""
     """The last purge of `queue` before the owner was queued there."""
+    cleared_links: tuple[str, ...] = ()
+    has_succeeded: bool = False
+    """Without an `outcome`, it tells a value that cannot be stored from a replacement whose end is unknown."""
 
 
 class _ConflictError(Exception):
@@ -225,7 +229,7 @@ class StoredGate:
         if owner.id != self._call.id:
             self._mark_skipped()
         if run.phase == "ended":
-            return self._outcome_in(run.outcome, owner)
+            return self._outcome_of(run, owner)._replace(cleared_links=run.cleared_links)
         # Neither a replacement nor a node that discards a revoked retry updates the owner's record.
         record = None if run.phase == "running" else self._final_record(owner.id)
         if record is not None and (run.phase == "replaced" or record.state == REVOKED):
@@ -244,12 +248,17 @@ class StoredGate:
         if isinstance(self._rule, Uniqueness):
             self._store.set(SKIPPED_KEY + self._call.id, b"1", self._rule.for_s + LEASE_S)
 
-    def _outcome_in(self, record: Record | None, owner: ComparedCall) -> SharedOutcome:
-        fields = self._fields
-        if record is None:
-            if self._ignores_result() and not (fields.callbacks or fields.chain or fields.chord):
-                return SharedOutcome(owner.id)
-            return self._failure(owner, EncodeError, "has left no result that could be stored")
+    def _outcome_of(self, run: _Run, owner: ComparedCall) -> SharedOutcome:
+        if run.outcome is not None:
+            return self._outcome_in(run.outcome, owner)
+        fields = replace(self._fields, **dict.fromkeys(run.cleared_links))
+        has_successors = fields.callbacks or fields.chain or fields.chord
+        needs_outcome = _passes_value_on(fields) if run.has_succeeded else has_successors
+        if self._ignores_result() and not needs_outcome:
+            return SharedOutcome(owner.id)
+        return self._failure(owner, EncodeError, "has left no result that could be stored")
+
+    def _outcome_in(self, record: Record, owner: ComparedCall) -> SharedOutcome:
         try:
             meta = self._app._celeriac.decode_result(record)
         except (DecodeError, SecurityError) as error:
@@ -274,17 +283,23 @@ class StoredGate:
     def _await_burst(self, history: KeyHistory, burst: Burst, debounce: Debounce) -> Decision:
         """Wait until the burst is due, and then until its last call has started."""
         late_s = self._now - burst.due_at(debounce)
-        gives_way = (
-            rules.supersedes(burst.last, self._call)
-            and not history.has_started(burst.last)
-            and late_s < debounce.wait_s + LEASE_S
-            and not self._is_revoked(burst.last.id)
-        )
+        gives_way = self._expects_later_call(history, burst, late_s, debounce)
         if self._call.stamp.is_debounced_by_sender:
             return Superseded() if gives_way else None
         if late_s < -_EARLY_S:
             return self._postponed(min(-late_s, debounce.wait_s))
         return self._postponed(rules.poll_delay_s(late_s)) if gives_way else None
+
+    def _expects_later_call(self, history: KeyHistory, burst: Burst, late_s: float, debounce: Debounce) -> bool:
+        """Return whether a call of the burst that supersedes this one may still start."""
+        lost_after_s = debounce.wait_s + LEASE_S
+        for call in (burst.last, *burst.fallbacks):
+            if history.has_started(call):
+                return False
+            if rules.supersedes(call, self._call) and late_s < lost_after_s and not self._is_revoked(call.id):
+                return True
+            lost_after_s += 2 * rules.poll_delay_s(lost_after_s)  # the next in line needs time to notice
+        return False
 
     def _postponed(self, delay_s: float) -> Postponed:
         stamp = self._call.stamp
@@ -338,19 +353,23 @@ class StoredGate:
         with self._logging_errors():
             self._update(self._keep_s, phase="replaced" if has_result else "ended")
 
-    def record_end(self, outcome: Record | None) -> None:
+    def record_end(self, outcome: Record | None, cleared_links: tuple[str, ...]) -> None:
         """See `CallGate`."""
+        has_succeeded = outcome is None or outcome.state == SUCCESS
+        end = partial(
+            self._update, self._keep_s, phase="ended", has_succeeded=has_succeeded, cleared_links=cleared_links
+        )
         with self._logging_errors():
             if self._own_run is None:
-                if outcome is not None and outcome.state != SUCCESS:
+                if not has_succeeded:
                     self._mark_skipped()
                 return
             try:
-                self._update(self._keep_s, phase="ended", outcome=outcome)
+                end(outcome=outcome)
             except BackendRejected:
                 if outcome is None or outcome.state != SUCCESS:
                     raise
-                self._update(self._keep_s, phase="ended")  # the value may be too large for this store
+                end()  # the value may be too large for this store
 
     def withdraw(self) -> None:
         """See `CallGate`."""
@@ -410,6 +429,26 @@ def _compared_call(fields: RequestFields, stamp: SendStamp | None, now: float) -
     )
 
 
+def _passes_value_on(fields: RequestFields) -> bool:
+    """Return whether a callback, the next step or a chord may receive the value of a call."""
+    try:
+        successors = [*map(node_of, fields.callbacks or ())]
+        if fields.chain:
+            successors.append(resolve_next_step(fields.chain).node)
+    except DecodeError:
+        return True
+    return bool(fields.chord) or any(map(_takes_value, successors))
+
+
+def _takes_value(node: Node) -> bool:
+    if isinstance(node, Leaf):
+        return not node.immutable
+    if isinstance(node, Chord):
+        return _takes_value(node.header)
+    first_parts = parts_of(node)[:1] if isinstance(node, Chain) else parts_of(node)
+    return not first_parts or any(map(_takes_value, first_parts))
+
+
 def _is_retry_after(run: _Run, fields: RequestFields) -> bool:
     """Return whether a run has failed, and this call is a durable task's retry, which comes with a new id."""
     if run.outcome is None or run.outcome.state == SUCCESS:
@@ -428,9 +467,15 @@ def forget_waiting_calls(app: AppLike, task_ids: Sequence[str]) -> None:
     """Free the keys of those calls that wait for a run. A missing result does not show that, because it may be ignored."""
 
     def forget(store: AtomicKvStore) -> None:
-        runs = [_decode(data, _Run) for data in store.get_many([RUN_KEY + task_id for task_id in task_ids])]
-        waiting = [task_id for task_id, run in zip(task_ids, runs, strict=True) if run is None or run.phase == "queued"]
-        if waiting:
-            forget_calls(app, waiting)
+        records = store.get_many([RUN_KEY + task_id for task_id in task_ids])
+        freed_keys = []
+        for task_id, data in zip(task_ids, records, strict=True):
+            run = _decode(data, _Run)
+            # A call that starts meanwhile keeps its record, so workers still find its duplicates.
+            if run is None or (run.phase == "queued" and store.compare_and_set(RUN_KEY + task_id, data, None, None)):
+                freed_keys.append(CALL_KEY + task_id)
+        if freed_keys:
+            store.delete_many(freed_keys)
 
-    update_state(app, forget)
+    if task_ids:
+        update_state(app, forget)

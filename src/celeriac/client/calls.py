@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
 from functools import partial
 from typing import Any
 
@@ -53,6 +54,7 @@ class EncodedCall(Struct, frozen=True, gc=False):
     ignores_result: bool
     on_published: Callable[[], None] | None
     """The function to call once the message is published, if a signal has a receiver."""
+    expires: datetime | None = None
 
 
 def make_call(
@@ -184,7 +186,7 @@ def _ready_to_publish(
     if options and ("retry" in options or "retry_policy" in options):
         retries = publish_retries_for_call(options, retries)
     ignores_result = resolved.policy.ignore_result if call.ignore_result is None else call.ignore_result
-    return EncodedCall(message, retries, ignores_result, on_published)
+    return EncodedCall(message, retries, ignores_result, on_published, call.expires)
 
 
 def record_child(result: object, resolved: ResolvedOptions, options: Mapping[str, Any]) -> None:

@@ -5,9 +5,10 @@ Workers decide about all other calls (`celeriac.client.call_gate`).
 The first sender claims a key in the state store, publishes, and then marks the key as sent. Other senders wait for that
 mark, so none of them gets the id of a message that was never published. The claim of a sender that dies expires.
 
-Three more keys show when the first call no longer counts. ``unique-call:<id>`` has its queue and that queue's last purge,
+Four more keys show when the first call no longer counts. ``unique-call:<id>`` has its queue and that queue's last purge,
 and `forget_calls` deletes it. ``unique-purge:<queue>`` has a random name of the last purge, and the ids that survived it.
 A worker sets ``unique-skipped:<id>`` for a call that does not run, which it may do before the sender has set its marks.
+``unique-expiry:<id>`` has the POSIX time at which the call expires, which in a backlog is long before a worker sees it.
 """
 
 from __future__ import annotations
@@ -17,15 +18,16 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from inspect import Parameter
 from typing import Any
 
+from celeriac.client.calls import EncodedCall
 from celeriac.client.key_secret import key_secret
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.keys import argument_key, digest_of
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
 from celeriac.model.ids import random_id
 from celeriac.model.introspection import signature_of
-from celeriac.model.message import Message
 from celeriac.model.policy import KeyArgument
 from celeriac.model.ports import AtomicKvStore, BrokerAdmin
 from celeriac.model.shield import shield
@@ -41,7 +43,8 @@ _POLL_FIRST_S = 0.002
 _POLL_MAX_S = 0.1
 _CLAIMED = b"claimed:"
 _SENT = b"sent:"
-_CALL_KEY = "unique-call:"
+CALL_KEY = "unique-call:"
+_EXPIRY_KEY = "unique-expiry:"
 SKIPPED_KEY = "unique-skipped:"
 RUN_KEY = "equal-run:"
 _PURGE_KEY = "unique-purge:"
@@ -64,12 +67,7 @@ def call_key(
         if by is not None:
             task._celeriac.require_known_keys(args, kwargs)
             return f"{kind}:{task.name}:{argument_key(by, args, kwargs, secret)}"
-        arguments: object = (args, kwargs)
-        # Arguments that do not fit the signature are compared as they were passed.
-        with suppress(TypeError):
-            bound = signature_of(task.run).bind(*args, **kwargs)
-            bound.apply_defaults()
-            arguments = bound.arguments
+        arguments = _compared_arguments(task, args, kwargs)
         return f"{kind}:{task.name}:{digest_of(arguments, secret)}"
     except Exception as exc:  # noqa: BLE001 - reading an object's state runs its code
         text = "Task %s runs despite %s: its arguments cannot be compared (%r); name others in %s_by"
@@ -77,23 +75,40 @@ def call_key(
         return None
 
 
-def send_once(app: AppLike, key: str, for_s: float, message: Message, publish: Callable[[], object]) -> str:
+def _compared_arguments(task: TaskLike, args: Sequence[Any], kwargs: Mapping[str, Any]) -> object:
+    """Return the arguments by name. Defaults are left out, so that a new optional parameter changes no key."""
+    try:
+        bound = signature_of(task.run).bind(*args, **kwargs)
+    except TypeError:
+        return args, kwargs
+    parameters = bound.signature.parameters
+    return {name: value for name, value in bound.arguments.items() if not _is_default(value, parameters[name])}
+
+
+def _is_default(value: object, parameter: Parameter) -> bool:
+    with suppress(Exception):  # a default that cannot be compared, such as a lambda, equals no argument
+        return parameter.default is not parameter.empty and digest_of(value) == digest_of(parameter.default)
+    return False
+
+
+def send_once(app: AppLike, key: str, for_s: float, encoded: EncodedCall, publish: Callable[[], object]) -> str:
     """Call `publish` unless a task with this key was sent in the last `for_s` seconds, and neither purged nor forgotten.
 
     Args:
         app: The app.
         key: The result of `call_key`.
         for_s: Seconds in which equal calls give one task.
-        message: The message that `publish` sends.
+        encoded: The call that `publish` sends.
         publish: Publishes the message. Its errors propagate.
 
     Returns:
-        The id of the one task: that of `message`, or that of the earlier call.
+        The id of the one task: that of `encoded`, or that of the earlier call.
 
     Raises:
         ImproperlyConfigured: There is no state store.
         BackendUnavailable: The state store cannot be reached. Nothing was sent.
     """
+    message = encoded.message
     claim = _CLAIMED + message.id.encode()
     backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
     deadline = time.monotonic() + _WAIT_MAX_S
@@ -105,7 +120,7 @@ def send_once(app: AppLike, key: str, for_s: float, message: Message, publish: C
                 f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}"
             )
             if store.add_if_absent(key, claim, _CLAIM_S):
-                _publish_claimed(store, key, for_s, message, publish)
+                _publish_claimed(store, key, for_s, encoded, publish)
                 return message.id
             (value,) = store.get_many([key])
             if value is not None and value.startswith(_SENT):
@@ -119,8 +134,9 @@ def send_once(app: AppLike, key: str, for_s: float, message: Message, publish: C
 
 
 def _publish_claimed(
-    store: AtomicKvStore, key: str, for_s: float, message: Message, publish: Callable[[], object]
+    store: AtomicKvStore, key: str, for_s: float, encoded: EncodedCall, publish: Callable[[], object]
 ) -> None:
+    message = encoded.message
     task_id = message.id
     # If the store fails from here on, the claim expires, and an equal call is sent once more.
     try:
@@ -132,7 +148,10 @@ def _publish_claimed(
         raise
     with suppress(BackendError):
         call = json.dumps([message.queue, purge[0]]).encode()
-        store.set_many([(_CALL_KEY + task_id, call), (key, _SENT + task_id.encode())], for_s)
+        marks = [(CALL_KEY + task_id, call)]
+        if encoded.expires is not None:
+            marks.append((_EXPIRY_KEY + task_id, repr(encoded.expires.timestamp()).encode()))
+        store.set_many([*marks, (key, _SENT + task_id.encode())], for_s)
 
 
 def last_purge(store: AtomicKvStore, queue: str) -> list[str]:
@@ -143,10 +162,14 @@ def last_purge(store: AtomicKvStore, queue: str) -> list[str]:
 
 
 def _still_counts(app: AppLike, store: AtomicKvStore, task_id: str) -> bool:
-    """Return False if a call that was sent has since been forgotten or skipped, or may have been purged."""
-    call, skipped = store.get_many([_CALL_KEY + task_id, SKIPPED_KEY + task_id])
+    """Return False if a call that was sent has since been forgotten or skipped, has expired, or may have been purged."""
+    call, skipped, expires_at = store.get_many([CALL_KEY + task_id, SKIPPED_KEY + task_id, _EXPIRY_KEY + task_id])
     if call is None or skipped is not None:
         return False
+    if expires_at is not None and float(expires_at) <= app._celeriac.times.wall():
+        (run,) = store.get_many([RUN_KEY + task_id])
+        if run is None:
+            return False
     queue, purge_before = json.loads(call)
     purge, *survivors = last_purge(store, queue)
     if purge in {"", purge_before} or task_id in survivors:
@@ -169,7 +192,7 @@ def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:
 
 def forget_calls(app: AppLike, task_ids: Sequence[str]) -> None:
     """Let calls that equal these tasks be sent, and run, again."""
-    keys = [prefix + task_id for task_id in task_ids for prefix in (_CALL_KEY, RUN_KEY)]
+    keys = [prefix + task_id for task_id in task_ids for prefix in (CALL_KEY, RUN_KEY)]
     update_state(app, lambda store: store.delete_many(keys))
 
 
@@ -177,7 +200,7 @@ def move_calls(app: AppLike, task_ids: Sequence[str], queue: str) -> None:
     """Record that tasks are now in `queue`, so that only a purge of that queue lets equal calls be sent again."""
 
     def record(store: AtomicKvStore) -> None:
-        keys = [_CALL_KEY + task_id for task_id in task_ids]
+        keys = [CALL_KEY + task_id for task_id in task_ids]
         call = json.dumps([queue, last_purge(store, queue)[0]])
         for key, before in zip(keys, store.get_many(keys), strict=True):
             if before is not None:

@@ -13,6 +13,7 @@ from celeriac.model.policy import Debounce, Uniqueness
 
 _REMEMBERED_MAX = 16
 """The number of owners, and of bursts, that a key keeps. A call that belongs to an older one may run."""
+_FALLBACKS_MAX = 3
 _GATHER_S = 1.0
 """How long an overdue debounced call waits after its arrival, so that later calls in the same backlog are seen."""
 _POLL_MIN_S = 0.5
@@ -43,6 +44,14 @@ class Burst(Struct, frozen=True):
 
     began_at: float
     last: ComparedCall
+    fallbacks: tuple[ComparedCall, ...] = ()
+    """The calls just before the last, latest first. One of them runs if the last does not."""
+
+    def with_call(self, call: ComparedCall) -> Burst:
+        """Return the burst with a call, which it may already have."""
+        calls = {member.stamp.token: member for member in (call, self.last, *self.fallbacks)}
+        last, *fallbacks = sorted(calls.values(), key=attrgetter("order"), reverse=True)
+        return Burst(self.began_at, last, tuple(fallbacks[:_FALLBACKS_MAX]))
 
     def ends_at(self, debounce: Debounce) -> float:
         """Return the time from which a call begins another burst."""
@@ -78,7 +87,7 @@ def with_debounced(history: KeyHistory, call: ComparedCall, debounce: Debounce) 
     bursts = list(history.bursts)
     for index, burst in enumerate(bursts):
         if burst.began_at - debounce.wait_s < call.stamp.sent_at < burst.ends_at(debounce):
-            bursts[index] = replace(burst, last=max(burst.last, call, key=attrgetter("order")))
+            bursts[index] = burst.with_call(call)
             return replace(history, bursts=tuple(bursts)), bursts[index]
     bursts.append(Burst(call.stamp.sent_at, call))
     return replace(history, bursts=tuple(bursts[-_REMEMBERED_MAX:])), bursts[-1]

@@ -1,6 +1,6 @@
 """How keys are compared and stored: those of `fair_by`, `ordered_by`, `limit_by`, `unique_by` and `debounce_by`.
 
-`key_of` decides for all of them. A store holds only digests, because a value may be long or secret. The `secret` that
+All of them are compared as text. A store holds only digests, because a value may be long or secret. The `secret` that
 these functions take is that of `client.key_secret`, which may be empty.
 """
 
@@ -55,9 +55,13 @@ def key_of(value: object, secret: bytes) -> Key:
 def argument_key(
     arguments: Sequence[KeyArgument], args: Sequence[Any], kwargs: Mapping[str, Any], secret: bytes
 ) -> str:
-    """Return the digest of the key that these arguments have in a call. Raises as `key_of` does."""
+    """Return the digest of the key that these arguments have in a unique or debounced call.
+
+    Unlike `key_of`, it tells apart pydantic models in which other fields were set: such calls may share a limit or a
+    lane, but one cannot stand for the other. Raises as `key_of` does.
+    """
     values = argument_values(arguments, args, kwargs)
-    return key_of(values[0] if len(values) == 1 else values, secret).digest
+    return digest_of(_as_text(values[0] if len(values) == 1 else values), secret)
 
 
 def argument_values(arguments: Sequence[KeyArgument], args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:

@@ -152,7 +152,8 @@ class Context:
             else:
                 make = _FROM_MESSAGE.get(name)
                 value = make(source) if make is not None else getattr(source.fields, name)
-            own[name] = value
+            if value is not None or name not in LINKS:  # `cleared_links` must tell reading from assigning
+                own[name] = value
             return value
         if name not in _PROTOCOL_METHODS:
             headers = self.headers
@@ -261,7 +262,7 @@ def context_of(fields: RequestFields, policy: TaskPolicy, place: RunEnvironment,
 
 
 LINKS = frozenset({"chain", "callbacks", "errbacks"})
-"""The workflow attributes that a run may change. They appear in `vars(context)` once they are read or set."""
+"""The workflow attributes that a run may change. They appear in `vars(context)` once they are set, or read as a list."""
 _AMENDED = LINKS | {"args", "kwargs", "headers", "retries"}
 _EMPTY: Mapping[str, Any] = {"args": (), "kwargs": {}, "headers": {}, "retries": 0}
 
@@ -275,6 +276,13 @@ def amend_fields(fields: RequestFields, context: Context) -> RequestFields:
     return replace(
         fields, **{name: _EMPTY.get(name) if own[name] is None else own[name] for name in _AMENDED & own.keys()}
     )
+
+
+def cleared_links(fields: RequestFields, context: Context) -> tuple[str, ...]:
+    """Return those of `LINKS` that the task has emptied, or has set to None, even if its own call had no such link."""
+    own = vars(context)
+    names = sorted(LINKS & own.keys())
+    return tuple(name for name in names if own[name] is None or (getattr(fields, name) and not own[name]))
 
 
 def _iso(moment: datetime | None) -> str | None:

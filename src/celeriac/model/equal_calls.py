@@ -59,6 +59,8 @@ class SharedOutcome(NamedTuple):
     value: Any = None
     error: BaseException | None = None
     is_revoked: bool = False
+    cleared_links: tuple[str, ...] = ()
+    """The attributes of its request that the run has emptied, as with ``self.request.chain = None``."""
 
 
 class Superseded:
@@ -95,7 +97,7 @@ class CallGate(Protocol):
         """Record that another task will store the outcome under the call's id."""
         ...
 
-    def record_end(self, outcome: Record | None) -> None:
+    def record_end(self, outcome: Record | None, cleared_links: tuple[str, ...]) -> None:
         """Share the outcome, or free the key if the call never started. None is a success whose value cannot be stored."""
         ...
 

@@ -63,6 +63,7 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "stats:": Owner.BROKER,
     "unique:": Owner.BROKER,
     "unique-call:": Owner.ID,
+    "unique-expiry:": Owner.ID,
     "unique-purge:": Owner.BROKER,
     "unique-skipped:": Owner.ID,
     "warnings:": Owner.BROKER,

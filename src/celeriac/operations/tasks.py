@@ -450,8 +450,9 @@ class TaskOperations:
                 self._broadcast_revocation(broker, ids, {**options, "stored": False}, send)
             raise
         self._broadcast_revocation(broker, ids, options, send)
+        waiting = [task_id for task_id in ids if task_id not in begun]
+        forget_waiting_calls(app, waiting)
         if can_revoke_waiting(broker):
-            waiting = [task_id for task_id in ids if task_id not in begun]
             self._write_revoked(broker.admin, waiting)
             make_revoked_due(broker, waiting)  # last, because a call that a node has claimed is left to that node
 
@@ -485,7 +486,6 @@ class TaskOperations:
         unfinished = unclaimed_unfinished_ids(admin, backend, ids)
         if not unfinished:
             return
-        forget_waiting_calls(self._connections.app, unfinished)
         error = TaskRevokedError("revoked")
         now = time.time()
         backend.write(

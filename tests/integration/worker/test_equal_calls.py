@@ -50,6 +50,13 @@ def test_racing_calls_share_the_run_of_an_owner_whose_process_is_killed(shop):
         assert started(shop, name) == [winner] * 2
 
 
+def test_revoking_a_ready_call_frees_its_key_without_a_worker(shop):
+    unique = shop.app.tasks["unique"]
+    revoked = unique.delay("unique", 1)
+    revoked.revoke()
+    assert unique.delay("unique", 2).id != revoked.id
+
+
 @pytest.mark.proof
 def test_one_call_takes_over_from_a_lost_owner_but_not_from_a_slow_one(shop, monkeypatch):
     lease_s = 1.5 * SCALE

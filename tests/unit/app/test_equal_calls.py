@@ -140,6 +140,67 @@ def test_the_retry_of_a_durable_call_runs(app, sandbox, options, winner):
     assert caller.delay().get() == winner
 
 
+@both_options
+@pytest.mark.parametrize(
+    ("change", "owner_has_chain", "next_steps"),
+    [
+        (lambda request: request.update(chain=None), True, 0),
+        (lambda request: request.update(chain=None), False, 0),
+        (lambda request: request.chain.clear(), True, 0),
+        (lambda request: request.chain, True, 2),
+        (lambda request: request.chain, False, 1),
+    ],
+)
+def test_a_run_that_stops_its_chain_stops_those_of_equal_calls(
+    app, sandbox, options, winner, change, owner_has_chain, next_steps
+):
+    work, runs = define(app, options, lambda task, _: bool(change(task.request)))
+    for revision in (1, 2):
+        has_chain = owner_has_chain or revision != winner
+        (work.s(revision) | step(work, "echo") if has_chain else work.s(revision)).delay()
+    sandbox.advance(20)
+    assert (runs, len(sandbox.sent_of("echo"))) == ([winner], next_steps)
+
+
+@pytest.mark.parametrize(("name", "option"), [("callbacks", "link"), ("errbacks", "link_error")])
+def test_a_run_that_drops_its_callbacks_drops_those_of_equal_calls(app, sandbox, name, option):
+    def body(task, _revision):
+        setattr(task.request, name, None)
+        assert name == "callbacks"
+
+    work, runs = define(app, UNIQUE, body)
+    results = [work.apply_async([revision], **{option: step(work, "echo")}) for revision in (1, 2)]
+    sandbox.advance(20)
+    assert all(result.ready() for result in results)
+    assert (runs, len(sandbox.sent_of("echo"))) == ([1], 0)
+
+
+@pytest.mark.parametrize(
+    ("successor", "state"),
+    [
+        (lambda echo: echo.si(1) | echo.s(), "SUCCESS"),
+        (lambda echo: group(echo.si(1), echo.si(2)) | echo.s(), "SUCCESS"),
+        (lambda echo: echo.s(), "FAILURE"),
+        (lambda echo: group(echo.si(1), echo.s()) | echo.si(1), "FAILURE"),
+    ],
+)
+def test_an_ignored_value_that_cannot_be_stored_fails_only_steps_that_take_it(app, sandbox, successor, state):
+    work, runs = define(app, UNIQUE, lambda *_: threading.Lock(), ignore_result=True)
+    work.delay(1)
+    follower = (work.s(2) | successor(app.tasks["echo"])).delay()
+    sandbox.advance(20)
+    assert (runs, follower.state) == ([1], state)
+
+
+def test_a_new_parameter_with_a_default_changes_no_key(app, sandbox):
+    register = app.task(name="send", unique_for=60, shared=False)
+    assert register(lambda doc: f"old {doc}").delay(1).get() == "old 1"
+    del app.tasks["send"]
+    send = register(lambda doc, language="en": f"{language} {doc}")
+    results = [send.apply_async(args, task_id=f"call {args}") for args in ([1], [1, "en"], [1, "de"])]
+    assert [result.get() for result in results] == ["old 1", "old 1", "de 1"]
+
+
 @dataclass
 class Document:
     number: int
@@ -267,6 +328,42 @@ def test_a_call_that_never_started_frees_its_key(app, sandbox, end, is_durable):
     assert work.delay(2).get() == 2
 
 
+@pytest.mark.parametrize("has_started", [False, True])
+@pytest.mark.parametrize("end", ["expired", "revoked"])
+def test_a_key_is_free_before_a_worker_discards_its_call_unless_that_has_started(app, sandbox, end, has_started):
+    work, runs = define(app, UNIQUE)
+    if not has_started:
+        app.operations.queues.pause("celery")
+    first = work.apply_async([1], expires=5 if end == "expired" else None)
+    assert work.delay(2).id == first.id
+    sandbox.advance(10)
+    if end == "revoked":
+        first.revoke()
+    assert (work.delay(3).id == first.id) is has_started
+    app.operations.queues.resume("celery")
+    sandbox.advance(10)
+    assert runs == [1 if has_started else 3]
+
+
+@pytest.mark.parametrize("ended_count", [1, 3])
+@pytest.mark.parametrize(("end", "within_s"), [("revoked", 20), ("lost", 600)])
+def test_only_the_newest_remaining_call_of_a_burst_runs(app, sandbox, end, within_s, ended_count):
+    work, runs = define(app, DEBOUNCED)
+    results = []
+    for revision in range(5 + ended_count):
+        results.append(
+            work.apply_async([revision], task_id=f"r{revision}", queue="celery" if revision < 5 else "other")
+        )
+        sandbox.advance(1)
+    if end == "revoked":
+        app.control.revoke([result.id for result in results[5:]])
+    else:
+        app._celeriac.producer.broker().admin.purge("other")
+    sandbox.advance(within_s)
+    assert runs == [4]
+    assert [result.get() for result in results[:5]] == [4] * 5
+
+
 @pytest.mark.parametrize(("end", "within_s"), [("revoked", 10), ("purged", 400)])
 def test_a_call_runs_if_the_last_of_its_burst_never_starts(app, sandbox, end, within_s):
     work, _ = define(app, DEBOUNCED)
@@ -334,7 +431,10 @@ class Patch(pydantic.BaseModel):
     owner: str | None = None
 
 
-@pytest.mark.parametrize("options", [{"unique_for": 60}, {"debounce": 5}])
+@pytest.mark.parametrize(
+    "options",
+    [{"unique_for": 60}, {"debounce": 5}, {**UNIQUE, "unique_by": "patch"}, {**DEBOUNCED, "debounce_by": "patch"}],
+)
 def test_a_patch_that_clears_a_field_does_not_equal_an_empty_one(app, sandbox, options):
     @app.task(shared=False, **options)
     def update(patch: Patch) -> Patch:
@@ -343,6 +443,15 @@ def test_a_patch_that_clears_a_field_does_not_equal_an_empty_one(app, sandbox, o
     results = [WAYS["own id"](update, Patch()), update.delay(Patch()), update.delay(Patch(owner=None))]
     assert [result.get().model_fields_set for result in results] == [set(), set(), {"owner"}]
     assert len(sandbox.ran) == 2
+
+
+def test_a_mapping_equals_a_model_if_the_key_is_a_field(app, sandbox):
+    @app.task(shared=False, unique_for=60, unique_by="document.number")
+    def work(document: Document): ...
+
+    work.delay(Document(1))
+    WAYS["own id"](work, {"number": 1}).get()
+    assert len(sandbox.ran) == 1
 
 
 def test_calls_of_a_stranger_all_run_if_a_decorator_may_have_shifted_their_key(app, sandbox):

@@ -58,8 +58,8 @@ class _Context:
         """The later steps in reverse order. As in Celery, those of a pickled message are signatures."""
         steps = self.__getattr__("chain")
         if steps and self.fields.content_type == _PICKLE:
-            self.chain = [signature(step) for step in steps]
-        return self.chain
+            steps = self.chain = [signature(step) for step in steps]
+        return steps
 
     def as_execution_options(self: Any) -> dict[str, Any]:
         """Return the call options that repeat this request, with its id and its place in its workflow."""

@@ -15,7 +15,7 @@ from celeriac.execution.failures import failure_record, require_fit
 from celeriac.execution.workflow import fallback_workflow, read_workflow
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
-from celeriac.model.context import enter_run, leave_run
+from celeriac.model.context import cleared_links, enter_run, leave_run
 from celeriac.model.durable import Duplicate
 from celeriac.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY, Postponed, SharedOutcome, Superseded
 from celeriac.model.errors import BackendUnavailable, DecodeError, Replaced, TaskError, TaskRevokedError
@@ -98,6 +98,7 @@ def _answer_equal_call(
         outcome = Outcome(states.SUCCESS, restore_result(builder.run, shared.value))
     else:
         outcome = replace(raised_outcome(shared.error), state=states.FAILURE)
+    builder.run.context.update(dict.fromkeys(shared.cleared_links))
     token = enter_run(builder.run)
     try:
         _open_workflow(tasks, builder)
@@ -134,7 +135,7 @@ def share_end(builder: OutcomeBuilder, outcome: Outcome) -> None:
     """Give equal calls the final outcome of a call, even if its own result is ignored."""
     assert builder.gate is not None
     if not builder.run.retry_calls:
-        builder.gate.record_end(_shared_record(builder, outcome))
+        builder.gate.record_end(_shared_record(builder, outcome), cleared_links(builder.fields, builder.run.context))
 
 
 def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
