@@ -94,7 +94,9 @@ def _field_of(value: Any, argument: KeyArgument) -> Any:
             else:
                 value = getattr(value, field.name)
         except (KeyError, AttributeError):
-            raise TypeError(f"the key is {argument.name}, but the argument has no {field.name!r}; add it") from None
+            if field.get_default is None:
+                raise TypeError(f"the key is {argument.name}, but the argument has no {field.name!r}; add it") from None
+            value = field.get_default()
     return value
 
 

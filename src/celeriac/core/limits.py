@@ -205,7 +205,18 @@ def _path_in(annotation: Any, names: Sequence[str]) -> tuple[KeyField, ...]:
         raise ValueError(f"{name!r} is not a field of {getattr(cls, '__name__', 'the argument')}")
     if hasattr(cls, "_field_defaults") or getattr(getattr(cls, "__struct_config__", None), "array_like", False):
         raise ValueError(f"{cls.__name__} travels as a list, without its field names; pass {name} as a parameter")
-    return (KeyField(name, _alias_of(cls, name)), *_path_in(hints.get(name), inner_names))
+    return (KeyField(name, _alias_of(cls, name), _default_of(cls, name)), *_path_in(hints.get(name), inner_names))
+
+
+def _default_of(cls: Any, name: str) -> Callable[[], Any] | None:
+    """Return what gives the default of a pydantic field. A factory function may give each caller another value."""
+    field = getattr(cls, "model_fields", {}).get(name)
+    if field is None or field.is_required():
+        return None
+    factory = field.default_factory
+    if factory is None:
+        return lambda: field.default
+    return factory if isinstance(factory, type) else None
 
 
 def _alias_of(cls: Any, name: str) -> str:

@@ -34,6 +34,8 @@ class KeyField(Struct, frozen=True):
     name: str
     alias: str
     """Its name in plain data."""
+    get_default: Callable[[], Any] | None = None
+    """Returns its value if plain data omits it."""
 
 
 class KeyArgument(Struct, frozen=True):

@@ -235,6 +235,12 @@ def test_defaults_are_sent_if_a_union_needs_them(app, annotation, value, options
         assert repr(received[0]) == result.get() == repr(value)
 
 
+def test_a_key_may_name_a_default_that_its_model_omits(app):
+    task, _ = echo_task(app, Reject, unique_for=60, unique_by="thing.reason", fair_by="thing.reason")
+    with Sandbox(app):
+        assert task.delay(Reject()).id == task.delay(Reject(reason="")).id != task.delay(Reject(reason="late")).id
+
+
 def test_a_retry_sends_the_data_of_a_union_on(app):
     @app.task(bind=True)
     def paint(self, colors: list[Color] | list[str]):
