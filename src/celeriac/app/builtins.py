@@ -12,6 +12,7 @@ from celeriac.canvas.expansion import expand_map
 from celeriac.canvas.factories import signature
 from celeriac.canvas.maps import chunks
 from celeriac.canvas.signature import Signature
+from celeriac.client.map_items import MAP_END_HEADER, forget_items
 from celeriac.client.maps import expands
 from celeriac.execution.chords import retry_backend_call
 from celeriac.model.chords import UNLOCK_TASK
@@ -54,6 +55,8 @@ def _own_run(self: Task[Any, Any]) -> Run | None:
 def _accumulate(self: Task[Any, Any], *args: Any, index: int | None = None) -> Any:
     """Return all positional arguments, or only the one at `index`."""
     value = args if index is None else args[index]
+    if self.request.get(MAP_END_HEADER) and not self.request.is_eager:
+        forget_items(self.app, str(self.request.id))
     run = _own_run(self)
     return value if run is None else restore_result(run, value)
 

@@ -23,6 +23,7 @@ from celeriac.app.registry import TaskRegistry
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
 from celeriac.client.blocking import LoopAwareBatchBlock
+from celeriac.client.map_items import revoke_maps
 from celeriac.client.other_brokers import producer_for
 from celeriac.client.producer import MessageProducer
 from celeriac.client.resolved import ResolvedOptions
@@ -268,6 +269,10 @@ class AppInternals:
         from celeriac.client.messages import declare_queue  # imported lazily: rarely needed
 
         declare_queue(self.app.conf, broker or self.producer.broker(), queue)
+
+    def revoke_maps(self, task_ids: Sequence[str]) -> list[str]:
+        """See `WorkerAppInternals.revoke_maps`."""
+        return revoke_maps(self.app, task_ids)
 
     def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
         """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac.client.map_items import MAP_END_HEADER, register_items
+from celeriac.execution.chords import chord_life_s, retry_backend_call
 from celeriac.client.maps import map_options
-from celeriac.client.protocols import TaskLike
+from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import override_route
 from celeriac.core.prepare import prepare
 from celeriac.model.call import Call, RequestFields
@@ -33,13 +36,30 @@ def expand_map(map_task: TaskLike, fields: RequestFields, call: Node, items: Ite
     options.pop("task_id", None)  # the items cannot share it
     template = replace(call, options=options)
     members = tuple(apply_partial(template, tuple(item)) for item in items)
+    if not map_task.request.is_eager:
+        members = _make_revocable(map_task.app, fields.id, members)
     body_options = {
+        "headers": {MAP_END_HEADER: True},
         "queue": fields.queue,  # the default queue may have no worker
         "priority": fields.priority,
         "serializer": by_content_type(fields.content_type).name,
         "ignore_result": fields.ignore_result,
     }
     return Chord(Group(members), Leaf("celery.accumulate", (), {"index": 0}, _without_unset(body_options)))
+
+
+def _make_revocable(app: AppLike, map_id: str, members: tuple[Node, ...]) -> tuple[Node, ...]:
+    """Return the members with the ids that a revocation of the map finds. Revoke them if it has come already."""
+    keep_s = chord_life_s(app.conf.seconds("result_expires"))
+    item_ids, is_revoked = retry_backend_call(partial(register_items, app, map_id, len(members), keep_s))
+    if not item_ids:
+        return members
+    if is_revoked:
+        app._celeriac.revoke(item_ids)
+    return tuple(
+        replace(member, options={**member.options, "task_id": item_id})
+        for member, item_id in zip(members, item_ids, strict=True)
+    )
 
 
 def _options_of_caller(map_task: TaskLike, fields: RequestFields) -> dict[str, Any]:

@@ -37,6 +37,11 @@ def explicit_option(task: TaskLike, name: str) -> Any:
     return value
 
 
+def is_own_option(task: TaskLike, name: str) -> bool:
+    """Return whether a task has an option from its decorator, `register_task` or the body of its own class."""
+    return name in vars(task.__class__) or name in getattr(task, "__task_options__", ())
+
+
 def check_added_options(task: TaskLike) -> None:
     """Raise TypeError or ValueError for an invalid value of an option that Celery lacks.
 

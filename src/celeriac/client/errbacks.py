@@ -7,7 +7,8 @@ from collections.abc import Iterable
 from inspect import Parameter
 from typing import Any
 
-from celeriac.client.own_message import options_needing_message
+from celeriac.client.declaration import is_own_option
+from celeriac.client.own_message import celery_options, options_needing_message
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.model.canvas import Leaf
 from celeriac.model.introspection import signature_of
@@ -28,12 +29,18 @@ def check_errbacks(app: AppLike, errbacks: Iterable[object]) -> None:
     for errback in errbacks:
         if not isinstance(errback, Leaf) or (task := app.tasks.get(errback.task)) is None:
             continue
-        names = ", ".join(options_needing_message(task))
+        names = ", ".join(_contradicting_options(task))
         if names and takes_errors(task, errback):
             raise ValueError(
                 f"link_error: {task.name} takes (request, exc, traceback), so it is called inside the failed task, where "
                 f"its {names} cannot apply; let it take the id of the failed task instead, or declare it without {names}"
             )
+
+
+def _contradicting_options(task: TaskLike) -> list[str]:
+    """Return the options that forbid a call in place. Projects give Celery's to all tasks, without meaning the callbacks."""
+    inherited = [name for name in celery_options(task) if not is_own_option(task, name)]
+    return [name for name in options_needing_message(task) if name not in inherited]
 
 
 def _fits_call_in_place(function: Any, errback: Leaf) -> bool:

@@ -19,6 +19,7 @@ from celeriac.client.hidden import hidden_of
 from celeriac.client.journals.events import Recipient, notify
 from celeriac.client.journals.store import revoke_durable_tasks
 from celeriac.client.journals.views import JournalView, find_journal
+from celeriac.client.map_items import revoke_maps
 from celeriac.client.producer import MessageProducer
 from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac.control.messages import Request
@@ -439,7 +440,7 @@ class TaskOperations:
             )
         if not broker.facts.cancels:
             warn_of_unstored_revocation()
-        begun = self._revoke_durable(ids, terminate=terminate)
+        ids, begun = self._revoke_in_state_store(ids, terminate=terminate)
         options: dict[str, object] = {"terminate": terminate, "stored": broker.facts.cancels}
         if signal is not None:
             options["signal"] = str(signal)
@@ -463,17 +464,18 @@ class TaskOperations:
             for start in range(0, len(ids), _IDS_PER_REQUEST):
                 send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
 
-    def _revoke_durable(self, ids: Sequence[str], *, terminate: bool) -> set[str]:
-        """Tell the durable tasks among `ids`, and return those that have begun.
+    def _revoke_in_state_store(self, ids: list[str], *, terminate: bool) -> tuple[list[str], set[str]]:
+        """Tell maps and durable tasks. Return `ids` with the items of the maps, and the durable tasks that have begun.
 
         It comes first, so that a terminated task does not begin to clean up when its message arrives as cancelled.
         """
         try:
-            return revoke_durable_tasks(self._connections.app, ids, terminate=terminate)
+            ids = [*ids, *revoke_maps(self._connections.app, ids)]
+            return ids, revoke_durable_tasks(self._connections.app, ids, terminate=terminate)
         except CeleriacError as error:
-            text = "A durable task among the revoked ones may learn of that up to 12 hours later: %s"
+            text = "A durable task among the revoked ones may learn of that up to 12 hours later, and a map may go on: %s"
             log.warning(text, error, extra={"action": "journals_not_revoked"})
-            return set()
+            return ids, set()
 
     def _write_revoked(self, admin: BrokerAdmin, ids: Sequence[str]) -> None:
         results = self._connections.results()

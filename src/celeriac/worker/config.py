@@ -225,6 +225,10 @@ class WorkerAppInternals(Protocol):
         """Return a context manager in which a thread announces warnings."""
         ...
 
+    def revoke_maps(self, task_ids: Sequence[str]) -> list[str]:
+        """Tell the maps among any tasks of their revocation, and return the ids of their items. Raises BackendError."""
+        ...
+
     def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
         """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
         ...

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac import chord, group
+from celeriac import Task, chord, group
 from celeriac.exceptions import ChordError, ImproperlyConfigured, NoEffectWarning
+from celeriac.signals import task_prerun
 from celeriac.testing import Sandbox
 from celeriac.wire.protocol2 import decode_request
 from support.apps.call_jobs import NEEDS_MESSAGE
@@ -105,6 +106,47 @@ def test_without_a_store_for_chords_only_celerys_options_are_left_out(app, peek,
         with pytest.raises(ImproperlyConfigured, match=f"item has {option}"):
             workflow.delay()
     assert not peek(app, "celery")
+
+
+@pytest.mark.parametrize("option", NEEDS_MESSAGE)
+def test_a_map_that_is_revoked_while_it_expands_runs_no_item(app, sandbox, option):
+    def revoke(task_id, **_):
+        app.revoke(task_id)
+
+    runs = []
+    task_prerun.connect(revoke, sender=app.tasks["celery.map"])
+    try:
+        result = define(app, lambda key: runs.append(key * 2), **OPTIONS[option]).map([1, 2]).delay()
+        sandbox.advance(5)
+    finally:
+        task_prerun.disconnect(revoke, sender=app.tasks["celery.map"])
+    assert result.ready()
+    assert not runs
+
+
+def test_a_finished_map_leaves_no_key(app, sandbox):
+    store = app._celeriac.state_store.open("a test")
+    task = define(app, lambda _: len(list(store.scan("map-items:"))), max_concurrency=1)
+    assert task.map([1]).delay().get() == [1]
+    assert not list(store.scan("map-items:"))
+
+
+@pytest.mark.parametrize("source", ["base", "*", "errback"])
+@pytest.mark.parametrize("option", OF_CELERY)
+def test_a_callback_that_only_inherits_an_option_of_celery_is_called_in_place(app, sandbox, option, source):
+    def report(_request, error, _traceback):
+        errors.append(type(error))
+        raise ConnectionError
+
+    errors = []
+    base = Task
+    if source == "base":
+        base = type("Base", (Task,), OPTIONS[option])
+    else:
+        app.conf.task_annotations = {source: OPTIONS[option]}
+    define(app, lambda: 1 / 0, base=base).s().on_error(define(app, report, "errback", base=base).s()).delay()
+    sandbox.advance(5)
+    assert errors == [ZeroDivisionError]
 
 
 LINKS = {

@@ -293,6 +293,7 @@ class CommandHandlers:
                 self._cancel_in_store(ids, begun, snapshot)
             finally:  # this node obeys also while the store is down
                 self._post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
+            self._revoke_items(arguments, snapshot)
         self._note_revoked(ids)
         if not arguments["terminate"]:
             return {"ok": f"tasks {set(ids)} flagged as revoked"}
@@ -498,6 +499,16 @@ class CommandHandlers:
         if self._state_file is not None:
             self._state_file.add([task_id for task_id in ids if task_id not in self._revoked])
         self._revoked.update(ids)
+
+    def _revoke_items(self, arguments: Arguments, snapshot: NodeSnapshot) -> None:
+        """Extend a revocation to the calls that have replaced a map. Celery's clients do not know them."""
+        try:
+            item_ids = self._worker_app._celeriac.revoke_maps(arguments["task_id"])
+        except CeleriacError as error:
+            log_server_error("revocation_not_stored", f"could not look for the items of revoked maps: {error}")
+            return
+        if item_ids:
+            self._revoke({**arguments, "task_id": item_ids}, snapshot)
 
     def _revoke_durable(
         self, untold: Sequence[str], revoked: Collection[str], terminate: bool, snapshot: NodeSnapshot
