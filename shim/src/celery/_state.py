@@ -9,7 +9,9 @@ from celeriac._state import (
     get_current_app,
     get_current_task,
     get_current_worker_task,
+    get_default_app,
 )
+from celeriac._state import register_app as _register_app  # noqa: F401 - the name that programs use
 from celeriac._state import register_app_callback as connect_on_app_finalize
 from celeriac._state import set_current as _set_current_app  # noqa: F401 - the name that programs use
 from celeriac._state import set_default as set_default_app
@@ -17,6 +19,7 @@ from celeriac.model.context import Context, Run, enter_run, get_current_run, set
 from celeriac.runtime.signals import worker_init, worker_process_init
 
 __all__ = [
+    "app_or_default",
     "connect_on_app_finalize",
     "current_app",
     "current_task",
@@ -31,6 +34,18 @@ workers: dict[Any, Any] = {}
 parent_node: list[str] = []
 """The name of the worker, as the only entry, if this process is one of its children."""
 _main_pid = [0]
+
+
+def app_or_default(app: Any = None) -> Any:
+    """Return `app`, or the current app if it is None."""
+    return get_current_app() if app is None else app
+
+
+def __getattr__(name: str) -> Any:
+    """Return `default_app`: the app for threads without a current one, or None."""
+    if name == "default_app":
+        return get_default_app()
+    raise AttributeError(name)
 
 
 @worker_init.connect
@@ -64,9 +79,11 @@ class RequestStack:
         """Make `request` the task's current request."""
         enter_run(Run(self._task, request))
 
-    def pop(self) -> None:
-        """Undo the last `push`."""
+    def pop(self) -> Context | None:
+        """Undo the last `push`, and return its request."""
+        request = self.top
         _leave_run()
+        return request
 
 
 class _TaskStack:
@@ -81,9 +98,11 @@ class _TaskStack:
         """Make `task` the current task, with the request that it has now."""
         enter_run(Run(task, task.request))
 
-    def pop(self) -> None:
-        """Undo the last `push`."""
+    def pop(self) -> Any:
+        """Undo the last `push`, and return its task."""
+        task = self.top
         _leave_run()
+        return task
 
 
 _task_stack = _TaskStack()

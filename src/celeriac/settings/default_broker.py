@@ -20,12 +20,12 @@ def has_broker_url(conf: Mapping[str, Any]) -> bool:
 
 def is_used_part(conf: Mapping[str, Any], name: str) -> bool:
     """Return whether a setting such as `broker_host` is set and names the broker."""
-    return name in URL_PARTS and bool(conf[name]) and not conf["broker_in_file"] and not has_broker_url(conf)
+    return name in URL_PARTS and bool(conf[name]) and not _defaults_to_file(conf) and not has_broker_url(conf)
 
 
 def default_broker_url(conf: Mapping[str, Any]) -> str:
-    """Return the file or, without `broker_in_file`, RabbitMQ on this machine as changed by the `URL_PARTS`."""
-    if conf["broker_in_file"]:
+    """Return the file or, without `broker_in_file` or with `broker_transport`, a local server as changed by the `URL_PARTS`."""
+    if _defaults_to_file(conf):
         return DEFAULT_URL
     host = str(conf["broker_host"] or "localhost")
     if "://" in host:
@@ -38,6 +38,10 @@ def default_broker_url(conf: Mapping[str, Any]) -> str:
     login = f"{user}:{password}@" if user or password else ""
     port = f":{conf['broker_port']}" if conf["broker_port"] else ""
     return f"{scheme}://{login}{host}{port}/{_escaped(conf['broker_vhost'] or '')}"
+
+
+def _defaults_to_file(conf: Mapping[str, Any]) -> bool:
+    return bool(conf["broker_in_file"]) and not conf["broker_transport"]
 
 
 def _escaped(part: object) -> str:

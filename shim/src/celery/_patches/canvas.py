@@ -13,11 +13,12 @@ from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
 from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import as_node
-from celeriac.canvas.maps import xmap, xstarmap
+from celeriac.canvas.sending import send_node
 from celeriac.model.canvas import Chain, Leaf, as_signatures
 from celery._attributes import extends
 
 _apply = Signature.apply
+_BUILT_IN_TYPES: dict[str, Any] = {cls.__name__: cls for cls in (chain, chord, chunks, group, xmap, xstarmap)}
 
 
 def maybe_signature(d: Any, app: Celeriac | None = None, clone: bool = False) -> Any:
@@ -87,7 +88,7 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
 
 @extends(Signature)
 class _Signature:
-    TYPES = ChainMap(Signature._by_kind, {cls.__name__: cls for cls in (chain, chord, chunks, group, xmap, xstarmap)})  # noqa: RUF012, SLF001
+    TYPES = ChainMap(Signature._by_kind, _BUILT_IN_TYPES)  # noqa: RUF012, SLF001
     task, subtask_type = _key("task", Signature.task), _key("subtask_type", Signature.subtask_type)
     id = _option("task_id", Signature.id)
     parent_id, root_id = _option("parent_id", Signature.parent_id), _option("root_id", Signature.root_id)
@@ -117,7 +118,9 @@ class _Signature:
         self.options[key] = [*as_signatures(self.options.get(key)), *as_signatures(value)]
 
     def stamp_links(self: Any, visitor: Any, append_stamps: bool = False, **headers: Any) -> None:
-        """Stamp the callbacks and error callbacks of a task, but not the task."""
+        """Stamp the callbacks and error callbacks of each task, but not the tasks."""
+        for part in self.parts():
+            part.stamp_links(visitor, append_stamps, **headers)
         if isinstance(self.node, Leaf):
             stamped = self.clone().stamp(visitor, append_stamps, **headers).node
             self.set_node(replace(self.node, links=stamped.links, errlinks=stamped.errlinks))
@@ -138,8 +141,8 @@ class _Group:
         return Signature.link(self, sig)
 
     def link_error(self: Any, sig: Any) -> Any:
-        """Add an error callback, as `Signature.link_error` does."""
-        return Signature.link_error(self, sig)
+        """Add an error callback, as `Signature.link_error` does. Return it once for each member."""
+        return (Signature.link_error(self, sig),) * len(self.tasks)
 
 
 @extends(chord)
@@ -147,7 +150,7 @@ class _Chord:
     tasks = _tasks(chord.tasks, "header", build_header_group)
     id = _option("task_id", chord.id)
 
-    @chord.body.setter
+    @chord.body.setter  # type: ignore[attr-defined, untyped-decorator]
     def body(self: Any, body: Mapping[str, Any] | None) -> None:
         _rebuild(self, body=Chain() if body is None else as_node(body))
 
@@ -169,7 +172,8 @@ class _Chord:
 
 def _send_map(self: Any, args: Any = None, kwargs: Any = None, route_name: Any = None, **options: Any) -> Any:
     """Send a map by itself. As in Celery, only then does it follow the routes of its task."""
-    return Signature.apply_async(self, args, kwargs, route_name or self.kwargs["task"]["task"], **options)
+    options["route_name"] = route_name or self.kwargs["task"]["task"]
+    return send_node(self.node, self.app, args or (), kwargs or {}, options)
 
 
 for _map in (xmap, xstarmap):

@@ -20,6 +20,7 @@ from celeriac.model.context import Context, queue_of_request
 from celeriac.model.introspection import is_function_proxy, passes_arguments_on
 from celeriac.model.message import strip_broker_headers
 from celeriac.model.options import ADDED_OPTIONS
+from celeriac.result import denied_join_result
 from celeriac.result.backend import ResultStore
 from celeriac.runtime.off_loop import call_with_queries
 from celery._attributes import derived, extends
@@ -37,6 +38,7 @@ _CALL_OPTIONS = (  # in Celery's order
 )  # fmt: skip
 _bind = Task.bind
 _read_options = TaskInternals.read_options
+_apply_eagerly = TaskInternals.apply_eagerly
 _pydantic_options = TaskInternals.pydantic_options
 _runs_on_loop = vars(TaskInternals)["runs_on_loop"].fget
 
@@ -93,7 +95,12 @@ class _Bind:
     """``bind``, which Celery's programs call on the class."""
 
     def __get__(self, task: Any, cls: Any) -> Callable[[Any], Any]:
-        return functools.partial(_bind_class, cls) if task is None else functools.partial(_bind, task)
+        return functools.partial(_bind_class, cls) if task is None else functools.partial(_bind_task, task)
+
+
+def _bind_task(task: Any, app: Celeriac) -> Celeriac:
+    _bind(task, app)
+    return app
 
 
 def _bind_class(cls: Any, app: Celeriac) -> Any:
@@ -128,6 +135,10 @@ class _TaskInternals:
         _read_options(self)
         if passes_arguments_on(self.task.run):  # Celery checks against the wrapper, which may supply arguments
             self.checks_arguments = False
+
+    def apply_eagerly(self: Any, *args: Any) -> Any:
+        with denied_join_result():  # unlike `apply`, this stands for a run in a worker
+            return _apply_eagerly(self, *args)
 
     def pydantic_options(self: Any) -> Any:
         # Celery reads the option only in the decorator. With a class attribute, the body gets plain data.

@@ -45,7 +45,9 @@ def firstmethod(method: str, on_call: Callable[..., Any] | None = None) -> Calla
 
     def ask(objects: Iterable[Any], *args: Any, **kwargs: Any) -> Any:
         for one in objects:
-            asked = getattr(maybe_evaluate(one), method)
+            asked = getattr(maybe_evaluate(one), method, None)
+            if asked is None:
+                continue
             answer = asked(*args, **kwargs) if on_call is None else on_call(asked, *args, **kwargs)
             if answer is not None:
                 return answer
@@ -62,7 +64,7 @@ def chunks(it: Iterator[T], n: int) -> Iterator[list[T]]:
 
 def lookahead(it: Iterable[T]) -> Iterator[tuple[T, T | None]]:
     """Iterate over each value paired with the next one, and the last paired with None."""
-    return pairwise(chain(it, [None]))
+    return pairwise(chain(it, [None]))  # type: ignore[list-item]
 
 
 def padlist(container: Iterable[T], size: int, default: T | None = None) -> list[T | None]:

@@ -16,8 +16,10 @@ from celeriac.settings import Settings
 from celery.app.base import Celery
 from celery.backends import base  # noqa: F401 - it extends `ResultStore`
 from celery.backends.database.models import Row, Task, TaskSet
+from celery.backends.database.session import SessionManager
+from celery.utils.time import maybe_iso8601, to_utc
 
-__all__ = ["DatabaseBackend", "Task", "TaskSet", "retry", "session_cleanup"]
+__all__ = ["DatabaseBackend", "SessionManager", "Task", "TaskSet", "retry", "session_cleanup"]
 
 T = TypeVar("T")
 
@@ -67,9 +69,23 @@ class DatabaseBackend(ResultStore):
         if url:
             self.app = _app_with_results_at(app, f"db+{url.removeprefix('db+')}")
 
+    def as_uri(self, include_password: bool = False) -> str:
+        """Return the database's SQLAlchemy URL, with the password masked unless `include_password` is true."""
+        return super().as_uri(include_password).removeprefix("db+").removeprefix("database+")
+
+    def get_task_meta(self, task_id: str, cache: bool = True) -> dict[str, Any]:
+        """Return the record of a task. Its ``date_done`` is a naive datetime in UTC, as in the table."""
+        meta = super().get_task_meta(task_id)
+        if done_at := maybe_iso8601(meta["date_done"]):
+            meta["date_done"] = to_utc(done_at).replace(tzinfo=None)
+        return meta
+
+    def _adapter(self) -> Any:
+        return self.app._celeriac.result_consumer.backend()
+
     def ResultSession(self) -> orm.Session:  # noqa: N802 - Celery's public name
         """Return a new session on the result database, whose tables then exist."""
-        database = self.app._celeriac.result_consumer.backend().database
+        database = self._adapter().database
         engine = database.check_open()
         # The default schema of Celeriac's own tables does not hold the results.
         options = {} if database.schema == database.named_schema else {"schema_translate_map": None}
@@ -79,7 +95,7 @@ class DatabaseBackend(ResultStore):
     @functools.cached_property
     def task_cls(self) -> type[Any]:
         """The model of the table that `database_table_names` and `database_table_schemas` select."""
-        table = self.app._celeriac.result_consumer.backend().results.tasks.table
+        table = self._adapter().results.tasks.table
         if table.fullname == Task.__tablename__:
             return Task
         model = type("Task", (), {"to_dict": Row.to_dict})
