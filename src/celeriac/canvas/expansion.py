@@ -9,11 +9,11 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac.client.map_items import MAP_END_HEADER, register_items
-from celeriac.execution.chords import chord_life_s, retry_backend_call
 from celeriac.client.maps import map_options
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import override_route
 from celeriac.core.prepare import prepare
+from celeriac.execution.chords import chord_life_s, retry_backend_call
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.canvas import Chord, Group, Leaf, Node, apply_partial
 from celeriac.model.message import strip_broker_headers

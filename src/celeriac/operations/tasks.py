@@ -473,7 +473,9 @@ class TaskOperations:
             ids = [*ids, *revoke_maps(self._connections.app, ids)]
             return ids, revoke_durable_tasks(self._connections.app, ids, terminate=terminate)
         except CeleriacError as error:
-            text = "A durable task among the revoked ones may learn of that up to 12 hours later, and a map may go on: %s"
+            text = (
+                "A durable task among the revoked ones may learn of that up to 12 hours later, and a map may go on: %s"
+            )
             log.warning(text, error, extra={"action": "journals_not_revoked"})
             return ids, set()
 
