@@ -33,6 +33,7 @@ from celeriac.model.ports import AtomicKvStore, BrokerAdmin
 from celeriac.model.shield import shield
 from celeriac.model.states import PENDING, RETRY
 from celeriac.runtime.backoff import Backoff
+from celeriac.wire.headers import aware
 
 log = logging.getLogger("celeriac.client")
 
@@ -150,7 +151,7 @@ def _publish_claimed(
         call = json.dumps([message.queue, purge[0]]).encode()
         marks = [(CALL_KEY + task_id, call)]
         if encoded.expires is not None:
-            marks.append((_EXPIRY_KEY + task_id, repr(encoded.expires.timestamp()).encode()))
+            marks.append((_EXPIRY_KEY + task_id, repr(aware(encoded.expires).timestamp()).encode()))
         store.set_many([*marks, (key, _SENT + task_id.encode())], for_s)
 
 
