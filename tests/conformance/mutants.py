@@ -179,6 +179,16 @@ class ServesTheFirstQueueFirst(Broker):
         return super().take(queues, limit, wait_s)
 
 
+@caught_by("test_busy_queues_take_equal_turns_among_empty_ones")
+class PassesOnTheTurnsOfEmptyQueues(ServesTheFirstQueueFirst):
+    takes = 0
+
+    def take(self, queues, limit, wait_s):
+        self.takes += 1
+        first = self.takes % len(queues)
+        return super().take([*queues[first:], *queues[:first]], limit, wait_s)
+
+
 @caught_by("test_two_messages_with_one_id_are_both_delivered")
 class DropsSecondMessagesOfAnId(Broker):
     def publish(self, messages):

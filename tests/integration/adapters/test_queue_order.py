@@ -58,6 +58,19 @@ def test_on_redis_a_priority_counts_before_the_queue(redis_url):
         assert delivery.message.queue == "second"
 
 
+def test_on_redis_urgent_tasks_of_one_queue_do_not_skew_the_turns_of_the_others(redis_url):
+    with app_with(redis_url, "round_robin") as app:
+        for queue in "bc" * 4:
+            app.send_task("t", queue=queue)
+        broker = app._celeriac.producer.broker()
+        served = ""
+        for _ in range(4):
+            app.send_task("t", queue="a", priority="high")
+            for _ in range(2):
+                served += broker.take(["a", "b", "c"], 1, 0)[0].message.queue
+        assert served == "abacabac"
+
+
 @pytest.mark.parametrize("url", ["amqp://", "filesystem://", "zeromq://host:1", "theirs://"])
 def test_other_brokers_report_the_option(url):
     ((what, advice),) = find_ineffective_options(app_with(url, "priority").conf)

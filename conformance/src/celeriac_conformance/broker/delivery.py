@@ -174,6 +174,19 @@ class BrokerDeliveryTests(BrokerTestBase):
                     break
             assert "rare-one" in seen, f"{rare!r} starved beside {busy!r} for {_FAR_TOO_MANY_ROUNDS} takes"
 
+    def test_busy_queues_take_equal_turns_among_empty_ones(self) -> None:
+        queues = ("empty1", "left", "right", "empty2", "empty3", "empty4")
+        for queue in ("left", "right"):
+            self.publish(*(f"{queue}{number}" for number in range(16)), queue=queue)
+        for queue in ("left", "right"):  # the first take from a queue may have to wait for a subscription
+            self.settle(self.take_one(queue).receipt)
+        served: list[str] = []
+        for _ in range(12):
+            (delivery,) = take_as_worker(self.broker, queues, 1, prompt_s())
+            served.append(delivery.message.queue)
+            self.settle(delivery.receipt)
+        assert min(served.count("left"), served.count("right")) >= 4, f"the turns were {served}"
+
     def test_stop_consuming_keeps_claims_and_leaves_other_messages_to_others_until_the_next_take(self) -> None:
         self.needs(self.broker.wakeups is not None, "has no wakeups, and may reserve messages for a blocking take")
         self.broker.stop_consuming(["never"])

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import itertools
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Message, Priority
+from celeriac.model.message import Delivery, Message, Priority
 from celeriac.model.tolerance import refuse_or_warn
 
 LEVELS = 10
@@ -59,10 +60,22 @@ class QueueOrder:
         self.is_fixed = self._is_sorted or strategy == "priority"
         """Whether a queue is served only while those before it are empty."""
         self._turns = itertools.count(1)
+        self._last_turns: defaultdict[str, int] = defaultdict(int)
+        """By queue. It is empty unless queues take turns."""
 
     def arrange(self, queues: Sequence[str]) -> tuple[str, ...]:
-        """Return `queues` for the next claim. By default another one is first each time, so that none is starved."""
+        """Return `queues` for the next claim. By default, the one that has waited longest for a turn is first."""
         if len(queues) < 2 or self.is_fixed:
             return tuple(sorted(queues) if self._is_sorted else queues)
-        first = next(self._turns) % len(queues)
-        return (*queues[first:], *queues[:first])
+        return tuple(sorted(queues, key=self._last_turns.__getitem__))
+
+    def end_turn(self, queue: str) -> None:
+        """Put a queue behind all others, unless the order is fixed."""
+        if self._last_turns:
+            self._last_turns[queue] = next(self._turns)
+
+    def end_turns(self, deliveries: Sequence[Delivery]) -> None:
+        """End the turn of each queue that a claim has served."""
+        if self._last_turns:
+            for queue in {delivery.message.queue: None for delivery in deliveries}:
+                self.end_turn(queue)

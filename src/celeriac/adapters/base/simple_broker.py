@@ -347,6 +347,7 @@ class SimpleBroker(QueueHooks):
             for source in self._sources(queue):
                 if wanted <= 0:
                     return has_received
+                self._queue_order.end_turn(queue)  # also if it is empty, because each look costs a request
                 began = time.monotonic()
                 try:
                     with self._using(source, "read"):

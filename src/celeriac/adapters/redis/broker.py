@@ -315,6 +315,7 @@ class RedisBroker(Broker):
         listener = self.wakeups.listener if limit > 0 else None
         is_partial = listener is not None and not listener.begin_claim(queues)
         settled = self._claims.step(settlements, ClaimDemand(queues, limit))
+        self._queue_order.end_turns(settled.deliveries)
         if listener is not None:
             listener.end_claim(len(settled.deliveries), limit)
         if limit > len(settled.deliveries) and not is_partial:

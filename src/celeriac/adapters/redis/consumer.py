@@ -127,7 +127,7 @@ class RedisQueueListener:
         self._by_fd: dict[int, _ListWaiter] = {}
         self._seen_error_epoch = claims.error_epoch
         self._limit = 1
-        self._blocked_order = QueueOrder()
+        self._order = order
         self._lane_backoff_until = 0.0
         self._polled_at = time.monotonic()
         self._is_polling = False
@@ -260,7 +260,7 @@ class RedisQueueListener:
         if not conn.is_open or waiter.owner is not claims.owner:
             self._prepare(waiter)
         owner = claims.owner
-        queues = self._blocked_order.arrange(self._blocked_queues)
+        queues = self._order.arrange(self._blocked_queues)
         waiter.owner = owner
         waiter.queues = queues
         waiter.number = claims.new_number()
@@ -376,6 +376,7 @@ class RedisQueueListener:
             step, queue = waiter.inbox
             self._wakeup.watch(self._keys.list_of(queue, step), queue)
         got = self._claims.register_claims(owner, waiter.queues, answer)
+        self._order.end_turns(got)
         self._claims.note_due(waiter.queues, answer)
         return got
 

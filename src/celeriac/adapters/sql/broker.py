@@ -297,6 +297,7 @@ class SqlBroker(Broker):
 
     def _hold(self, deliveries: Sequence[Delivery]) -> None:
         self._bounds.claims += len(deliveries)
+        self._queue_order.end_turns(deliveries)
         for each in deliveries:
             self._held.add(each.receipt)
             if each.message.ordered:

@@ -138,6 +138,7 @@ def claim(
         if not taken and owner.needs_renewal(status.lease_until, conn.clock.monotonic()):
             owner.ensure(conn)
         taken += _claim_from_queue(conn, owner, status, request.limit - len(taken))
+        order.end_turn(name)
         if len(taken) == request.limit:
             if conn.execute("select 1 from ready where queue=? limit 1", (status.id,)).fetchone():
                 more.append(name)

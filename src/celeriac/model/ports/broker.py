@@ -111,7 +111,7 @@ class Broker(StoreAdapter):
         `facts.ordered`. Paused queues deliver nothing.
 
         Args:
-            queues: The queues to claim from. None of them may be starved, unless ``queue_order_strategy`` applies.
+            queues: The queues to claim from. Those with messages take turns, unless ``queue_order_strategy`` applies.
             limit: The maximum number of messages.
             wait_s: Seconds to wait for a message. 0 polls once, or returns what a server that pushes has sent so far.
 
