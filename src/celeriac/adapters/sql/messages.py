@@ -43,7 +43,7 @@ from celeriac.adapters.sql.schema import (
     message,
     paused_queue,
 )
-from celeriac.adapters.sql.statements import BulkInsert, fetch, fetch_and_commit, notify, submit
+from celeriac.adapters.sql.statements import BulkInsert, array_parameter, fetch, fetch_and_commit, notify, submit
 from celeriac.model.attempts import after
 from celeriac.model.errors import BrokerRejected
 from celeriac.model.message import (
@@ -176,6 +176,18 @@ def _first_ready(count: int, *states: int) -> sa.Select[Any]:
     return sa.select(*(_next_ready(queue, *states).limit(1).scalar_subquery() for queue in queues))
 
 
+@lru_cache
+def _ready_among(*states: int) -> sa.Select[Any]:
+    """Return PostgreSQL's statement for those of ``queues`` that have a ready message, whatever their number."""
+    given = sa.func.unnest(array_parameter(m.queue, "queues")).table_valued("name").render_derived()
+    # With EXISTS, the planner may read a whole backlog instead of one index entry for each queue.
+    first = (
+        sa.select(m.id).where(m.queue == given.c.name).order_by(m.precedence, POSITION).limit(sa.literal_column("1"))
+    )
+    has_ready = sa.or_(*(first.where(in_state(state)).scalar_subquery().is_not(None) for state in states))
+    return sa.select(given.c.name).where(has_ready, given.c.name.not_in(sa.select(paused_queue.c.queue)))
+
+
 def _filled_queues(state: int) -> sa.Select[Any]:
     """Return the names of up to ``limit`` queues with messages in this state, with one index lookup for each."""
     first = (
@@ -294,10 +306,17 @@ class Messages:
                 queues = tuple(filter(set(filled).__contains__, queues))
         ready = self.bounds.ready_queues(conn, spans) if spans else set()
         states = (IN_LANE,) if spans else (IN_LANE, READY)  # the bounds do not cover lanes
-        for some in batched(queues, BATCH_ROWS):
-            (found,) = fetch(conn, _first_ready(len(some), *states), {f"q{at}": each for at, each in enumerate(some)})
-            ready.update(queue for queue, key in zip(some, found, strict=True) if key is not None)
+        for names in batched(queues, BATCH_ROWS):
+            ready.update(self._queues_with(conn, names, states))
         return tuple(filter(ready.__contains__, queues))
+
+    def _queues_with(self, conn: sa.Connection, queues: Sequence[str], states: Sequence[int]) -> list[str]:
+        """Return those of `queues` that are not paused and have a message in one of these states."""
+        if self.claims_in_one_statement and len(queues) > _FEW_QUEUES:
+            return [name for (name,) in fetch(conn, _ready_among(*states), {"queues": list(queues)})]
+        values = {f"q{at}": queue for at, queue in enumerate(queues)}
+        (keys,) = fetch(conn, _first_ready(len(queues), *states), values)
+        return [queue for queue, key in zip(queues, keys, strict=True) if key is not None]
 
     def claim(self, conn: sa.Connection, owner: str, lease_s: float, claim: Claim) -> list[Delivery]:
         """Claim messages from the queues in their given order, with the last statements of a transaction."""
