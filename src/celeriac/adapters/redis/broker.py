@@ -43,6 +43,7 @@ from celeriac.adapters.redis.options import (
 from celeriac.adapters.redis.placeholders import WorkSearch
 from celeriac.adapters.redis.probe import RedisProbe
 from celeriac.adapters.redis.publish import RedisPublisher
+from celeriac.adapters.redis.survey import FEW_QUEUES, SurveyedQueues
 from celeriac.adapters.redis.sweep import RedisJanitor
 from celeriac.model.entities import Entities
 from celeriac.model.errors import BrokerUnavailable
@@ -110,6 +111,7 @@ class RedisBroker(Broker):
         self._replicas = parse_publish_replicas(options)
         self._queue_order = QueueOrder(options.get("queue_order_strategy"))
         self._consumed: set[str] = set()
+        self._surveyed_queues: SurveyedQueues | None = None
         self._work_test: WorkTest | None = None
         self._is_open = False
         self._enable_connections(False)
@@ -311,10 +313,14 @@ class RedisBroker(Broker):
     def _step(self, settlements: Sequence[Settlement], queues: Sequence[str], limit: int) -> SettleResult:
         now = time.time()
         self._consumed.update(queues)
-        queues = self._queue_order.arrange(queues) if len(queues) > 1 else queues
         listener = self.wakeups.listener if limit > 0 else None
         is_partial = listener is not None and not listener.begin_claim(queues)
-        settled = self._claims.step(settlements, ClaimDemand(queues, limit))
+        # A fixed order is exact only if each step examines all queues.
+        if len(queues) > FEW_QUEUES and limit > 0 and not (is_partial or self._queue_order.is_fixed):
+            settled = self._surveyed(queues).step(settlements, limit)
+        else:
+            queues = self._queue_order.arrange(queues) if len(queues) > 1 else queues
+            settled = self._claims.step(settlements, ClaimDemand(queues, limit))
         self._queue_order.end_turns(settled.deliveries)
         if listener is not None:
             listener.end_claim(len(settled.deliveries), limit)
@@ -323,6 +329,13 @@ class RedisBroker(Broker):
             self._publisher.forget_due(now)
         self._claims.flush_pending_work()
         return settled
+
+    def _surveyed(self, queues: Sequence[str]) -> SurveyedQueues:
+        surveyed = self._surveyed_queues
+        if surveyed is None or surveyed.queues != tuple(queues):
+            surveyed = SurveyedQueues(self._claims, self._shared, self._keys, queues, self._queue_order)
+            self._surveyed_queues = surveyed
+        return surveyed
 
     # ---------------------------------------------------------------- waiting in take
 
