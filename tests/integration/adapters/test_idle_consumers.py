@@ -21,7 +21,8 @@ from celeriac.worker.node.consumer import BrokerConsumer
 from support.servers.sql import sql
 from support.waiting import eventually
 
-MANY = tuple(f"q{number}" for number in range(40))
+MANY = tuple(f"q{number}" for number in range(120))
+"""Enough for surveys on Redis."""
 
 
 def message(queue, **fields):
@@ -133,7 +134,7 @@ def test_a_stream_of_wakeups_does_not_hide_a_message_that_came_without_one(store
 
 
 @pytest.mark.parametrize("store", ["postgres"], indirect=True)
-@pytest.mark.parametrize("others", [0, 50])
+@pytest.mark.parametrize("others", [0, 150])
 def test_the_filled_queues_of_other_consumers_hide_nothing(store, others):
     store.sender.publish([message(f"other{number}") for number in range(others)])
     sent = [store.send("q5"), store.send("q39", lane="fair:a")]
@@ -241,6 +242,92 @@ def test_a_poll_ends_the_turns_of_frozen_consumers(store, fleet, monkeypatch):
             break
     for _ in fleet:
         deliver(store, [alive])  # without a poll
+
+
+# ---------------------------------------------------------------- the rotation for lanes on Redis
+
+on_redis = pytest.mark.parametrize("store", ["redis"], indirect=True)
+only_one_queue = pytest.mark.parametrize("lane_fleet", [("q4",)], indirect=True)
+
+
+def subscriber_of(node):
+    return node.broker.wakeups.listener._wakeup
+
+
+def lane_subscribers(store, nodes):
+    for node in nodes:
+        node.run()
+    return store.sender._shared.call("PUBSUB", "NUMSUB", "celeriac:1:wakeup:q4")[1]
+
+
+@pytest.fixture(params=[("q4",), FIVE], ids=["one queue", "five queues"])
+def lane_fleet(store, monkeypatch, request):
+    """Six nodes that make no polls, of which one receives the wakeups for lanes."""
+    monkeypatch.setattr("celeriac.adapters.redis.wakeups._JOIN_EACH_S", 0)
+    monkeypatch.setattr("celeriac.adapters.redis.consumer._LANE_BACKOFF_S", 0)
+    nodes = [store.node(request.param, ManualClock()) for _ in range(6)]
+
+    def have_joined():
+        deliver(store, sorted(nodes, key=lambda node: not is_member(store, node)), lane="fair:a")
+        nodes.append(nodes.pop(0))
+        return all(is_member(store, node) for node in nodes) and lane_subscribers(store, nodes) == 1
+
+    eventually(have_joined)
+    return nodes
+
+
+@on_redis
+def test_few_consumers_claim_for_a_message_in_a_lane(store, lane_fleet, monkeypatch):
+    claims, take = [], RedisBroker.take
+    monkeypatch.setattr(RedisBroker, "take", lambda *args: (claims.append(1), take(*args))[1])
+    takers = set().union(*(deliver(store, lane_fleet, lane="fair:a") for _ in range(20)))
+    assert takers == set(lane_fleet)
+    assert len(claims) < 3 * 20
+
+
+@on_redis
+def test_a_burst_in_one_lane_fills_every_consumer_without_a_poll(store, lane_fleet):
+    for node in lane_fleet:
+        node.demand = 0
+    assert deliver(store, lane_fleet, count=4 * len(lane_fleet), lane="fair:a") == set(lane_fleet)
+
+
+LANE_WITHDRAWALS = WITHDRAWALS | {"skips the lane": lambda node: node.broker.lanes.skip_lanes(frozenset({"fair:a"}))}
+
+
+@on_redis
+@pytest.mark.parametrize("reason", LANE_WITHDRAWALS)
+def test_no_lane_waits_for_a_poll_when_all_consumers_but_one_withdraw(store, lane_fleet, reason):
+    for node in lane_fleet[1:]:
+        LANE_WITHDRAWALS[reason](node)
+    for _ in range(2 * len(lane_fleet)):
+        deliver(store, lane_fleet, lane="fair:a")
+
+
+@on_redis
+def test_a_poll_finds_the_lane_whose_wakeup_went_to_a_frozen_consumer(store, lane_fleet, monkeypatch):
+    monkeypatch.setattr("celeriac.adapters.redis.consumer._POLL_S", 0.01)
+    alive = next(node for node in lane_fleet if subscriber_of(node)._is_standing_by)
+    for _ in range(2 * len(lane_fleet)):
+        sent = store.send("q4", lane="fair:a")
+        eventually(lambda sent=sent: (alive.clock.advance(2), alive.has(sent))[-1])
+    deliver(store, [alive], lane="fair:a")  # without a poll
+
+
+@on_redis
+@only_one_queue
+def test_consumers_of_one_queue_stop_polling_when_its_lanes_are_quiet(store, lane_fleet, monkeypatch):
+    monkeypatch.setattr("celeriac.adapters.redis.consumer._POLL_S", 0.01)
+    monkeypatch.setattr("celeriac.adapters.redis.wakeups._STANDBY_MAX_S", 0)
+    for _ in lane_fleet:
+        deliver(store, lane_fleet, lane="fair:a")
+
+    def are_all_subscribed():
+        for node in lane_fleet:
+            node.clock.advance(2)
+        return lane_subscribers(store, lane_fleet) == len(lane_fleet)
+
+    eventually(lambda: are_all_subscribed() and not any(subscriber_of(node).needs_polls for node in lane_fleet))
 
 
 # ---------------------------------------------------------------- quiet consumers on PostgreSQL

@@ -323,7 +323,7 @@ class RedisBroker(Broker):
             settled = self._claims.step(settlements, ClaimDemand(queues, limit))
         self._queue_order.end_turns(settled.deliveries)
         if listener is not None:
-            listener.end_claim(len(settled.deliveries), limit)
+            listener.end_claim(len(settled.deliveries), limit, skips_lanes=bool(self.lanes.skipped))
         if limit > len(settled.deliveries) and not is_partial:
             # Every message that was due has been claimed. Future due times are kept.
             self._publisher.forget_due(now)
