@@ -44,6 +44,7 @@ def test_the_backends_of_django_celery_results_store_results_groups_and_chords(p
         *expected[1:],
         "PENDING",
         "STARTED HALFWAY",
+        ("1.0, 1.0, 1.0" if backend == "django-cache" else "1.0, 0.5, division by zero") + ", before the kill",
     ]
 
 

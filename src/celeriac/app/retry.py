@@ -12,14 +12,17 @@ from msgspec.structs import replace
 from celeriac.client.hidden import shown_reprs, with_hidden
 from celeriac.client.lanes import with_retry_lane, without_secret
 from celeriac.client.other_brokers import check_chord, check_message, check_task, producer_for
+from celeriac.client.own_message import native_options
 from celeriac.client.protocols import TaskLike
 from celeriac.client.signals import before_publish, has_publish_receivers
+from celeriac.core.lanes import ORDER
 from celeriac.core.prepare import prepare_retry
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.context import Context, Run, amend_fields, get_current_run
 from celeriac.model.errors import BrokerRejected, EncodeError, Reject, Retry
 from celeriac.model.hidden import ALL_HIDDEN, HiddenArguments, hides_all
 from celeriac.model.introspection import signature_of
+from celeriac.model.tolerance import follows_celery, warn_no_effect
 from celeriac.settings.serializers import app_serializer
 from celeriac.wire.protocol2 import encode_call
 from celeriac.wire.saferepr import saferepr
@@ -65,6 +68,8 @@ def collect_retry(
             kwargs=fields.kwargs if kwargs is None else kwargs,
             now=task.app._celeriac.times.wall(),
         )
+        if follows_celery() and options.get("task_id"):
+            call = _with_id(task, call, fields, str(options["task_id"]))
         if (models := task._celeriac.models()) is not None:
             dumped_args, dumped_kwargs = models.dump_arguments(call.args, call.kwargs, call.serializer)
             call = replace(call, args=dumped_args, kwargs=dumped_kwargs)
@@ -88,6 +93,15 @@ def collect_retry(
         _send_elsewhere(task, call, fields, options)
     else:
         _add_retry(run, call, options)
+
+
+def _with_id(task: TaskLike, call: Call, fields: RequestFields, task_id: str) -> Call:
+    """Give a retry another id, as Celery does, unless something waits for the call under its present one."""
+    if call.chord is None and not fields.lane.startswith(ORDER) and not native_options(task):
+        return replace(call, id=task_id)
+    if task_id != call.id:
+        warn_no_effect(f"{task.name}: retry(task_id=...) has no effect in a chord or with one of Celeriac's options")
+    return call
 
 
 def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:

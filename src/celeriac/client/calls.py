@@ -86,7 +86,8 @@ def make_call(
         if defaults.task in MAP_TASKS:
             options = map_options(app, defaults.task, kwargs, options)
         elif options and options.get("route_name"):
-            options = routed_as(app, options["route_name"], args, kwargs, override_route(defaults.own, options))
+            explicit = override_route(defaults.for_call(options).own, options)
+            options = routed_as(app, options["route_name"], args, kwargs, explicit)
         chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
         now = app._celeriac.times.wall() if chosen or defaults.is_timed else 0.0
         placed = app._celeriac.times.placed(chosen) if chosen else chosen

@@ -423,8 +423,8 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
         if conf[setting] is not None:
             options[key] = conf[setting]
     router = app._celeriac.router()
-    if router.is_static:
-        options.update(checked_options(router.route(name)))
+    static_route = checked_options(router.route(name)) if router.is_static else {}
+    options.update(static_route)
     drop_conflicting(options, own)
     options.update(own)
     address = router.address_of(options)
@@ -438,6 +438,7 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
         routing=address.routing,
         is_transient=address.is_transient,
         own=own,
+        static_route=static_route,
         inherit_priority=bool(conf["task_inherit_parent_priority"]),
         origin=app._celeriac.producer.origin,
         reply_to=app._celeriac.result_consumer.address(),

@@ -36,7 +36,7 @@ def copy_as_signatures(app: AppLike, value: Any) -> Any:
 
 def with_declared_options(resolved: ResolvedOptions, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options of a call with those of its task, and with None for the usual ones that neither gives."""
-    defaults = resolved.send
+    defaults = resolved.send.for_call(options)
     declared = {**defaults.own, "ignore_result": resolved.policy.ignore_result}
     if defaults.router.is_static:  # otherwise these defaults would overrule the answer of a router
         declared.update({name: defaults.options.get(name) for name in ("serializer", "priority", "expires")})

@@ -16,7 +16,7 @@ from celeriac.model.iso import parse_iso
 from celeriac.model.message import PRIORITY_MAX
 from celeriac.model.options import ADDED_OPTIONS, CALL_OPTIONS, OPTIONS, TASK_OPTIONS
 from celeriac.model.policy import TaskPolicy
-from celeriac.model.tolerance import convert_or_raise, refuse_or_warn, warn_no_effect
+from celeriac.model.tolerance import convert_or_raise, follows_celery, refuse_or_warn, warn_no_effect
 from celeriac.model.unfit import UNFIT_PROPERTY
 
 _CALL_PARAMETERS = CALL_OPTIONS | {"args", "kwargs"}
@@ -89,6 +89,8 @@ def merge_options(base: Mapping[str, Any], options: Mapping[str, Any]) -> dict[s
 
 def drop_conflicting(chosen: dict[str, Any], later: Mapping[str, Any]) -> None:
     """Remove the routing options from `chosen` that conflict with a destination in `later`."""
+    if follows_celery():  # it merges each option by itself, and `Router.address_of` decides between them
+        return
     if later.get("queue") is None:
         if later.get("routing_key") is not None or later.get("exchange") is not None:
             chosen.pop("queue", None)

@@ -35,6 +35,7 @@ from celeriac.model.iso import parse_iso
 from celeriac.model.message import Routing, strip_broker_headers
 from celeriac.model.options import CALL_OPTIONS, HEADER_OPTIONS, OPTIONS
 from celeriac.model.run import Runnable
+from celeriac.model.tolerance import follows_celery
 
 _NONE: Mapping[str, Any] = {}
 _TIMING = frozenset({"countdown", "eta", "expires"})
@@ -67,6 +68,8 @@ class SendDefaults(Struct, frozen=True, dict=True):
     is_transient: bool = False
     own: Mapping[str, Any] = {}
     """The subset of `options` that the task itself sets."""
+    static_route: Mapping[str, Any] = {}
+    """The options of the static route, including those that `own` overrides."""
 
     @cached_property
     def template(self) -> Call:
@@ -83,6 +86,17 @@ class SendDefaults(Struct, frozen=True, dict=True):
         """Whether a call without options has a start time or an expiry."""
         return not _TIMING.isdisjoint(self.options)
 
+    def for_call(self, options: Mapping[str, Any]) -> SendDefaults:
+        """Return the defaults to merge with a call's options. In Celery, ``queue=None`` cancels the task's own queue."""
+        if not self.own or not follows_celery():
+            return self
+        cancelled = {name for name in ADDRESS if name in self.own and name in options and not options[name]}
+        if not cancelled:
+            return self
+        own = {name: value for name, value in self.own.items() if name not in cancelled}
+        remaining = {name: value for name, value in self.options.items() if name not in cancelled}
+        return structs.replace(self, own=own, options={**self.static_route, **remaining})
+
     def routed(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any], task: Runnable | None
     ) -> Mapping[str, Any]:
@@ -92,7 +106,7 @@ class SendDefaults(Struct, frozen=True, dict=True):
         """
         if self.router.is_static:
             return options
-        explicit = override_route(self.own, options)
+        explicit = override_route(self.for_call(options).own, options)
         links = {name: explicit.pop(name) for name in LINK_OPTIONS.intersection(explicit)}
         shown = {**UNSET_DELIVERY, **explicit}
         route = self.router.route(self.task, args, kwargs, shown, task)
@@ -134,7 +148,7 @@ def prepare(
     others = _set_independent_options(fields, options)
     if others or defaults.is_timed:
         is_routed = not _TIMING.issuperset(others)
-        chosen = merge_options(defaults.options, options if is_routed else others)
+        chosen = merge_options(defaults.for_call(options).options, options if is_routed else others)
         if is_routed:
             fields.update(_delivery_fields(chosen, defaults.router.address_of(chosen)))
         _set_times(fields, chosen, now)

@@ -15,6 +15,7 @@ from celeriac.model.entities import queue_of as as_queue
 from celeriac.model.errors import ImproperlyConfigured, NoEffectWarning, QueueNotFound
 from celeriac.model.message import Routing
 from celeriac.model.run import Runnable
+from celeriac.model.tolerance import follows_celery, warn_no_effect
 
 RouterFunction = Callable[..., Any]
 """``route(name, args, kwargs, options, task=None, **kw)``, returning a queue name, options, or None for no match."""
@@ -144,17 +145,41 @@ class Router:
         queue = options.get("queue")
         key = options.get("routing_key")
         key = key and _key_text(key)
-        if exchange:
-            try:
-                found = self._exchange(exchange, options.get("exchange_type"))
-            except ImproperlyConfigured as exc:
-                raise ValueError(str(exc)) from None
-            if self._has_exchanges and found.name:
-                return self._to_exchange(found, queue, key, options)
-            self._require_direct(found)
-            if found.name and key:
-                return self._without_exchange(queue, key, options)._replace(routing=Routing(found.name, str(key)))
+        try:
+            exchange = self._exchange(exchange, options.get("exchange_type")) if exchange else None
+        except ImproperlyConfigured as exc:
+            raise ValueError(str(exc)) from None
+        if follows_celery():
+            return self._address_as_in_celery(exchange, queue, key, options)
+        return self._address(exchange, queue, key, options)
+
+    def _address(self, exchange: Exchange | None, queue: Any, key: Any, options: Mapping[str, Any]) -> Destination:
+        """Return the destination by Celeriac's rules, in which an exchange or a key alone can select a queue."""
+        if exchange is not None:
+            if self._has_exchanges and exchange.name:
+                return self._to_exchange(exchange, queue, key, options)
+            self._require_direct(exchange)
+            if exchange.name and key:
+                return self._without_exchange(queue, key, options)._replace(routing=Routing(exchange.name, str(key)))
         return self._without_exchange(queue, key, options)
+
+    def _address_as_in_celery(
+        self, exchange: Exchange | None, queue: Any, key: Any, options: Mapping[str, Any]
+    ) -> Destination:
+        """Return the destination by Celery's rules, in which only an exchange with a key overrules a direct queue."""
+        target = self._known(self.default_queue, is_named=False) if queue is None else self._known(queue)
+        if exchange is not None and key:
+            is_bound = self._entities.bound(exchange.name, key) is not None
+            return self._address(exchange, None if is_bound else queue, key, options)
+        is_direct = (options.get("exchange_type") or target.main_exchange.type) == "direct"
+        if exchange is not None and not is_direct:
+            return self._address(exchange, queue, key, options)
+        if queue is None and is_direct and (exchange is not None or key not in (None, "", target.routing_key)):
+            warn_no_effect(
+                f"exchange and routing_key have no effect without each other, so the task goes to the queue "
+                f"{target.name!r}, as in Celery; give both, or use the option queue"
+            )
+        return self._to_queue(target, key, options)
 
     def _without_exchange(self, queue: Any, key: Any, options: Mapping[str, Any]) -> Destination:
         """Return the destination of a call that names no exchange, or one that the broker does not have."""

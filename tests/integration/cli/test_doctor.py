@@ -46,6 +46,9 @@ def view(self, members):
     multiprocessing.Pool().apply_async(print, kwds={}, callback=print, error_callback=print)
 
 class Base(Task):
+    def apply_async(self, *args, **options):
+        return options.get("retries")  # warning: does not receive retries
+
     def on_failure(self, *args):
         self.update_state(state="BROKEN")  # warning: raise Ignore
 """

@@ -14,7 +14,10 @@ from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import send_node
+from celeriac.client.maps import expands
+from celeriac.core.options import ADDRESS
 from celeriac.model.canvas import Chain, Leaf, as_signatures
+from celeriac.model.tolerance import warn_no_effect
 from celery._attributes import extends
 
 _apply = Signature.apply
@@ -143,6 +146,26 @@ class _Group:
     def link_error(self: Any, sig: Any) -> Any:
         """Add an error callback, as `Signature.link_error` does. Return it once for each member."""
         return (Signature.link_error(self, sig),) * len(self.tasks)
+
+
+@extends(chunks)
+class _Chunks:
+    def set(self: Any, immutable: bool | None = None, **options: Any) -> Any:
+        """Set options, as `Signature.set` does. As in Celery, they do not change the destination."""
+        if any(map(options.get, ADDRESS)) and not _is_expanded(self):
+            warn_no_effect(
+                "set() has no effect on the destination of chunks, as in Celery; use .group().set(queue=...) or "
+                ".apply_async(queue=...)"
+            )
+            options = {name: value for name, value in options.items() if name not in ADDRESS}
+        return Signature.set(self, immutable, **options)
+
+
+def _is_expanded(workflow: Any) -> bool:
+    """Return whether the items of chunks become calls, because their task has an option that Celery lacks."""
+    members = workflow.node.members
+    task = workflow.app.tasks.get(members[0].kwargs["task"]["task"]) if members else None
+    return task is not None and expands(task)
 
 
 @extends(chord)

@@ -119,11 +119,24 @@ class CeleryBackendAdapter(KeyValueBackend):
             backend = self.user_backend()
             if record.id.startswith(SAVED_GROUP):
                 backend.save_group(record.id.removeprefix(SAVED_GROUP), result_from_tuple(meta.result, self._app))
-            elif backend.get_task_meta(record.id, cache=False)["status"] != states.SUCCESS:
+            elif self._replaces_success(record.id) or not _has_succeeded(backend, record.id):
                 run = get_current_run()
                 is_own = run is not None and run.context.id == record.id and not token_of(meta.result, meta.task_id)
                 request = run.context if run is not None and is_own else _request_of(meta)
                 _store(backend, meta, request)
+
+    def _replaces_success(self, task_id: str) -> bool:
+        """Return whether the writer is a new call, so that a stored success belongs to an earlier use of its id.
+
+        A run that is repeated after a kill must not undo a success, nor may a header task, whose chord reads it later.
+        """
+        from celery.backends.base import BaseKeyValueStoreBackend  # imported lazily: it imports this module
+
+        run = get_current_run()
+        if run is None or issubclass(self._cls, BaseKeyValueStoreBackend):  # these keep it in Celery too
+            return False
+        request = run.context
+        return request.id == task_id and request.attempt == 1 and not request.chord
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown ones."""
@@ -172,6 +185,10 @@ class CeleryBackendAdapter(KeyValueBackend):
 
     def _delete(self, key: str) -> None:
         self.forget([SAVED_GROUP + _group_id(key)])
+
+
+def _has_succeeded(backend: Any, task_id: str) -> bool:
+    return bool(backend.get_task_meta(task_id, cache=False)["status"] == states.SUCCESS)
 
 
 def _is_django_db(cls: type) -> bool:

@@ -4,7 +4,7 @@ from mysite import celery_app as app
 django.setup()
 from celery import chord, group
 from django_celery_results.models import TaskResult
-from shop.tasks import ApiError, add, decline, fail, report_progress, total
+from shop.tasks import ApiError, add, decline, fail, invert, report_progress, total
 
 print(type(app.backend).__name__)
 result = add.apply_async((1, 2), argsrepr="hidden")
@@ -19,3 +19,11 @@ print(app.backend.get_task_meta(result.id).get("origin"))
 result.forget()
 print(app.AsyncResult(result.id).state)
 print(*report_progress.delay().get(timeout=40))
+
+outcomes = []
+for task_id, arguments in [("reused", [1]), ("reused", [2]), ("reused", [0]), ("killed", [0, True])]:
+    marker = add.s().freeze()
+    invert.apply_async([marker.id, *arguments], task_id=task_id)
+    marker.get(timeout=40)
+    outcomes.append(app.backend.get_task_meta(task_id, cache=False)["result"])
+print(*outcomes, sep=", ")

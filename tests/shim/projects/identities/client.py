@@ -4,7 +4,7 @@ from itertools import count, product
 from pathlib import Path
 
 from celery import chain, chord, group
-from jobs import REPLACEMENTS, by_hand, delegating, ignoring, later_tasks, marking, own_id, sending, step
+from jobs import REPLACEMENTS, by_hand, delegating, ignoring, later_tasks, marking, own_id, renaming, sending, step
 
 SHAPES = {
     "chain": lambda last: chain(own_id.si(), last),
@@ -43,3 +43,5 @@ print(PLACES["header"](marking.si(True)).delay().get(timeout=30))
 print(type(PLACES["header"](marking.si(False)).delay().get(timeout=30, propagate=False)).__name__)
 print(PLACES["header"](ignoring.si()).apply().get())
 print((later_tasks.s() | step.s("pickled")).delay().get(timeout=30))
+print((renaming.s("renamed") | step.s("next")).delay().get(timeout=30), renaming.AsyncResult("renamed").get(timeout=30))
+print(PLACES["header"](renaming.si("in a header")).delay().get(timeout=30)[-1])

@@ -21,6 +21,13 @@ def own_id(self):
     return self.request.id
 
 
+@app.task(bind=True)
+def renaming(self, task_id):
+    if not self.request.retries:
+        self.retry(countdown=0, task_id=task_id)
+    return self.request.id
+
+
 @app.task(bind=True, serializer="pickle")
 def later_tasks(self):
     return [later.task for later in self.request.chain]

@@ -170,6 +170,12 @@ class _Reader(ast.NodeVisitor):
     def visit_Constant(self, node: ast.Constant) -> None:
         if isinstance(node.value, str) and _OBJECT_PATH.fullmatch(node.value):
             self._use(node.value.replace(":", "."), node)
+        elif node.value == "retries" and self._is_own and self._function and self._function.name in _SENDS:
+            self._report_pattern(
+                node,
+                f"an override of {self._function.name} does not receive retries; to change their options, override "
+                "the task's retry",
+            )
 
     def visit_Attribute(self, node: ast.Attribute) -> None:
         if isinstance(node.ctx, ast.Load) and (name := self._dotted(node)):

@@ -1,5 +1,6 @@
 import os
 
+import os
 from celery import shared_task, signals
 from celery.contrib.django.task import DjangoTask
 from django.db import connection, transaction
@@ -70,3 +71,12 @@ class RolledBack(DjangoTask):
 async def write_row():
     await TaskResult.objects.acreate(task_id="draft")
     return await TaskResult.objects.filter(task_id="draft").acount()
+
+
+@shared_task(bind=True)
+def invert(self, marker_id, number, dies=False):
+    if dies and self.request.attempt == 1:
+        self.backend.store_result(self.request.id, "before the kill", "SUCCESS")
+        os._exit(1)
+    add.apply_async((0, 0), task_id=marker_id)  # the worker has one slot, so this ends later
+    return 1 / number
