@@ -150,15 +150,20 @@ class _Group:
 
 @extends(chunks)
 class _Chunks:
-    def set(self: Any, immutable: bool | None = None, **options: Any) -> Any:
-        """Set options, as `Signature.set` does. As in Celery, they do not change the destination."""
-        if any(map(options.get, ADDRESS)) and not _is_expanded(self):
+    def group(self: Any) -> Any:
+        """Return the chunks as a plain `group`. As in Celery, it does not get their destination."""
+        node = self.node
+        if any(map(node.options.get, ADDRESS)) and not _is_expanded(self):
             warn_no_effect(
-                "set() has no effect on the destination of chunks, as in Celery; use .group().set(queue=...) or "
-                ".apply_async(queue=...)"
+                "as in Celery, a queue that is set on chunks has no effect outside a workflow; use "
+                ".apply_async(queue=...) or .group().set(queue=...)"
             )
-            options = {name: value for name, value in options.items() if name not in ADDRESS}
-        return Signature.set(self, immutable, **options)
+            node = replace(node, options={name: value for name, value in node.options.items() if name not in ADDRESS})
+        return Signature.of(node, self._app)
+
+    def apply_async(self: Any, *args: Any, **options: Any) -> Any:
+        """Send the result of `group`."""
+        return self.group().apply_async(*args, **options)
 
 
 def _is_expanded(workflow: Any) -> bool:

@@ -21,6 +21,7 @@ CHUNKS = {
     "set, in a chain": lambda chunks: chain(chunks.set(queue="call")).delay(),
     "set, in a group": lambda chunks: group([chunks.set(queue="call")]).delay(),
     "set on its group": lambda chunks: chunks.group().set(queue="call").delay(),
+    "set, cloned": lambda chunks: chunks.set(queue="call").clone().delay(),
     "call": lambda chunks: chunks.apply_async(queue="call"),
 }
 store = redis.Redis.from_url(os.environ["CELERY_BROKER_URL"])
