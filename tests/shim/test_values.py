@@ -130,7 +130,7 @@ DIFFERENCES = {
     r".* 'soon'": "text that is no number, where a number is needed",
     r"\w+ (soft_)?time_limit -1": "a negative time limit",
     r"setting task_(soft_)?time_limit .*(7200|-1).*": "`task_time_limit` and `task_soft_time_limit` of a sender",
-    r"setting task_default_queue ''|route exchange (''|False|Exchange\(''\))": "an empty `task_default_queue`, or a route with only an empty exchange",
+    r"setting task_default_queue ''|route exchange (''|False|Exchange\(''\))": "an empty `task_default_queue`, or a route with only an exchange",
 }
 """A pattern of the cases that differ, and the first cell of their row in the migration guide."""
 

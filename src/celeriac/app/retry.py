@@ -68,8 +68,7 @@ def collect_retry(
             kwargs=fields.kwargs if kwargs is None else kwargs,
             now=task.app._celeriac.times.wall(),
         )
-        if follows_celery() and options.get("task_id"):
-            call = _with_id(task, call, fields, str(options["task_id"]))
+        call = _with_id(task, call, fields, options.get("task_id"))
         if (models := task._celeriac.models()) is not None:
             dumped_args, dumped_kwargs = models.dump_arguments(call.args, call.kwargs, call.serializer)
             call = replace(call, args=dumped_args, kwargs=dumped_kwargs)
@@ -95,12 +94,13 @@ def collect_retry(
         _add_retry(run, call, options)
 
 
-def _with_id(task: TaskLike, call: Call, fields: RequestFields, task_id: str) -> Call:
+def _with_id(task: TaskLike, call: Call, fields: RequestFields, task_id: object) -> Call:
     """Give a retry another id, as Celery does, unless something waits for the call under its present one."""
+    if not task_id or task_id == call.id or not follows_celery():
+        return call
     if call.chord is None and not fields.lane.startswith(ORDER) and not native_options(task):
-        return replace(call, id=task_id)
-    if task_id != call.id:
-        warn_no_effect(f"{task.name}: retry(task_id=...) has no effect in a chord or with one of Celeriac's options")
+        return replace(call, id=str(task_id))
+    warn_no_effect(f"{task.name}: retry(task_id=...) has no effect in a chord or with one of Celeriac's options")
     return call
 
 
