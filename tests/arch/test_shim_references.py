@@ -22,10 +22,10 @@ attributes = runpy.run_path(str(SHIM / "_refused.py"))["attributes"]
 
 INTERNALS = {
     "celeriac:AsyncResult": "_app _final _meta",
-    "celeriac:Celeriac": "_config_source _load_configuration _read_source_again _register _task_from_function _tasks",
+    "celeriac:Celeriac": "_config_source _task_from_function _tasks",
     "celeriac:Signature": "_by_kind base_kind linked_parts node set_node wrap_node",
     "celeriac:Task": "_celeriac",
-    "celeriac.app.internals:AppInternals": "is_eager_like_celery load_tasks make_backend worker_config",
+    "celeriac.app.internals:AppInternals": "is_eager_like_celery load_tasks make_backend prepare_settings register worker_config",
     "celeriac.app.task_internals:TaskInternals": """bind_on_use call_through check_arguments checks_arguments
         end_direct_call perform policy pydantic_options read_options retry_automatically runs_on_loop""",
     "celeriac._state:Proxy": "_get_current_object",

@@ -122,12 +122,13 @@ def test_what_celery_cannot_honour_stays_and_is_listed_until_it_is_forced(site, 
     site.send("note", 1, 2, task_id="parked-unfit")
     site.send("booked", 1, task_id="atomic", countdown=600)
     send(site, "sleeper", "durable")
+    send(site, "awaited", "coroutine", countdown=600)
     send(site, "secret", "encrypted", countdown=600)
     send(site, "limited", "paused-task", countdown=600)
     send(site, "note", "paused-queue", countdown=600, queue="other")
     send(site, "note", "plain", countdown=7200)
     finished = send(site, "waiter", "spent-timer")
-    eventually(lambda: (queues.get("celery").delayed, queues.get("celery").parked) == (7, 2))
+    eventually(lambda: (queues.get("celery").delayed, queues.get("celery").parked) == (8, 2))
     finished.notify("approval")
     finished.get(timeout=10 * SCALE)
     assert ours.stop() == 0
@@ -143,7 +144,7 @@ def test_what_celery_cannot_honour_stays_and_is_listed_until_it_is_forced(site, 
     assert "1 task: due after more than visibility_timeout" in unconfirmed.stderr
     report = hand_back(site, "--yes", code=1)
     kept = ["unknown-parked", "unknown-delayed", "parked-unfit", "atomic", "durable", "encrypted", "ordered"]
-    kept += ["paused-task", "paused-lane", "paused-queue"]
+    kept += ["coroutine", "paused-task", "paused-lane", "paused-queue"]
     assert {call["id"]: call["reason"] for call in report["kept"]} == {name: name.split("-")[0] for name in kept}
     assert (report["count"], listed_ids(server), listed_ids(server, "other")) == (1, ["plain"], [])
     assert hand_back(site, "--yes", "--force", "-Q", "other")["count"] == 1

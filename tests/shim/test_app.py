@@ -812,3 +812,13 @@ def test_maps_go_to_the_queues_that_they_go_to_under_celery(tmp_path):
     expected = ["routed", "routed", "given", *["celery"] * 9, "given", *["celery"] * 7]
     for python in filter(None, (PYTHON, celery_python())):
         assert run_python(["-c", QUEUES_OF_MAPS], cwd=tmp_path, python=python).stdout.split() == expected, python
+
+
+def test_the_private_methods_of_an_app_subclass_stay_its_own(run):
+    run("""
+        from celery import Celery
+        names = "_register _create_task _load_configuration _after_configure _send_by_name".split()
+        app = type("App", (Celery,), dict.fromkeys(names, lambda *_: 1 / 0))(broker="memory://")
+        app.task(name="greet")(lambda: None).delay()
+        app.send_task("greet")
+    """)

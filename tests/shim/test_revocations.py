@@ -22,6 +22,7 @@ APP = """
 from celery import Celery
 
 app = Celery("jobs")
+app.conf.beat_schedule = {"hourly": {"task": "jobs.note", "schedule": 3600, "options": {"task_id": "tick"}}}
 
 @app.task
 def note(text):
@@ -93,6 +94,8 @@ def test_what_was_learned_is_stored_and_reaches_a_starting_celery_worker(site):
 def test_celerys_state_file_is_imported_and_not_changed(site):
     old = start(site, celery_python(), "old", "--without-mingle", "--statedb=%h.state")
     revoke_as_celery_does(site, "revoked")
+    expired_tick = site.send("note", "late", task_id="tick", expires=-1, queue="old")
+    eventually(lambda: expired_tick.state == "REVOKED")
     assert old.stop() == 0
     files = {path: path.read_bytes() for path in site.folder.glob("h.state*")}
     assert files
@@ -101,6 +104,8 @@ def test_celerys_state_file_is_imported_and_not_changed(site):
     options = () if site.url.startswith("redis") else ("--statedb=%h.state",)
     assert not runs_on_new_worker(site, "revoked", SHIM_PYTHON, "restarted", *options)
     assert {path: path.read_bytes() for path in files} == files
+    site.send("note", "next tick", task_id="tick", queue="restarted")
+    eventually(lambda: "next tick" in site.lines("notes"))
 
 
 @DEPENDS_ON_SPEED

@@ -62,13 +62,13 @@ from celeriac.app.task_options import (
 from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
 from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector
-from celeriac.client.options import check_shared_limits, resolve_options_by_name
+from celeriac.client.options import resolve_options_by_name
 from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.model.call_options import CallOptions
 from celeriac.model.errors import AlwaysEagerIgnored, CeleriacWarning, ImproperlyConfigured
 from celeriac.model.ids import as_text
 from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.tolerance import convert_or_raise, refuse_or_warn
+from celeriac.model.tolerance import convert_or_raise
 from celeriac.model.unsupported import MissingAttributeHints
 from celeriac.model.urls import mask_url
 from celeriac.result import AsyncResult as Result
@@ -180,7 +180,7 @@ class Celeriac(MissingAttributeHints):
         self.on_after_finalize = StartupSignal(name="app.on_after_finalize")
         self.on_after_fork = Signal(name="app.on_after_fork")
         self.conf = Settings(
-            {**(changes or {}), **settings, **given}, self._load_configuration, self._after_configure, self
+            {**(changes or {}), **settings, **given}, self.__load_configuration, self.__after_configure, self
         )
         self._celeriac = self._internals_cls(self, is_broker_none=broker is None)
         """Everything that only the engine uses, so that all other names are free for subclasses."""
@@ -215,7 +215,7 @@ class Celeriac(MissingAttributeHints):
         self._config_source = obj
         self._celeriac.resolved_source = None
         self.namespace = namespace if namespace is not None else self.namespace
-        self.conf.reload(lambda: self._load_configuration(silent=silent))
+        self.conf.reload(lambda: self.__load_configuration(silent=silent))
         if force:
             len(self.conf)
 
@@ -254,7 +254,10 @@ class Celeriac(MissingAttributeHints):
         """
         self.conf.add_defaults(defaults)
 
-    def _load_configuration(self, silent: bool = False) -> Mapping[str, Any]:
+    def __load_configuration(self, silent: bool = False) -> Mapping[str, Any]:
+        return self._celeriac.prepare_settings(self.__read_source(silent=silent))
+
+    def __read_source(self, *, silent: bool) -> Mapping[str, Any]:
         on_configure: Any = self.on_configure
         if isinstance(on_configure, Signal):
             on_configure.send(self)
@@ -274,16 +277,13 @@ class Celeriac(MissingAttributeHints):
             watch_settings(_on_django_change)
         return settings
 
-    def _read_source_again(self) -> Mapping[str, Any]:
-        return read_source(self._celeriac.resolved_source, self.namespace)
-
     def _follow_source(self, source: object, keys: set[str]) -> None:
         """Apply a change of these keys, if `source` is the app's configuration source."""
         names = setting_names(keys, self.namespace)
         if source is not self._celeriac.resolved_source or not names:
             return
         # An invalid value raises at the next use. Raising here would keep Django from undoing an override.
-        self.conf.expire(self._read_source_again)
+        self.conf.expire(lambda: self._celeriac.prepare_settings(read_source(source, self.namespace)))
         if any(map(affects_connections, names)):
             self._celeriac.close_connections()
         if "task_annotations" in names:  # they are attributes, which a test may read without sending the task
@@ -291,7 +291,7 @@ class Celeriac(MissingAttributeHints):
                 with suppress(ImproperlyConfigured, TypeError, ValueError):  # as above
                     task.annotate()
 
-    def _after_configure(self) -> None:
+    def __after_configure(self) -> None:
         self._celeriac.merge_periodic_tasks()
         self.on_after_configure.send(self, source=self.conf)
 
@@ -442,7 +442,8 @@ class Celeriac(MissingAttributeHints):
             return self._tasks[name]
         warn_of_task_options(name, base or self.Task, function, options)
         make_class = partial(task_class, function, name, bind=bind, options=options)
-        task = self._register(make_class(base or self.Task)(), options.get("schedule"))
+        task = make_class(base or self.Task)()
+        self._celeriac.register(task, options.get("schedule"))
         if base is None:
             self._class_factories.append((task, make_class))
         return task
@@ -473,20 +474,8 @@ class Celeriac(MissingAttributeHints):
             cls = type(instance)
             instance.name = self.gen_task_name(cls.__name__, cls.__module__)
         warn_of_task_options(instance.name, type(instance), instance.run, options)
-        self._register(instance, options.get("schedule"))
+        self._celeriac.register(cast("BaseTask[Any, Any]", instance), options.get("schedule"))
         return instance
-
-    def _register(self, task: T, schedule: Any) -> T:
-        task.bind(self)
-        check_shared_limits(task, self._tasks.values())
-        self._tasks.register(cast("BaseTask[Any, Any]", task))
-        if schedule is not None:
-            fields = schedule if isinstance(schedule, Mapping) else {"schedule": schedule}
-            try:
-                self._celeriac.declare_periodic_task(task.name, {**fields, "task": task.name})
-            except ValueError as error:
-                refuse_or_warn(error, "schedule is only an attribute of the task")
-        return task
 
     def gen_task_name(self, name: str, module: str) -> str:
         """Return the default task name ``<module>.<name>``, with the app's `main` replacing ``__main__``."""
@@ -620,7 +609,7 @@ class Celeriac(MissingAttributeHints):
         Raises:
             BrokerUnavailable: The broker cannot be reached. See `Task.apply_async` for the other errors.
         """
-        return self._send_by_name(name, args, kwargs, {**options})
+        return self.__send_by_name(name, args, kwargs, {**options})
 
     _default_send_task = send_task
     """Tasks compare `send_task` with this at each call, because a test may have replaced it with a mock."""
@@ -644,13 +633,13 @@ class Celeriac(MissingAttributeHints):
             lambda: self.send_task(name, args, kwargs, **options), is_overridden=resolved.own_send_task
         )
 
-    def _send_by_name(
+    def __send_by_name(
         self, name: str, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: dict[str, Any]
     ) -> Result[Any]:
         """Send the task `name`. If it is registered in this app, its options are used as defaults."""
         if "transaction" in options:
             with self._celeriac.batch(options.pop("transaction")):
-                return self._send_by_name(name, args, kwargs, options)
+                return self.__send_by_name(name, args, kwargs, options)
         if self.conf["task_always_eager"]:
             warnings.warn(
                 "task_always_eager has no effect on send_task; the task is sent to the broker",

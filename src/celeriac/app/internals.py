@@ -20,10 +20,12 @@ from celeriac.app.loader import (
 )
 from celeriac.app.queue_selection import QueueSelection
 from celeriac.app.registry import TaskRegistry
+from celeriac.app.task import Task
 from celeriac.canvas.signature import Signature
 from celeriac.client.blobs import make_blobs, make_body_offloader
 from celeriac.client.blocking import LoopAwareBatchBlock
 from celeriac.client.map_items import revoke_maps
+from celeriac.client.options import check_shared_limits
 from celeriac.client.other_brokers import producer_for
 from celeriac.client.producer import MessageProducer
 from celeriac.client.resolved import ResolvedOptions
@@ -36,6 +38,7 @@ from celeriac.model.clock import AppClock, SystemClock
 from celeriac.model.errors import BrokerMisconfigured, CeleriacWarning
 from celeriac.model.message import PeekedMessage, Record
 from celeriac.model.ports import Backend, Broker, StateBackend
+from celeriac.model.tolerance import refuse_or_warn
 from celeriac.result.diagnosis import warn_if_stuck
 from celeriac.result.remote_tracebacks import attach_frames
 from celeriac.runtime.signals import import_modules
@@ -271,6 +274,29 @@ class AppInternals:
         from celeriac.client.messages import declare_queue  # imported lazily: rarely needed
 
         declare_queue(self.app.conf, broker or self.producer.broker(), queue)
+
+    def register(self, task: Task[Any, Any], schedule: Any) -> None:
+        """Bind a task and add it to the registry, and with a `schedule` to the periodic tasks."""
+        registry = self.app._tasks  # noqa: SLF001 - `tasks` would finalize the app
+        task.bind(self.app)
+        check_shared_limits(task, registry.values())
+        registry.register(task)
+        if schedule is not None:
+            fields = schedule if isinstance(schedule, Mapping) else {"schedule": schedule}
+            try:
+                self.declare_periodic_task(task.name, {**fields, "task": task.name})
+            except ValueError as error:
+                refuse_or_warn(error, "schedule is only an attribute of the task")
+
+    def prepare_settings(self, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the settings to use, given those of the configuration source. The compatibility package overrides it."""
+        return settings
+
+    def periodic_task_ids(self) -> list[object]:
+        """Return the ``task_id`` options in ``beat_schedule``. A malformed entry concerns only the scheduler."""
+        entries = (self.app.conf["beat_schedule"] or {}).values()
+        option_sets = [entry.get("options") for entry in entries if isinstance(entry, Mapping)]
+        return [options["task_id"] for options in option_sets if isinstance(options, Mapping) and "task_id" in options]
 
     def revoke_maps(self, task_ids: Sequence[str]) -> list[str]:
         """See `WorkerAppInternals.revoke_maps`."""

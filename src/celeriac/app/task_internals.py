@@ -169,7 +169,7 @@ class TaskInternals:
             lambda: self.policy.hidden,
             only_models=only_models,
             has_pydantic_option=bool(self.option("pydantic")),
-            supplied=self.check_arguments.missing if only_models and self.hides_signature else None,
+            stays_plain=only_models and self.hides_signature,
         )
 
     def pydantic_options(self) -> Mapping[str, Any]:

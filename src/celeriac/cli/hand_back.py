@@ -32,6 +32,7 @@ _EXPLANATIONS: Mapping[Obstacle, str] = {
     "unknown": "this app has no such task, so Celery would discard the call",
     "durable": "Celery has no journal, so finished steps would run again",
     "atomic": "Celery would not commit it exactly once",
+    "coroutine": "Celery would not await it",
     "encrypted": "Celery cannot decrypt it",
     "offloaded": "its arguments are in the blob store, which Celery cannot read",
     "ordered": "Celery would not keep the order",

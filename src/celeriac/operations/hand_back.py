@@ -37,7 +37,9 @@ from celeriac.operations.tasks import TaskOperations
 from celeriac.operations.waiting import DELETING_QUEUE, DeleteMatching, without_lane
 from celeriac.wire.serialization.encryption import ENCRYPTED
 
-Obstacle = Literal["unknown", "durable", "atomic", "encrypted", "offloaded", "ordered", "paused", "parked", "shared"]
+Obstacle = Literal[
+    "unknown", "durable", "atomic", "coroutine", "encrypted", "offloaded", "ordered", "paused", "parked", "shared"
+]
 """Why Celery could not run a task as it was meant."""
 
 _VISIBILITY_TIMEOUT_S = 3600.0
@@ -253,6 +255,7 @@ class _Rules:
         applies: dict[Obstacle, bool] = {
             "durable": policy.is_durable or is_durable(message) or message.task == NOTIFY_TASK,
             "atomic": policy.is_atomic,
+            "coroutine": task._celeriac.runs_on_loop,
             "encrypted": message.content_type == ENCRYPTED,
             "offloaded": message.content_type == BLOB,
             "ordered": message.ordered or (policy.lane is not None and policy.lane.is_ordered),

@@ -23,9 +23,16 @@ from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.model.ports import Serializer
 from celeriac.wire.codec.annotations import models_in
 from celeriac.wire.codec.codec import Codec, codec_of, mark_models
-from celeriac.wire.codec.forms import Converted, Form, Transmit
+from celeriac.wire.codec.forms import Form, Transmit
 from celeriac.wire.codec.libraries import Converter, import_pydantic
-from celeriac.wire.serialization.models import add_marks, by_name_option, holds_model, validate_marked, without_input
+from celeriac.wire.serialization.models import (
+    add_marks,
+    by_name_option,
+    difference,
+    holds_model,
+    validate_marked,
+    without_input,
+)
 from celeriac.wire.serialization.serializers import JSON, PickleSerializer, is_built_in, is_pickle, serializer_named
 from celeriac.wire.serialization.unset import without_marks
 
@@ -71,14 +78,26 @@ class _LeftToOption(Form):
         return mark_models(value, transmit)
 
 
-def _task_codec(annotation: Any, *, only_models: bool, has_pydantic_option: bool) -> Codec | None:
+class _LeftToSerializer(Form):
+    """Models that the worker does not make. An instance is refused unless the serializer keeps it, as a registered type."""
+
+    def load(self, data: Any, path: str) -> Any:
+        return without_marks(data)
+
+    def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
+        if holds_model(value) and (change := difference(value, transmit(value), path)):
+            raise EncodeError(change)
+        return value
+
+
+def _task_codec(annotation: Any, *, only_models: bool, has_pydantic_option: bool, stays_plain: bool) -> Codec | None:
     codec = codec_of(annotation)
     if codec is None or not codec.is_needed:
         return None
     if only_models and (has_pydantic_option or not codec.names_models):
         return None
-    if only_models and not codec.is_enforced:  # the data stays plain, so a call with an instance is refused
-        return Codec(annotation, Converted(without_marks))
+    if stays_plain or (only_models and not codec.is_enforced):
+        return Codec(annotation, _LeftToSerializer())
     if has_pydantic_option and _names_base_model(annotation):
         return Codec(annotation, _LeftToOption(codec))
     return codec
@@ -106,8 +125,7 @@ class TaskModels:
         hidden: Returns the arguments that errors must not show.
         only_models: Whether other annotations have no effect, as on Celery.
         has_pydantic_option: Whether `with_pydantic_validation` takes care of pydantic's models.
-        supplied: Returns the parameters that a decorator supplies in a call. It is given for a program for Celery,
-            whose decorators get plain data unchanged unless it is certain to be for a model.
+        stays_plain: Whether no model is made either. In a program for Celery, a decorator or a `__call__` may make them.
     """
 
     def __init__(
@@ -119,18 +137,20 @@ class TaskModels:
         *,
         only_models: bool = False,
         has_pydantic_option: bool = False,
-        supplied: Callable[[Sequence[Any], Mapping[str, Any]], Sequence[str]] | None = None,
+        stays_plain: bool = False,
     ) -> None:
-        self._supplied = supplied
+        self._stays_plain = stays_plain
         self._hidden = hidden
         self._name = name
         self._only_models = only_models
         hints = resolved_hints(function)
-        codec_for = partial(_task_codec, only_models=only_models, has_pydantic_option=has_pydantic_option)
+        codec_for = partial(
+            _task_codec, only_models=only_models, has_pydantic_option=has_pydantic_option, stays_plain=stays_plain
+        )
         self.result = codec_for(hints.pop("return", None))
         if self.result is not None:
             is_dumped_by_option = has_pydantic_option and self.result.names_models
-            if is_dumped_by_option or (only_models and not self.result.is_enforced):
+            if is_dumped_by_option or (only_models and not self._is_enforced(self.result)):
                 self.result = None
         codecs = {key: codec for key, annotation in hints.items() if (codec := codec_for(annotation)) is not None}
         self.has_parameters = bool(codecs)
@@ -194,8 +214,8 @@ class TaskModels:
 
     def may_be_shifted(self, args: Sequence[Any], missing: Sequence[str], serializer: Serializer) -> bool:
         """Return whether a call leaves out a parameter for a model, or has a model in the position of another."""
-        if self._supplied is not None and missing:
-            return not is_pickle(serializer) and holds_model(args)
+        if self._stays_plain:
+            return False
         is_left_out = any(self._by_name.get(name) for name in missing)
         others = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
         is_misplaced = holds_model(others) or (not self._only_models and self._is_meant_for_later_parameter(args))
@@ -247,7 +267,7 @@ class TaskModels:
         return self.load_arguments(args, kwargs)
 
     def _is_enforced(self, codec: Codec) -> bool:
-        return codec.is_enforced and self._supplied is None
+        return codec.is_enforced and not self._stays_plain
 
     def _load(self, name: str, codec: Codec, data: Any) -> Any:
         try:
@@ -266,8 +286,6 @@ class TaskModels:
             return convert(keyword or parameter.name, parameter.codec, value)
 
         positions = [*self._by_position, *[self._var_positional] * (len(args) - len(self._by_position))]
-        if self._supplied is not None and self._supplied(args, kwargs):
-            positions = [None] * len(args)
         return (
             [converted(value, parameter) for value, parameter in zip(args, positions, strict=False)],
             {key: converted(value, self._by_name.get(key, self._var_keyword), key) for key, value in kwargs.items()},

@@ -225,6 +225,10 @@ class WorkerAppInternals(Protocol):
         """Return a context manager in which a thread announces warnings."""
         ...
 
+    def periodic_task_ids(self) -> list[object]:
+        """Return the ``task_id`` options in ``beat_schedule``."""
+        ...
+
     def revoke_maps(self, task_ids: Sequence[str]) -> list[str]:
         """Tell the maps among any tasks of their revocation, and return the ids of their items. Raises BackendError."""
         ...

@@ -24,6 +24,10 @@ else:
     def waiter(name):
         durable.wait_for("approval", timeout=600)
 
+    @app.task
+    async def awaited(name):
+        pass
+
     @app.task(serializer="encrypted")
     def secret(name):
         pass

@@ -118,6 +118,24 @@ class _Internals(AppInternals):
         options = {"app": app, "result_formats": result_formats(app.conf), "make_user_backend": choose}
         return backend.as_adapter(backend.url or "custom://", options)
 
+    def register(self, task: Any, schedule: Any) -> None:
+        task.__class__._app = self.app  # noqa: SLF001 - what `cls.app` reads
+        if isinstance(inspect.getattr_static(task.__class__, "bind"), classmethod):  # an override in Celery's form
+            TaskBase.bind(task, self.app)
+        if isinstance(task, getattr(sys.modules.get("celery_batches"), "Batches", ())):
+            from celery._integrations import batches
+
+            batches.adapt(task)
+        super().register(task, schedule)
+
+    def prepare_settings(self, settings: Mapping[str, Any]) -> Mapping[str, Any]:
+        app = self.app
+        if app.loader_cls != _DEFAULT_LOADER:
+            loader = app.loader  # creating it adds its `override_backends`
+            if app._config_source is None:  # noqa: SLF001 - Celery's name
+                settings = read_source(loader.read_configuration() or {}, app.namespace)
+        return app.prepare_config(settings)
+
     def _chooses_backend(self) -> bool:
         return has_foreign(type(self.app), ["_get_backend"])
 
@@ -267,7 +285,7 @@ class Celery(celeriac.Celeriac):
         check_task_options(options)
 
         def declare(function: Callable[..., Any]) -> Any:
-            create = partial(self._create_task, function, options)
+            create = partial(self.__create_task, function, options)
             if self.finalized or not lazy:
                 return create()
             # A shared task is declared again each time that it is used.
@@ -280,22 +298,12 @@ class Celery(celeriac.Celeriac):
 
         return declare(args[0]) if args else declare
 
-    def _create_task(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Any:
+    def __create_task(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Any:
         with self._creating:
             return self._task_from_fun(function, **options)
 
     def _task_from_fun(self, fun: Any, name: Any = None, base: Any = None, bind: bool = False, **options: Any) -> Any:
         return self._task_from_function(fun, name, base, bind, **options)
-
-    def _register(self, task: Any, schedule: Any) -> Any:
-        task.__class__._app = self  # noqa: SLF001 - what `cls.app` reads
-        if isinstance(inspect.getattr_static(task.__class__, "bind"), classmethod):  # an override in Celery's form
-            TaskBase.bind(task, self)
-        if isinstance(task, getattr(sys.modules.get("celery_batches"), "Batches", ())):
-            from celery._integrations import batches
-
-            batches.adapt(task)
-        return super()._register(task, schedule)
 
     def finalize(self, auto: bool = False) -> None:
         """Create the declared tasks, then finish as `Celeriac.finalize` does."""
@@ -305,23 +313,23 @@ class Celery(celeriac.Celeriac):
             if not self.finalized and (self.autofinalize or not auto):
                 self._is_creating_all = True
                 try:
-                    self._create_declared_tasks()
+                    self.__create_declared_tasks()
                 finally:
                     self._is_creating_all = False
         super().finalize(auto)
 
-    def _create_declared_tasks(self) -> None:
-        self._create_pending_tasks()
+    def __create_declared_tasks(self) -> None:
+        self.__create_pending_tasks()
         for function, options in tuple(_shared.values()):
             name = options.get("name") or self.gen_task_name(getattr(function, "__name__", "task"), function.__module__)
             if name not in self._tasks:
-                self._create_task(function, options)
-        self._create_pending_tasks()
+                self.__create_task(function, options)
+        self.__create_pending_tasks()
         for task in tuple(self._tasks.values()):
             if "app" not in vars(task):  # added to the registry directly
-                task.__class__._app = task.app = self  # type: ignore[attr-defined]  # noqa: SLF001 - as in `_register`
+                task.__class__._app = task.app = self  # type: ignore[attr-defined]  # noqa: SLF001 - as in `register`
 
-    def _create_pending_tasks(self) -> None:
+    def __create_pending_tasks(self) -> None:
         while self._pending:  # importing a base class may declare more
             key = next(iter(self._pending))
             self._pending[key].__evaluate__()
@@ -355,17 +363,6 @@ class Celery(celeriac.Celeriac):
     def log(self) -> Any:
         """The logging setup."""
         return resolve(self.log_cls)(app=self)
-
-    def _load_configuration(self, silent: bool = False) -> Mapping[str, Any]:
-        settings = super()._load_configuration(silent)
-        if self.loader_cls != _DEFAULT_LOADER:
-            loader = self.loader  # creating it adds its `override_backends`
-            if self._config_source is None:
-                settings = read_source(loader.read_configuration() or {}, self.namespace)
-        return self.prepare_config(settings)
-
-    def _read_source_again(self) -> Mapping[str, Any]:
-        return self.prepare_config(super()._read_source_again())
 
     def config_from_object(self, obj: Any, *args: Any, **options: Any) -> Any:
         """Replace the configuration, as `Celeriac.config_from_object` does. Return `conf` if it had been read."""
