@@ -76,7 +76,7 @@ async def write_row():
 @shared_task(bind=True)
 def invert(self, marker_id, number, dies=False):
     if dies and self.request.attempt == 1:
-        self.backend.store_result(self.request.id, "before the kill", "SUCCESS")
+        self.backend.store_result(self.request.id, "before the kill", "SUCCESS", request=self.request)
         os._exit(1)
     add.apply_async((0, 0), task_id=marker_id)  # the worker has one slot, so this ends later
     return 1 / number
