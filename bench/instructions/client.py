@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import re
 import sys
 import threading
@@ -17,6 +18,7 @@ from bench.instructions import tasks
 _BATCH_CALLS = 512
 _FIRST_ORDER = 100_000
 """All order numbers have the same length."""
+_TEXT_CHARS_MAX = 40
 _WAIT_S = 60.0
 _CONFIRMED = {"confirm_publish": True} if tasks.IS_RABBITMQ else {}
 """A backlog must be complete before the worker continues."""
@@ -27,10 +29,17 @@ def _trace(order: int) -> dict[str, str]:
     return {"traceparent": f"00-{order:032x}-{order:016x}-01"}
 
 
+def _send_mixed(order: int) -> Any:
+    chance = random.Random(order)  # both trees get the same backlog
+    text = "x" * chance.randrange(_TEXT_CHARS_MAX)
+    return chance.choice(tasks.MIXED).apply_async((text,), **_CONFIRMED)
+
+
 _CALLS: dict[str, Callable[[int], Any]] = {
     "run": lambda _: tasks.empty.apply_async(**_CONFIRMED),
     "stored": lambda order: tasks.bound_price.apply_async((order,), {"currency": "EUR"}, **_CONFIRMED),
     "traced": lambda order: tasks.empty.apply_async(headers=_trace(order), **_CONFIRMED),
+    "mixed": _send_mixed,
     "usual": lambda order: tasks.price.apply_async((order,), {"currency": "EUR"}, headers=_trace(order), **_CONFIRMED),
 }
 

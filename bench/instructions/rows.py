@@ -10,7 +10,7 @@ from typing import NamedTuple
 from bench.instructions.system import CountedSystem
 
 ROWS_BY_WORKER = {
-    "-P solo": ("trip", "send", "run", "stored", "traced"),
+    "-P solo": ("trip", "send", "run", "stored", "traced", "mixed"),
     "-P prefork": ("prefork",),
     "-P prefork -l info -E": ("usual",),
 }

@@ -32,6 +32,13 @@ def empty() -> None:
     backlog.runs += 1
 
 
+def _take_text(_text: str) -> None:
+    backlog.runs += 1
+
+
+MIXED = [app.task(name=name, ignore_result=True)(_take_text) for name in ("mail", "index", "resize", "bill", "notify")]
+
+
 @app.task(name="price")
 def price(order: int, currency: str) -> dict[str, Any]:
     backlog.runs += 1

@@ -187,8 +187,16 @@ class PreforkHost:
         # This outcome makes the node look at the slot table again, so it will find what the series holds.
         if self._report(job, performed):
             return True
-        if job.is_plain and len(self._waiting) > 1 and performed.runtime_s < SHORT_S:
-            return self._run_series(job.message.task, started_at + _SERIES_S)
+        waiting = self._waiting
+        if len(waiting) <= 1 or not job.is_plain:
+            return False
+        task = job.message.task
+        try:  # without the lock, so that a backlog of mixed tasks does not pay for a search after every job
+            has_series = waiting[0].message.task == task == waiting[1].message.task
+        except IndexError:  # the other thread has given the jobs back
+            return False
+        if has_series and performed.runtime_s < SHORT_S:
+            return self._run_series(task, started_at + _SERIES_S)
         return False
 
     def _run_series(self, task: str, until: float) -> bool:
