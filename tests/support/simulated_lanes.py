@@ -30,16 +30,18 @@ IDLE_POOL = PoolPolicy("asyncio", 1, 100, kills=False, on_demand=True)
 
 
 class Node:
-    """An engine with one child of several slots, whose jobs take `run_s`."""
+    """An engine with one child of several slots, whose jobs take the `run_s` of the node, or else of the cluster."""
 
-    def __init__(self, cluster, queue="q", lease_s=1e6, **policy):
+    def __init__(self, cluster, queue="q", lease_s=1e6, slots=SLOTS, run_s=None, **policy):
+        self.slots = slots
+        self.run_s = run_s
         self.queue = queue
         self.flush_at = inf
         self.cluster, self.want, self.events, self.queued, self.running = cluster, 0, [], [], {}
         self.broker = MemoryBroker(URL, {"lease_s": 1e6})
         self.broker.open()
         self.permits = PermitStore(cluster.store.kv, lease_s, cluster.clock)
-        pools = (PoolPolicy("threads", 1, SLOTS, kills=False), *cluster.idle_pools)
+        pools = (PoolPolicy("threads", 1, slots, kills=False), *cluster.idle_pools)
         self.state = new_state(EnginePolicy(pools=pools, **policy), cluster.tasks)
         configure_limits(self.state.limits, self.broker.facts, ["json"])
         self.state.limits.has_lanes = cluster.has_lanes
@@ -48,13 +50,14 @@ class Node:
     def turn(self):
         """Do what is due, and return whether there was anything."""
         cluster, t = self.cluster, self.cluster.clock.monotonic()
+        run_s = self.run_s or cluster.run_s
         for seq in [seq for seq, (ends_at, _) in self.running.items() if ends_at <= t + 1e-9]:
             cluster.log.append((t, "-", *self.running.pop(seq)[1]))
-            self.events.append(ev.JobFinished(self.child, seq, "SUCCESS", Ack(), cluster.run_s, ()))
-        while self.queued and len(self.running) < SLOTS:
+            self.events.append(ev.JobFinished(self.child, seq, "SUCCESS", Ack(), run_s, ()))
+        while self.queued and len(self.running) < self.slots:
             job = self.queued.pop(0)
             call = (job.arrival.head.task, *decode_request(job.arrival.delivery.message).args)
-            self.running[job.seq] = (t + cluster.run_s, call)
+            self.running[job.seq] = (t + run_s, call)
             cluster.log.append((t, "+", *call))
             self.events.append(ev.JobStarted(self.child, job.seq, t))
         if (self.state.wake_at or inf) <= t:
@@ -78,7 +81,7 @@ class Node:
         for effect in effects:
             if isinstance(effect, fx.SpawnChild):
                 self.child = effect.child
-                self.events.append(ev.ChildReady(effect.child, SLOTS))
+                self.events.append(ev.ChildReady(effect.child, self.slots))
             elif isinstance(effect, fx.RunJobs):
                 self.queued += effect.jobs
             elif isinstance(effect, fx.RecallJobs):

@@ -25,6 +25,8 @@ _ABSENT_S = 0.25
 """A waiter that is this late loses its position."""
 _LATE_S = 0.05
 """A turn that is due for less than this is probably about to be taken."""
+RESERVE_SHARE = 0.5
+"""A reserve is granted only while at most this share of the places is taken, by all nodes together."""
 _MINUTE_S = 60.0
 _IDLE_KEEP_S = 2 * _MINUTE_S
 _RUNNING_KEEP_S = 30 * 86400.0
@@ -122,6 +124,15 @@ def allowed(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
 def free_places(limit: SharedLimit, record: BucketRecord) -> float:
     """Return how many more runs the concurrency allows, which may be negative or infinite."""
     return limit.concurrency_max - sum(record.running.values()) if limit.concurrency_max else inf
+
+
+def spare_places(limit: SharedLimit, record: BucketRecord, now: float) -> float:
+    """Return how many places a request may get if some are a reserve, which may be negative or infinite."""
+    if limit.interval_s or any(waiter.until > now for waiter in record.waiters):
+        return 0
+    if not limit.concurrency_max:
+        return inf
+    return floor(limit.concurrency_max * RESERVE_SHARE) - sum(record.running.values())
 
 
 def first_turn_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:

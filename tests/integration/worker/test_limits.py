@@ -27,9 +27,9 @@ def cluster(broker_url, tmp_path, monkeypatch, request):
     jobs = SimpleNamespace(**runpy.run_path(shutil.copy(APPS / "limit_jobs.py", tmp_path), run_name="limit_jobs"))
     site = Site(tmp_path, "limit_jobs", client=jobs.app)
 
-    def start(count, slots=2):
+    def start(count, slots=2, options=()):
         names = [f"w{len(site.workers) + n}" for n in range(count)]
-        workers = [site.start_worker("-c", str(slots), "-n", name, is_awaited=False) for name in names]
+        workers = [site.start_worker("-c", str(slots), "-n", name, *options, is_awaited=False) for name in names]
         return [worker.ready() for worker in workers]
 
     yield jobs, start
@@ -139,6 +139,32 @@ def test_the_permits_of_a_killed_worker_come_back(cluster, tmp_path):
     for result in results:
         result.get(WAIT_S)
     assert most_at_once(lines(tmp_path / "gated")[2:]) == 2
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("end", ["none", "stop", "kill"])
+def test_the_reserve_behind_a_long_run_goes_to_another_worker(cluster, tmp_path, end):
+    jobs, start = cluster
+    notes = tmp_path / "roomy"
+    places = jobs.roomy.max_concurrency
+    with jobs.app.batch():
+        for number in range(300):
+            jobs.roomy.delay(number, "open" if number >= 200 else None)
+    start(1, slots=places + 2, options=("-P", "threads", "-Q", "other"))
+    (first,) = start(1, slots=1)
+    eventually(lambda: any(f"+ {number}" in lines(notes) for number in range(200, 300)))
+    if end == "stop":
+        first.process.terminate()
+    elif end == "kill":
+        first.kill_all()
+        notes.unlink()
+    for _ in range(places + 2):
+        jobs.roomy.apply_async(("rival", "open"), queue="other")
+    eventually(lambda: lines(notes).count("+ rival") >= (places if end == "kill" else places - 1), 30)
+    (tmp_path / "open").touch()
+    eventually(lambda: lines(notes).count("- rival") == places + 2)
+    with never_rerun():
+        assert most_at_once(lines(notes)) == places
 
 
 def measured_rate(task, notes, count):

@@ -53,3 +53,11 @@ def gated(gate):
 def unique(n):
     note("unique", n)
     return n
+
+
+@app.task(max_concurrency=12, ignore_result=True)
+def roomy(name, gate=None):
+    note("roomy", f"+ {name}")
+    while gate and not Path(gate).exists():
+        time.sleep(0.01)
+    note("roomy", f"- {name}")

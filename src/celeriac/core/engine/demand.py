@@ -14,7 +14,7 @@ from celeriac.core.engine.prefetch import prefetch_count
 from celeriac.core.engine.state import EngineState, PoolState, StepOutput
 
 _LIMITED_PER_SLOT = 3
-"""The prefetch while limited jobs wait for a slot. They are not sent ahead to a child, and every step scans them."""
+"""The prefetch while limited jobs wait for a slot, besides their reserve. It is small because every step scans them."""
 
 
 class _Room(Struct, frozen=True, gc=False):
@@ -122,7 +122,7 @@ def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
         slots = child.slots
         depth = slots if child.blocked or child.depth < slots else child.depth
         if pool.limited_ready:
-            depth = min(depth, slots * _LIMITED_PER_SLOT)
+            depth = min(depth, slots * _LIMITED_PER_SLOT + pool.limited_reserve // len(pool.hosts))
         if slots > held:
             idle_slots += slots - held
             needs_refill = True

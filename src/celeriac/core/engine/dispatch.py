@@ -12,13 +12,13 @@ from celeriac.core.engine.events import Confirmed, Now
 from celeriac.core.engine.settle import ACK, hand_back, revoke
 from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, PoolState, StepOutput
 
-_Runs = dict[int, list[InFlightJob]]
+Runs = dict[int, list[InFlightJob]]
 """The jobs that can be sent at once, by the id of their child."""
 
 
 def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     """Dispatch a pool's backlog evenly to idle slots first, and then up to each child's prefetch depth."""
-    runs: _Runs = {}
+    runs: Runs = {}
     ready = [child for child in pool.hosts if child.up and not child.leaving]
     _fill_slots(state, pool, ready, runs, now, out)
     if pool.backlog and not pool.limited_ready:
@@ -30,7 +30,7 @@ def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOut
 
 
 def _fill_slots(
-    state: EngineState, pool: PoolState, children: list[ChildState], runs: _Runs, now: Now, out: StepOutput
+    state: EngineState, pool: PoolState, children: list[ChildState], runs: Runs, now: Now, out: StepOutput
 ) -> None:
     """Give each child one job in turn until its slots are full."""
     backlog = pool.backlog
@@ -49,7 +49,7 @@ def _fill_slots(
             turns.append(child)
 
 
-def _fill_prefetch(state: EngineState, pool: PoolState, children: list[ChildState], runs: _Runs, now: Now) -> None:
+def _fill_prefetch(state: EngineState, pool: PoolState, children: list[ChildState], runs: Runs, now: Now) -> None:
     """Give each child one job in turn until its prefetch depth is reached."""
     children.sort(key=_load)
     while children := [child for child in children if len(child.in_flight) < child.depth]:
@@ -57,14 +57,18 @@ def _fill_prefetch(state: EngineState, pool: PoolState, children: list[ChildStat
         room = rounds * len(children)
         jobs = _pop_for_prefetch(pool.backlog, room)
         for position, child in enumerate(children[: len(jobs)]):
-            child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
-            share = jobs[position :: len(children)]
-            runs.setdefault(child.id, []).extend(share)
-            for held in share:
-                child.in_flight[held.seq] = held
-                held.sent_at = now.monotonic
+            queue_in_child(state, child, jobs[position :: len(children)], runs, now)
         if len(jobs) < room:
             return
+
+
+def queue_in_child(state: EngineState, child: ChildState, jobs: list[InFlightJob], runs: Runs, now: Now) -> None:
+    """Give a busy child jobs as prefetch, and add them to `runs`."""
+    child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
+    runs.setdefault(child.id, []).extend(jobs)
+    for job in jobs:
+        child.in_flight[job.seq] = job
+        job.sent_at = now.monotonic
 
 
 def _pop_for_prefetch(backlog: deque[InFlightJob], count: int) -> list[InFlightJob]:

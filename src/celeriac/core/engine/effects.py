@@ -101,6 +101,8 @@ class RequestPermits(Struct, frozen=True, gc=False):
     buckets: tuple[BucketRequest, ...]
     held_s: float = 0.0
     """For how long the first of the jobs has waited in the node."""
+    reserve: int = 0
+    """How many more permits to grant, for prefetched jobs, as far as the buckets can spare them."""
 
 
 class ReleasePermits(Struct, frozen=True, gc=False):

@@ -93,9 +93,11 @@ class Limiter:
         "answer_s",
         "asked",
         "asked_at",
+        "asked_reserve",
         "buckets",
         "deferred",
         "front",
+        "has_reserve",
         "is_blocked",
         "is_contended",
         "is_skipped",
@@ -134,6 +136,10 @@ class Limiter:
         """The moving average of how long the first job in line has waited for a permit and a slot."""
         self.asked = 0
         """The number of permits in the outstanding request, or 0."""
+        self.asked_reserve = 0
+        """The further permits that the last request asked for, as a reserve."""
+        self.has_reserve = False
+        """Whether the last answer granted any of those."""
         self.asked_at = t
         self.answer_s = 0.0
         """How long the state store took to answer the last request."""

@@ -2,7 +2,8 @@
 
 A limited job waits in `EngineState.limited` and takes no part of the prefetch, so other tasks pass it. It is dispatched
 only to an idle slot, which makes the limit hold at the start of the task. `celeriac.core.engine.admission` decides which
-jobs are held. Only the first call of a key may be prefetched, and its key then waits until the start is known.
+jobs are held. The first call of a key may be prefetched, and its key then waits until the start is known. So may
+a job that is only under concurrency limits, once it has its places (`celeriac.core.engine.reserve`).
 
 A job under cluster-wide limits also needs a permit from the state store (`RequestPermits`), which covers all of them.
 """
@@ -10,7 +11,7 @@ A job under cluster-wide limits also needs a permit from the state store (`Reque
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from math import inf
 from operator import attrgetter
 
@@ -18,8 +19,8 @@ from msgspec.structs import replace
 
 from celeriac.core.buckets import bucket_id
 from celeriac.core.engine.admission import HOLD_MAX_S, admit, keep_ticket, update_lanes
-from celeriac.core.engine.dispatch import dispatch_to_idle, recall, unstarted_jobs
-from celeriac.core.engine.effects import BucketRequest, LogMessage, ReleasePermits, RequestPermits
+from celeriac.core.engine.dispatch import Runs, dispatch_to_idle, queue_in_child, recall, unstarted_jobs
+from celeriac.core.engine.effects import BucketRequest, LogMessage, ReleasePermits, RequestPermits, RunJobs
 from celeriac.core.engine.events import (
     BucketAnswer,
     Now,
@@ -30,6 +31,7 @@ from celeriac.core.engine.events import (
 )
 from celeriac.core.engine.limiter import Bucket, Limiter
 from celeriac.core.engine.pool_size import start_dormant_pool
+from celeriac.core.engine.reserve import child_for_reserve, expected_reserve, reserve_max
 from celeriac.core.engine.settle import hand_back
 from celeriac.core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
 from celeriac.core.limits import NO_KEY, with_task_rate
@@ -58,14 +60,15 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     state.limits.wake_at = inf
     for pool in state.pools.values():
         pool.limited_ready = 0
+        pool.limited_reserve = 0
         pool.is_reserved = False
     if state.first_calls:
         _follow_first_calls(state, now.monotonic)
     without_permit, unused_permits = _advance_line(state, now, out)
     if state.limits.permits:
-        for seq in _not_held(state, set(state.limits.permits)):
-            _release_permit(state, seq, out)
+        _release_permits(state, _not_held(state, set(state.limits.permits)), out)
     kept_slots: Counter[PoolState] = Counter()
+    kept_prefetch: Counter[PoolState] = Counter()
     state.limits.crowds.clear()
     for limiter in sorted(without_permit, key=attrgetter("served_at")):
         jobs = without_permit[limiter]
@@ -76,12 +79,14 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         if now.monotonic + EPSILON_S < limiter.keeps_slots_until:
             state.limits.wake_at = min(state.limits.wake_at, limiter.keeps_slots_until)
             kept_slots[pool] += min(limiter.asked, max(0, _idle_slots(pool) - kept_slots[pool]))
+            kept_prefetch[pool] += limiter.asked_reserve
+        pool.limited_reserve = max(pool.limited_reserve, expected_reserve(limiter))
         if bucket := limiter.awaited_bucket(now.monotonic):
             state.limits.crowds[bucket] += 1
     for pool in state.pools.values():
         pool.awaits_slot = pool.limited_ready > 0
     for pool, count in kept_slots.items():
-        pool.limited_ready += count
+        pool.limited_ready += count + kept_prefetch[pool]
         pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
     if state.limits.has_lanes:
         update_lanes(state, now, out)
@@ -115,6 +120,7 @@ def _advance_line(
     without_permit: dict[Limiter, list[InFlightJob]] = {}
     unused_permits: Counter[Limiter] = Counter()
     overdue: set[Limiter] = set()
+    runs: Runs = {}
     for job in state.limited:
         limiter = job.limiter
         assert limiter is not None, "a limited job must have a limiter"
@@ -123,10 +129,10 @@ def _advance_line(
         if job.permit_at is not None and now.monotonic + EPSILON_S >= job.permit_at + _PERMIT_VALID_S:
             job.permit_at = None
             limiter.is_contended = False
-            _release_permit(state, job.seq, out)
+            _release_permits(state, [job.seq], out)
         if job.permit_at is None and limiter.buckets:
             without_permit.setdefault(limiter, []).append(job)
-        elif _try_start(state, job, limiter, now, out):
+        elif _try_start(state, job, limiter, runs, now, out):
             continue
         elif job.permit_at is not None:
             unused_permits[limiter] += 1
@@ -135,6 +141,8 @@ def _advance_line(
     if len(kept) < len(state.limited):
         state.limited.clear()
         state.limited.extend(kept)
+    for child_id, jobs in runs.items():
+        out.effects.append(RunJobs(child_id, tuple(jobs)))
     return without_permit, unused_permits
 
 
@@ -169,8 +177,8 @@ def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, t: flo
     return True
 
 
-def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, now: Now, out: StepOutput) -> bool:
-    """Dispatch a job if its limit allows that now and a slot is idle."""
+def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Runs, now: Now, out: StepOutput) -> bool:
+    """Dispatch a job if its limit allows that now and a child can take it. `runs` collects the jobs of a reserve."""
     t = now.monotonic
     at = limiter.next_at if job.permit_at is None else max(limiter.next_at, job.permit_at)
     if at > t + EPSILON_S:
@@ -183,6 +191,8 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, now: Now,
         pool.suspects.append(job)
     elif idle:
         dispatch_to_idle(state, min(idle, key=lambda host: len(host.in_flight)), job, now, out)
+    elif child := child_for_reserve(state, pool, job, limiter):
+        queue_in_child(state, child, [job], runs, now)
     elif state.limits.has_lanes and _may_prefetch(limiter, pool):
         state.first_calls[limiter] = job
         pool.backlog.append(job)
@@ -264,19 +274,23 @@ def _request_permits(
         limiter.keeps_slots_until = t + _ANSWER_WAIT_S
     # A place that waits for a slot is lost to other nodes. The turns of a rate come one by one, and may share a slot.
     limiter.asked = wanted if limiter.concurrency_max == inf else min(wanted, max(1, idle))
+    without_slot = 0 if limiter.is_contended else wanted - limiter.asked
+    limiter.asked_reserve = min(without_slot, reserve_max(state, pool)) if without_slot else 0
     limiter.asked_at = t
     requests: list[BucketRequest] = []
     for limit, bucket in zip(limiter.limits.shared, limiter.buckets, strict=True):
         bucket.asked += 1
         bucket.has_released = False
         requests.append(BucketRequest(limit, bucket.key, waited_s=max(0.0, t - bucket.refused_since)))
-    out.effects.append(RequestPermits(limiter.name, limiter.asked, tuple(requests), held_s=t - first.held_at))
+    held_s = t - first.held_at
+    out.effects.append(RequestPermits(limiter.name, limiter.asked, tuple(requests), held_s, limiter.asked_reserve))
 
 
 def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOutput) -> None:
     """Give the granted permits to the first jobs in line, and note when each bucket may be asked again."""
     t = now.monotonic
     limiter = state.limits.limiters[event.limiter]
+    limiter.has_reserve = len(event.starts) > limiter.asked
     limiter.asked = 0
     limiter.answer_s = t - limiter.asked_at
     limiter.keeps_slots_until = -inf
@@ -325,8 +339,10 @@ def _not_held(state: EngineState, seqs: set[int]) -> set[int]:
     return gone
 
 
-def _release_permit(state: EngineState, seq: int, out: StepOutput) -> None:
-    _release_places(state.limits.permits.pop(seq, ()), count=1, out=out)
+def _release_permits(state: EngineState, seqs: Iterable[int], out: StepOutput) -> None:
+    counts = Counter(state.limits.permits.pop(seq, ()) for seq in seqs)
+    for buckets, count in counts.items():
+        _release_places(buckets, count, out)
 
 
 def _release_places(buckets: Sequence[Bucket], count: int, out: StepOutput) -> None:

@@ -245,6 +245,7 @@ class PoolState:
         "is_failing",
         "is_reserved",
         "limited_ready",
+        "limited_reserve",
         "name",
         "noted_at",
         "once_share",
@@ -292,6 +293,8 @@ class PoolState:
         """When the last job that found this pool stalled is delivered again."""
         self.prefetch_extra: int | None = None
         """The latest `PrefetchChanged.extra`. It is relative, so that the prefetch follows the size of the pool."""
+        self.limited_reserve = 0
+        """How many limited jobs are worth claiming for the next reserve (`celeriac.core.engine.reserve`)."""
         self.limited_ready = 0
         """The number of limited jobs that need an idle slot now. No job is prefetched into a child meanwhile."""
         self.awaits_slot = False

@@ -42,6 +42,8 @@ _WATCH_S = 1.0
 """How often a node looks for changed overrides while it waits for a distant turn."""
 _ANNOUNCE_S = 1.0
 """How often at most it writes which keys it has used."""
+_GATHER_S = 0.1
+"""After a reserve was granted, its releases wait this long for the next request, whose write then serves them all."""
 _RENEWALS_PER_LEASE = 3
 _RETRY_S = 0.5
 _JOIN_S = 5.0
@@ -59,6 +61,11 @@ class PermitStore:
         """The number of places that this node holds, by bucket."""
         self._unwritten: set[str] = set()
         """The buckets for which the store may have another count than `_held`."""
+        self._gather_until: dict[str, float] = {}
+        """For each bucket that has just granted a reserve, the monotonic time until which `flush` does not write it."""
+        self._checked_buckets: set[str] = set()
+        """The buckets that need no search for dead nodes before `_recheck_at`, unless their places are short."""
+        self._recheck_at = -inf
         self._renew_at = -inf
         self._grace_until = -inf
         self._asked_at = -inf
@@ -77,7 +84,7 @@ class PermitStore:
         self._grace_until = max(self._grace_until, at + self._lease_s)
 
     def request(self, request: RequestPermits) -> PermitsAnswered:
-        """Grant as many of the requested permits as all its buckets allow."""
+        """Grant as many of the requested permits as all its buckets allow, and as much of the reserve as they can spare."""
         if self._changes_seen is None:
             self._changes_seen = self._table.changes().count
         self._note_keys(request.buckets)
@@ -99,7 +106,7 @@ class PermitStore:
         if any(bucket.limit.concurrency_max for bucket in stored):
             self._renew()
         limits = [bucket.limit for bucket in stored]
-        before = [self._current_record(bucket, request.count) for bucket in stored]
+        before = [self._current_record(bucket, request) for bucket in stored]
         asker = Asker(
             node=self._node,
             line=request.limiter,
@@ -107,7 +114,9 @@ class PermitStore:
             ahead_s=min(_AHEAD_MAX_S, _AHEAD_MIN_S + 2 * self._latency_s),
             catch_up_s=min(_CATCH_UP_S, request.held_s),
         )
-        decision = rules.decide(limits, before, asker, request.count, [one.waited_s for one in wanted])
+        spare = min(rules.spare_places(limit, record, asker.now) for limit, record in zip(limits, before, strict=True))
+        reserve = int(max(0, min(request.reserve, spare - request.count)))
+        decision = rules.decide(limits, before, asker, request.count + reserve, [one.waited_s for one in wanted])
         if not self._write_all(stored, before, decision.records):
             return None
         answers: list[BucketAnswer] = []
@@ -115,6 +124,10 @@ class PermitStore:
             if bucket.limit.concurrency_max and decision.starts:
                 self._held[bucket.id] += len(decision.starts)
             self._unwritten.discard(bucket.id)
+            if reserve:
+                self._gather_until[bucket.id] = self._clock.monotonic() + _GATHER_S
+            else:
+                self._gather_until.pop(bucket.id, None)
             answer = BucketAnswer(
                 bucket.id, bucket.limit, has_refused, due_at=rules.due_at(bucket.limit, record, asker)
             )
@@ -124,15 +137,28 @@ class PermitStore:
             answers.append(answer)
         return PermitsAnswered(request.limiter, tuple(answers), decision.starts)
 
-    def _current_record(self, bucket: StoredBucket, wanted: int) -> BucketRecord:
+    def _current_record(self, bucket: StoredBucket, request: RequestPermits) -> BucketRecord:
         """Return a record with this node's places as they are now and, if places are short, without dead nodes."""
         record = rules.with_places(bucket.record, self._node, self._held[bucket.id])
         others = record.running.keys() - {self._node}
-        if others and rules.free_places(bucket.limit, record) < wanted + len(record.waiters):
+        is_short = rules.free_places(bucket.limit, record) < request.count + len(record.waiters)
+        if others and (is_short or self._should_check_nodes(bucket.id, request)):
             dead = others - self._table.live_nodes(others)
             for node in dead if self._leases_may_end() else ():
                 record = rules.with_places(record, node, 0)
         return record
+
+    def _should_check_nodes(self, bucket: str, request: RequestPermits) -> bool:
+        """Return whether to look for dead nodes although places are free. Theirs would prevent a reserve for ever."""
+        if not request.reserve:
+            return False
+        now = self._clock.monotonic()
+        if now >= self._recheck_at:
+            self._recheck_at = now + self._lease_s
+            self._checked_buckets.clear()
+        is_due = bucket not in self._checked_buckets
+        self._checked_buckets.add(bucket)
+        return is_due
 
     def _write_all(
         self, stored: Sequence[StoredBucket], before: Sequence[BucketRecord], after: Sequence[BucketRecord]
@@ -163,7 +189,9 @@ class PermitStore:
         """Renew the lease if that is due and write what has changed. Return the seconds until the next call, if any."""
         if self._held:
             self._renew()
-        for name in tuple(self._unwritten):
+        now = self._clock.monotonic()
+        self._gather_until = {name: until for name, until in self._gather_until.items() if until > now}
+        for name in self._unwritten.difference(self._gather_until):
             # The count is absolute, so a write with an unknown outcome can be repeated.
             if self._table.change_bucket(name, partial(rules.with_places, node=self._node, count=self._held[name])):
                 self._unwritten.discard(name)
@@ -173,7 +201,7 @@ class PermitStore:
             for name in tuple(self._used_keys):
                 self._table.add_recent_keys(name, self._used_keys.pop(name))
         at = min(
-            now if self._unwritten else inf,
+            min((self._gather_until.get(name, now) for name in self._unwritten), default=inf),
             self._renew_at if self._held else inf,
             self._announce_at if self._used_keys else inf,
             now + _WATCH_S if self.is_watching else inf,

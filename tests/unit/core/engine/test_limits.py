@@ -365,6 +365,15 @@ def test_a_prefetched_call_that_does_not_start_uses_no_turn(tenants):
     assert len(node.deliver("keyed")) == 1
 
 
+@pytest.mark.parametrize(("acks_late", "paced", "reserve"), [(True, 0, 4), (False, 0, 0), (True, 1, 0)])
+def test_no_reserve_is_requested_while_a_job_needs_an_idle_slot(tenants, acks_late, paced, reserve):
+    limits = TaskLimits(shared=(SharedLimit("roomy", concurrency_max=100),))
+    tenants.state.override_policy("roomy", TaskPolicy("roomy", acks_late=acks_late, limits=limits))
+    tenants.finished(*tenants.deliver("2/s"))
+    tenants.deliver(*["roomy"] * 5, *["2/s"] * paced)
+    assert [(request.count, request.reserve) for request in tenants.of(RequestPermits)] == [(1, reserve)]
+
+
 def test_a_pause_hands_back_the_prefetched_and_the_held_jobs(tenants):
     node = tenants
     running, prefetched, _other = node.deliver("late", "late", "quiet")
