@@ -14,7 +14,10 @@ from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import send_node
+from celeriac.client.maps import expands
+from celeriac.core.options import ADDRESS
 from celeriac.model.canvas import Chain, Leaf, as_signatures
+from celeriac.model.tolerance import warn_no_effect
 from celery._attributes import extends
 
 _apply = Signature.apply
@@ -143,6 +146,31 @@ class _Group:
     def link_error(self: Any, sig: Any) -> Any:
         """Add an error callback, as `Signature.link_error` does. Return it once for each member."""
         return (Signature.link_error(self, sig),) * len(self.tasks)
+
+
+@extends(chunks)
+class _Chunks:
+    def group(self: Any) -> Any:
+        """Return the chunks as a plain `group`. As in Celery, it does not get their destination."""
+        node = self.node
+        if any(map(node.options.get, ADDRESS)) and not _is_expanded(self):
+            warn_no_effect(
+                "as in Celery, a queue that is set on chunks has no effect outside a workflow; use "
+                ".apply_async(queue=...) or .group().set(queue=...)"
+            )
+            node = replace(node, options={name: value for name, value in node.options.items() if name not in ADDRESS})
+        return Signature.of(node, self._app)
+
+    def apply_async(self: Any, *args: Any, **options: Any) -> Any:
+        """Send the result of `group`."""
+        return self.group().apply_async(*args, **options)
+
+
+def _is_expanded(workflow: Any) -> bool:
+    """Return whether the items of chunks become calls, because their task has an option that Celery lacks."""
+    members = workflow.node.members
+    task = workflow.app.tasks.get(members[0].kwargs["task"]["task"]) if members else None
+    return task is not None and expands(task)
 
 
 @extends(chord)
