@@ -37,6 +37,9 @@ CHECK_PREFIX = "\t"
 GUARD_PREFIX = 2 * CHECK_PREFIX
 """Starts that of an answer of `durable.changed`."""
 _PAGE_BYTES = 4096
+_PAGE_STEPS_MIN = 8
+_NAMES_PER_STEP = 16
+"""About this many names of pages take the space of one small step."""
 _STEP_BYTES = 32
 """The approximate size of a step without its name and value."""
 _EARLY_S = 0.001
@@ -494,11 +497,22 @@ def ended(journal: Journal, state: str, copy: str, now: float, result: Payload |
 
 
 def needs_page(journal: Journal) -> bool:
-    """Return whether the steps in the journal itself are to move to a page."""
+    """Return whether the steps in the journal itself are to move to a page.
+
+    Each write repeats those steps and the names of all pages, so pages get more steps as their number grows.
+    """
+    if len(journal.steps) >= _PAGE_STEPS_MIN + len(journal.pages) // _NAMES_PER_STEP:
+        return True
     size = _STEP_BYTES * len(journal.steps)
     for key, step in journal.steps.items():
         size += len(key) + (0 if step.payload is None else len(step.payload.data))
     return size > _PAGE_BYTES
+
+
+def next_page(journal: Journal) -> str:
+    """Return a short name for the next page."""
+    number = f"{len(journal.pages):x}"
+    return f"{journal.nesting:x}.{number}" if journal.nesting else number
 
 
 def with_page(journal: Journal, page: str, now: float) -> Journal:

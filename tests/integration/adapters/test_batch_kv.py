@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import closing
 
 import pytest
+import sqlalchemy as sa
 
+from celeriac import Celeriac
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.model.errors import BackendRejected
+from support.databases import new_url
 from support.waiting import eventually
 
 
@@ -43,6 +47,34 @@ def test_entries_expire_and_an_existing_key_keeps_its_lifetime(store):
 def test_an_invalid_key_is_rejected(store, method):
     with pytest.raises(BackendRejected):
         getattr(store, method)([("a", b"1"), ("", b"2")], 60)
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "redis", "postgres", "mariadb"])
+def test_a_renewal_changes_only_the_lifetimes_of_existing_keys(kind, request, tmp_path):
+    url = request.getfixturevalue("redis_url") if kind == "redis" else new_url(request, kind, tmp_path)
+    with Celeriac("renewal", broker=url, backend=url) as app:
+        store = app._celeriac.state_store.open("test")
+        store.set_many([("page:long", b"1"), ("page:short", b"2"), ("page:other", b"3")], 600)
+        store.renew_many(["page:short"], 0.05)
+        eventually(lambda: list(store.get_many(["page:short"])) == [None])
+        store.renew_many(["page:long", "page:short", "page:absent"], 3600)
+        assert list(store.get_many(["page:long", "page:short", "page:absent", "page:other"])) == [b"1", None, None, b"3"]
+
+
+def test_postgresql_rounds_a_long_lifetime_up_to_a_minute(request, tmp_path):
+    url = new_url(request, "postgres", tmp_path)
+    ttl_s = 30 * 86400
+    with Celeriac("rounding", broker=url, backend=url) as app:
+        store = app._celeriac.state_store.open("test")
+        store.set("durable:id", b"old", 600)
+        began_at = time.time()
+        assert store.compare_and_set("durable:id", b"old", b"new", ttl_s)
+        assert not store.compare_and_set("durable:id", b"old", b"other", ttl_s)
+    engine = sa.create_engine(sa.make_url(url).set(drivername="postgresql+psycopg"), poolclass=sa.NullPool)
+    with engine.connect() as conn:
+        expires_at = conn.scalar(sa.text("SELECT expires_at FROM celeriac_kv WHERE data = 'new'"))
+    assert expires_at % 60 == 0
+    assert began_at <= expires_at - ttl_s <= time.time() + 60
 
 
 def test_a_full_redis_still_adds_keys(make_redis):

@@ -245,6 +245,10 @@ class ScopedKv(AtomicKvStore):
         """See `KvStore.set_many`."""
         self._kv.set_many([(self._key(key), value) for key, value in entries], ttl_s)
 
+    def renew_many(self, keys: Sequence[str], ttl_s: float) -> None:
+        """See `KvStore.renew_many`."""
+        self._kv.renew_many(self._keys(keys, for_writing=True), ttl_s)
+
     def delete_many(self, keys: Sequence[str]) -> None:
         """See `KvStore.delete_many`."""
         self._kv.delete_many(self._keys(keys, for_writing=True))

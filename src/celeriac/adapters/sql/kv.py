@@ -37,6 +37,9 @@ def _upsert(*conditions: sa.ColumnElement[bool], overwrites: sa.ColumnElement[bo
 # These are for PostgreSQL only.
 _ADD = _upsert(overwrites=~_IS_ALIVE).returning(kv.c.expires_at)
 _SET = _upsert()
+_REPLACE_ROUNDED = _REPLACE.values(expires_at=sa.func.ceil(_EXPIRY / 60) * 60).returning(kv.c.expires_at)
+"""Rounds the expiry up to a minute. An update that leaves that indexed column as it is writes no index entries."""
+_ROUNDED_ABOVE_S = 7 * 86400.0
 _HAS_VALUE = sa.select(kv.c.name).where(kv.c.name == sa.bindparam("if_key"), kv.c.data == sa.bindparam("if_value"))
 _SET_IF = _upsert(_HAS_VALUE.exists())
 _GET = sa.select(kv.c.name, kv.c.data).where(kv.c.name == sa.any_(array_parameter(kv.c.name, "keys")), _IS_ALIVE)
@@ -112,6 +115,13 @@ class SqlKv(AtomicKvStore):
         for some in batched(entries, BATCH_ROWS):
             self._tables.write(_set_all, [_parameters(key, value, ttl_s) for key, value in some])
 
+    def renew_many(self, keys: Sequence[str], ttl_s: float) -> None:
+        """Give keys a new lifetime, without writing their values again."""
+        for key in keys:
+            check_ttl(key, ttl_s)
+        for names in batched([key.encode() for key in keys], BATCH_ROWS):
+            self._tables.write(_renew_all, names, ttl_s)
+
     def get_then_incr(self, keys: Sequence[str], counter: str) -> tuple[Sequence[bytes | None], int]:
         """Read keys, and then add 1 to a counter."""
         if self._family != POSTGRESQL:
@@ -134,6 +144,10 @@ def _parameters(key: str, value: bytes, ttl_s: float) -> Row:
 def _set_all(conn: sa.Connection, entries: Sequence[Row]) -> None:
     for entry in entries:
         submit(conn, _SET, entry)
+
+
+def _renew_all(conn: sa.Connection, names: Sequence[bytes], ttl_s: float) -> None:
+    conn.execute(kv.update().where(kv.c.name.in_(names), _IS_ALIVE).values(expires_at=expiry(ttl_s)))
 
 
 def _get_then_incr(conn: sa.Connection, names: list[bytes], counter: str) -> tuple[list[bytes | None], int]:
@@ -201,12 +215,14 @@ def replace_value(conn: sa.Connection, key: str, old: bytes, new: bytes, ttl_s: 
     values = {"key": key.encode(), "old": old, "new": new}
     if ttl_s is None:
         return bool(conn.execute(_REPLACE_FOR_EVER, values).rowcount)
+    if ttl_s > _ROUNDED_ABOVE_S and conn.dialect.name == POSTGRESQL:
+        return bool(fetch(conn, _REPLACE_ROUNDED, {**values, "ttl_s": float(ttl_s)}))
     return bool(conn.execute(_REPLACE, {**values, "ttl_s": float(ttl_s)}).rowcount)
 
 
 def add_on_postgresql(conn: sa.Connection, key: str, new: bytes, ttl_s: float) -> bool:
     """Do what `compare_and_set` does for a missing key, in one statement."""
-    return conn.execute(_ADD, _parameters(key, new, ttl_s)).first() is not None
+    return bool(fetch(conn, _ADD, _parameters(key, new, ttl_s)))
 
 
 def incr(conn: sa.Connection, key: str, by: int, ttl_s: float | None) -> int:

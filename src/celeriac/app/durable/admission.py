@@ -115,7 +115,8 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
     assert run is not None
     now = task.app._celeriac.times.wall()
     is_expired = fields.expires is not None and aware(fields.expires).timestamp() <= now
-    claim = _Claim(_claimant_of(fields, job), job, is_expired, now, token=new_id())
+    token = new_id()[-12:]  # short, because each step writes it again
+    claim = _Claim(_claimant_of(fields, job), job, is_expired, now, token)
     stored = StoredJournal(task.app, fields.id, is_encrypted=hides_all(fields))
     try:
         stored = _make_claim(stored, claim)

@@ -43,6 +43,7 @@ _PAGE_S = 3 * rules.JOURNAL_S
 """The lifetime of a page. It is renewed after a third of this, so it outlasts its journal."""
 
 _KEYS_PER_READ = 500
+_PAGES_PER_RENEWAL = 50
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_journal = msgspec.msgpack.Decoder(Journal).decode
@@ -127,7 +128,7 @@ class StoredJournal:
 
     def read_pages(self) -> None:
         """Add the steps of unread pages to `steps`. Raises JournalLost if a page is missing."""
-        if not self.journal.pages:
+        if self._known_pages.issuperset(self.journal.pages):
             return
         pages = [page for page in self.journal.pages if page not in self._known_pages]
         page_steps = [self._decoded(_decode_page, data) for data in self._read_pages(pages)]
@@ -164,33 +165,35 @@ class StoredJournal:
         self.steps.update(steps)
         if old_journal.pages or journal.pages:
             self._known_pages.update(journal.pages[len(old_journal.pages) :])
-            with suppress(BackendError, JournalLost):  # pages expire by themselves
+            with suppress(BackendError):  # pages expire by themselves
                 self._tidy_pages(old_journal, result_expires_s)
         return True
 
     def _tidy_pages(self, old_journal: Journal, result_expires_s: float | None) -> None:
         """Delete the pages that the journal has dropped. After a success, keep the others as long as the result."""
-        dropped_pages = set(old_journal.pages) - set(self.journal.pages)
-        if dropped_pages:
+        if self.journal.pages[: len(old_journal.pages)] != old_journal.pages:
+            dropped_pages = set(old_journal.pages) - set(self.journal.pages)
             self._store.delete_many([self._page_key(page) for page in dropped_pages])
         if self.journal.result is not None and old_journal.result is None:
             self._renew_pages(self.journal.pages, result_expires_s or rules.JOURNAL_S)
 
     def _renew_pages(self, pages: Sequence[str], keep_s: float) -> None:
-        for page, data in zip(pages, self._read_pages(pages), strict=True):
-            self._store.set(self._page_key(page), data, keep_s)
+        for batch in batched(pages, _PAGES_PER_RENEWAL):
+            self._store.renew_many([self._page_key(page) for page in batch], keep_s)
 
     def _paged(self, journal: Journal) -> Journal:
         """Renew old pages, and move the journal's steps to a new page if they have become large."""
         now = self.app._celeriac.times.wall()
         if journal.pages and now - journal.pages_at > rules.JOURNAL_S:
-            with suppress(JournalLost):  # the next run reports it
-                self._renew_pages(journal.pages, _PAGE_S)
+            self._renew_pages(journal.pages, _PAGE_S)
             journal = replace(journal, pages_at=now)
         if not rules.needs_page(journal):
             return journal
-        page = new_id()[-12:]
-        self._store.set(self._page_key(page), _encode(journal.steps), _PAGE_S)
+        page = rules.next_page(journal)
+        data = _encode(journal.steps)
+        # The name is taken if an earlier write has failed, or if another run has been writing too.
+        while not self._store.add_if_absent(self._page_key(page), data, _PAGE_S):
+            page = new_id()[-12:]
         return rules.with_page(journal, page, now)
 
     def _read_pages(self, pages: Sequence[str]) -> list[bytes]:

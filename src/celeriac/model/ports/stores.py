@@ -18,7 +18,7 @@ class KvStore(ABC):
     Keys are non-empty strings and values are bytes. A lifetime (`ttl_s`) starts at the call and is measured on the
     store's clock, so a jump of a process's wall clock cannot shorten it. An expired key is immediately absent for every
     method, although its memory may be freed later. Each method takes one round trip, and its effect is visible to all
-    users of the store when it returns.
+    users of the store when it returns. A lifetime of over a week may be rounded up by a minute.
 
     Raises:
         BackendUnavailable: From any method, if the store cannot be reached.
@@ -68,6 +68,14 @@ class KvStore(ABC):
         """
         for key, value in entries:
             self.set(key, value, ttl_s)
+
+    def renew_many(self, keys: Sequence[str], ttl_s: float) -> None:
+        """Give keys a new lifetime, ignoring absent ones. A store overrides this to avoid writing the values again.
+
+        It is not atomic, so use it only for keys whose values never change.
+        """
+        entries = zip(keys, self.get_many(keys), strict=True)
+        self.set_many([(key, value) for key, value in entries if value is not None], ttl_s)
 
 
 class AtomicKvStore(KvStore):
