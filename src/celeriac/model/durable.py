@@ -87,6 +87,8 @@ class DurableJob(NamedTuple):
     is_cancelled: bool
     is_redelivered: bool
     on_record: OnRecord | None
+    may_stay: bool
+    """See `JobFrame.may_stay`."""
 
 
 class Duplicate(NamedTuple):

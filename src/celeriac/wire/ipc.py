@@ -50,6 +50,11 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     """Whether the task is revoked. Only a durable task gets to a child then, because it may have to clean up."""
     is_store_down: bool = False
     """Whether the node goes on without its state store."""
+    may_stay: bool = False
+    """Whether the short waits of a durable task may stay in this run, because no limit counts its time or its runs.
+
+    Only the node knows the limits that remote control has set.
+    """
 
 
 class JobsFrame(Struct, frozen=True, gc=False, array_like=True, tag="jobs"):

@@ -58,7 +58,12 @@ def test_a_renewal_changes_only_the_lifetimes_of_existing_keys(kind, request, tm
         store.renew_many(["page:short"], 0.05)
         eventually(lambda: list(store.get_many(["page:short"])) == [None])
         store.renew_many(["page:long", "page:short", "page:absent"], 3600)
-        assert list(store.get_many(["page:long", "page:short", "page:absent", "page:other"])) == [b"1", None, None, b"3"]
+        assert list(store.get_many(["page:long", "page:short", "page:absent", "page:other"])) == [
+            b"1",
+            None,
+            None,
+            b"3",
+        ]
 
 
 def test_postgresql_rounds_a_long_lifetime_up_to_a_minute(request, tmp_path):

@@ -264,6 +264,11 @@ def is_under_asyncio_timeout() -> bool:
     return any(getattr(scope, name, None) is caller for scope in scopes for name in ("_task", "_host_task"))
 
 
+def may_be_under_asyncio_timeout() -> bool:
+    """Like `is_under_asyncio_timeout`, for a caller on an event loop, but also true if the loop hides its timers."""
+    return not hasattr(running_loop(), "_scheduled") or is_under_asyncio_timeout()
+
+
 class EndOrder:
     """Makes concurrent calls return in the order in which they were recorded, in the first run and in replays."""
 

@@ -25,6 +25,7 @@ from celeriac.app.durable.errors import RecordedErrors
 from celeriac.app.durable.keys import ADVICE, IdempotencyKeys
 from celeriac.app.durable.replay import Replay
 from celeriac.app.durable.sessions import SessionCheck
+from celeriac.app.durable.stays import Stays
 from celeriac.app.durable.unawaited import UnawaitedCalls
 from celeriac.app.durable.writer import JournalWriter, describe
 from celeriac.app.open_transactions import TransactionCheck
@@ -98,6 +99,7 @@ class DurableRun:
         self.branches = Branches()
         self.replay = Replay(self.writer, self.branches)
         self.keys = IdempotencyKeys(task.name, stored)
+        self.stays = Stays(run, self.writer)
         self.order = EndOrder()
         self.unawaited = UnawaitedCalls()
         self.new_steps: list[tuple[str, float]] = []

@@ -74,7 +74,16 @@ class SleepCall(WaitCall):
         elif self.run.is_eager or rules.is_due(self._progress().until_at, self.run.now()):
             await self._record("value")
         else:
-            await self.run.suspend(self._driver, Suspension("sleep", self.key, self._keep_open().until_at))
+            await self._wait()
+
+    async def _wait(self) -> None:
+        run = self.run
+        until_at = self._keep_open().until_at
+        assert until_at is not None
+        if max(0.0, until_at - run.now()) >= run.stays.limit_s():
+            await run.suspend(self._driver, Suspension("sleep", self.key, until_at))
+        await self._driver.do_io(self._writer.save)  # the deadline has to survive a kill
+        await run.stays.wait(self._driver, until_at - run.now(), run.signals)
 
     def _value_of(self, step: RecordedStep) -> None:
         del step

@@ -9,7 +9,7 @@ from msgspec import Struct
 from celeriac.core.engine.events import Arrival
 from celeriac.core.keys import Key
 from celeriac.model.message import Head, Message, Receipt, Settlement
-from celeriac.model.policy import InterruptKind, SharedLimit
+from celeriac.model.policy import InterruptKind, SharedLimit, TaskPolicy
 from celeriac.model.run import DiscardReason
 
 
@@ -37,6 +37,7 @@ class Job(Protocol):
     seq: int
     arrival: Arrival
     head: Head
+    task: TaskPolicy
     is_plain: bool
 
     @property

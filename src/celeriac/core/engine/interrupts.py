@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.core.engine.effects import FinalState, InterruptJob, LogMessage
+from celeriac.core.engine.effects import FinalState, InterruptJob, Job, LogMessage
 from celeriac.core.engine.events import Now
 from celeriac.core.engine.settle import SHUTDOWN_FINAL
 from celeriac.core.engine.state import HARD, KILL, SOFT, ChildState, EngineState, InFlightJob, StepOutput
@@ -29,7 +29,7 @@ def mark_started(state: EngineState, child: ChildState, job: InFlightJob, at: fl
         state.alarm(at + hard, HARD, child.id, job.seq)
 
 
-def limits_of(state: EngineState, job: InFlightJob) -> tuple[float | None, float | None]:
+def limits_of(state: EngineState, job: Job) -> tuple[float | None, float | None]:
     """The soft and the hard limit of a job: the message's own, else the task's, else the worker's."""
     head = job.head
     task = job.task

@@ -110,6 +110,7 @@ class ExecutionSlot:
         "is_store_down",
         "job",
         "log",
+        "may_stay",
         "on_loop",
         "run",
         "run_coroutine",
@@ -135,6 +136,8 @@ class ExecutionSlot:
         """Whether the current job's outcome also needs a text summary, for task events."""
         self.is_cancelled = False
         """See `JobFrame.is_cancelled`."""
+        self.may_stay = False
+        """See `JobFrame.may_stay`."""
         self.is_store_down = False
         """See `JobFrame.is_store_down`."""
         self.run: Run | None = None

@@ -340,6 +340,7 @@ class JobSlot(ExecutionSlot):
         self.job = job
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
+        self.may_stay = job.may_stay
         self.is_store_down = job.is_store_down
         self.log.seq = job.seq
         try:
@@ -451,6 +452,7 @@ class JobSlot(ExecutionSlot):
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
+        self.may_stay = job.may_stay
         self.is_store_down = job.is_store_down
         self.log.seq = job.seq
         if job.message.headers.find(TICK_BYTES) >= 0:
@@ -685,6 +687,7 @@ def _consult_store(
             is_cancelled=slot.is_cancelled,
             is_redelivered=history > 0 or UNFIT_PROPERTY in fields.properties,
             on_record=builder.env.on_record,
+            may_stay=slot.may_stay,
         )
         return _open_journal(tasks, builder, durable_job) or final
     if job is None or (final is not None and not yields_to_commit(final)):

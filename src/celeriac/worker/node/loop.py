@@ -22,6 +22,7 @@ from msgspec.structs import astuple, replace
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.events import StopRequested
+from celeriac.core.engine.interrupts import limits_of
 from celeriac.core.engine.state import InFlightJob
 from celeriac.core.engine.step import start, step
 from celeriac.execution.failures import final_record
@@ -552,6 +553,7 @@ class Node:
             group=head.group if may_defer_count and head.linked else None,
             is_cancelled=delivery.cancelled,
             is_store_down=self._consumer.is_store_down,
+            may_stay=job.task.is_durable and job.task.limits is None and not any(limits_of(self._state, job)),
         )
         if delivery.message.headers.find(TICK_BYTES) >= 0:
             self._services.overlaps.add(child, frame)
