@@ -18,7 +18,7 @@ from celeriac.execution.chords import retry_backend_call
 from celeriac.model.chords import UNLOCK_TASK
 from celeriac.model.context import Run, get_current_run
 from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, TaskError
+from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, Replaced, TaskError
 from celeriac.model.hidden import hides_all
 from celeriac.model.states import PROPAGATE_STATES, SUCCESS
 from celeriac.result import AsyncResult, ResultBase, ResultSet, result_from_tuple
@@ -168,14 +168,23 @@ def _header_values(result: ResultBase) -> Any:
     return result.result
 
 
-def _notify(self: Task[Any, Any], value: Any = None, has_failed: bool = False, event: str | None = None) -> None:
-    """Pass an event, or the outcome of `durable.call`, to a durable task.
+def _notify(
+    self: Task[Any, Any],
+    value: Any = None,
+    has_failed: bool = False,
+    event: str | None = None,
+    offer: str | None = None,
+) -> None:
+    """Pass an event, or the outcome of `durable.call`, to a durable task. With `offer`, send that task's call.
 
     A Celery worker reports a failure by the id of its task.
     """
     from celeriac.client.journals.call_outcomes import deliver_outcome  # imported lazily: rarely needed
     from celeriac.client.journals.events import deliver_event
+    from celeriac.client.journals.offers import accept_offer
 
+    if offer is not None:
+        raise Replaced(accept_offer(self.app, offer))
     if event is not None:
         deliver_event(self.app, event)
         return

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
@@ -108,12 +108,17 @@ def with_durable_ids(app: AppLike, node: Node, caller: Caller) -> Node:
     return with_tasks(node, with_id)
 
 
+def relay_messages(task: TaskLike, fields: RequestFields, offer_id: str) -> Sequence[Message]:
+    """Encode the task that sends an offered call. Raises the errors of `apply_async`."""
+    return task._celeriac.follow_ups(NOTIFY_TASK, (), {"offer": offer_id}, _options_like(fields))
+
+
+def _options_like(fields: RequestFields) -> dict[str, Any]:
+    return {"queue": fields.queue, "serializer": by_content_type(fields.content_type).name}
+
+
 def _with_notification(node: Node, fields: RequestFields, caller: Caller) -> Node:
-    options = {
-        "queue": fields.queue,
-        "serializer": by_content_type(fields.content_type).name,
-        "headers": {CALLER_HEADER: [*caller]},
-    }
+    options = {**_options_like(fields), "headers": {CALLER_HEADER: [*caller]}}
     if is_empty(node):
         return Leaf(NOTIFY_TASK, args=([],), options=options)
     on_success = Leaf(NOTIFY_TASK, options=options)

@@ -77,7 +77,7 @@ def test_postgresql_rounds_a_long_lifetime_up_to_a_minute(request, tmp_path):
         assert not store.compare_and_set("durable:id", b"old", b"other", ttl_s)
     engine = sa.create_engine(sa.make_url(url).set(drivername="postgresql+psycopg"), poolclass=sa.NullPool)
     with engine.connect() as conn:
-        expires_at = conn.scalar(sa.text("SELECT expires_at FROM celeriac_kv WHERE data = 'new'"))
+        expires_at = conn.scalar(sa.text("SELECT expires_at FROM celeriac.celeriac_kv WHERE data = 'new'"))
     assert expires_at % 60 == 0
     assert began_at <= expires_at - ttl_s <= time.time() + 60
 

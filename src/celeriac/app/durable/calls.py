@@ -295,14 +295,17 @@ class DurableCall(ABC):
 
     def _keep_open(self, **changes: Any) -> OpenStep:
         """Update this call's progress, and queue it for the next write."""
-        progress = replace(
+        progress = self._progress_with(**changes)
+        self._writer.keep_open(self.key, progress)
+        return progress
+
+    def _progress_with(self, **changes: Any) -> OpenStep:
+        return replace(
             self._progress(),
             place=self.run.branches.place_of(self._use),
             is_cleanup=self._is_cleanup and self.has_effect,
             **changes,
         )
-        self._writer.keep_open(self.key, progress)
-        return progress
 
     async def _is_cancelled(self) -> bool:
         """Look for a revocation, and return whether this call has to raise `Cancelled`. A termination stops the run."""

@@ -14,20 +14,31 @@ from celeriac.app.durable.run import DurableRun, Suspension
 from celeriac.app.durable.waits import WaitCall, When
 from celeriac.canvas import children as workflows
 from celeriac.canvas.sending import apply_node
-from celeriac.client.journals.call_outcomes import GROUP_WAIT_S_MAX, MemberOutcome, delete_outcomes, read_outcomes
+from celeriac.client.journals.call_outcomes import (
+    GROUP_WAIT_S_MAX,
+    MemberOutcome,
+    delete_outcomes,
+    offer_id_of,
+    read_outcomes,
+)
+from celeriac.client.journals.offers import CallOffer, store_offer, withdraw_offer
 from celeriac.client.journals.store import UnstoredJournal
 from celeriac.client.protocols import AppLike
+from celeriac.client.retry_policy import PublishRetries
 from celeriac.core import durable as rules
 from celeriac.core.durable import OpenStep, RecordedStep, SentCall
 from celeriac.logs import tasks as log_tasks
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Group, Node
 from celeriac.model.durable import Caller
-from celeriac.model.errors import ChordError, DecodeError, JournalMismatch
+from celeriac.model.errors import CeleriacError, ChordError, DecodeError, JournalMismatch
 from celeriac.model.ids import new_id, new_seed
+from celeriac.model.message import Message
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.result import allow_join_result
 from celeriac.wire.exceptions import caught_error_from
+
+_FIRST_POLL_S = 0.008
 
 
 class WorkflowCall(WaitCall):
@@ -170,9 +181,61 @@ class WorkflowCall(WaitCall):
                 attempts[member] = attempts.get(member, 0) + 1
             task_ids[member] = await self._start(children, self._caller(sent_call, member, attempts.get(member, 0)))
         sent_call = SentCall(sent_call.id, tuple(task_ids), attempts)
-        self._keep_open(until_at=progress.until_at, sent=sent_call, retry_at=None, is_reopened=False)
+        progress = self._progress_with(until_at=progress.until_at, sent=sent_call, retry_at=None, is_reopened=False)
+        if stay_s := self._stay_s(progress):
+            if await self._relay(self._offer_of(progress, children), stay_s):
+                children = workflows.Children()
+            elif await self._is_cancelled():
+                await self._record("cancelled")
+                return
+        self._writer.keep_open(self.key, progress)
         if children.messages:
             await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at, children=children))
+
+    def _stay_s(self, progress: OpenStep) -> float:
+        """Return how long the call may stay in the run, or 0. Staying could use up a deadline. A chord always has one."""
+        is_first_attempt = self._writer.open_step(self.key) is None
+        if self._is_group or progress.until_at is not None or not is_first_attempt:
+            return 0.0
+        return self.run.stays.call_limit_s()
+
+    def _offer_of(self, progress: OpenStep, children: workflows.Children) -> CallOffer:
+        assert progress.sent is not None
+        stored = self._writer.stored
+        return CallOffer(
+            id=offer_id_of(progress.sent),
+            task_id=stored.task_id,
+            task=self.run.task.name,
+            token=stored.journal.token,
+            page_count=len(stored.journal.pages),
+            key=self.key,
+            progress=progress,
+            messages=tuple(children.messages),
+        )
+
+    async def _relay(self, offer: CallOffer, stay_s: float) -> bool:
+        """Offer the call to a relay, and give it time to end. Return whether the relay has taken over the sending."""
+        run = self.run
+        writer = self._writer
+        messages = workflows.relay_messages(run.task, run.fields, offer.id)
+        if await self._driver.do_io(partial(self._publish_offer, offer, messages)):
+            await run.stays.wait(self._driver, stay_s, run.signals, _FIRST_POLL_S)
+        if writer.journal.signals == run.signals:
+            writer.add(partial(rules.with_slow_call, entry_count=writer.step_count))
+        if writer.open_step(self.key) is not None:
+            return True
+        return not await self._driver.do_io(partial(writer.use_store, partial(withdraw_offer, self._app, offer)))
+
+    def _publish_offer(self, offer: CallOffer, relay_messages: Sequence[Message]) -> bool:
+        """Store an offer and publish its relay. Return whether both have certainly succeeded."""
+        self._writer.save()  # the decisions that led to the call must be recorded before it is
+        try:
+            store_offer(self._app, offer)
+            for message in relay_messages:
+                self._app._celeriac.producer.send_now(message, PublishRetries(max_retries=0))
+        except CeleriacError:  # a suspension can outlast an outage, and reports a refusal
+            return False
+        return True
 
     def _caller(self, sent_call: SentCall, member: int, attempt: int) -> Caller:
         task_id = self._writer.stored.task_id

@@ -17,6 +17,8 @@ _STAY_S_PER_ENTRY = 0.0004
 _STAY_S_MAX = 1.0
 _TURN_S = 3.0
 """No wait stays later than this after the first one of its run. The task may be polling for one that needs its slot."""
+_SLOW_CALL_ENTRIES = 100
+"""After a call has stayed in vain, as it does when no other slot is free, none stays for this many entries."""
 _POLL_S_MAX = 0.05
 _POLL_GROWTH = 1.5
 
@@ -37,6 +39,13 @@ class Stays:
         if not self.is_allowed or entry_count < _ENTRIES_MIN or self._needs_suspension():
             return 0.0
         return min(entry_count * _STAY_S_PER_ENTRY, _STAY_S_MAX)
+
+    def call_limit_s(self) -> float:
+        """Like `limit_s`, for a call."""
+        slow_call_entries = self._writer.journal.slow_call_entries
+        if slow_call_entries and 0 <= self._writer.step_count - slow_call_entries < _SLOW_CALL_ENTRIES:
+            return 0.0
+        return self.limit_s()
 
     def _needs_suspension(self) -> bool:
         run = self._run

@@ -6,6 +6,7 @@ the journal. The member that finds all outcomes stored updates the journal and w
 
 from __future__ import annotations
 
+import hashlib
 import random
 from collections.abc import Sequence
 from contextlib import suppress
@@ -107,9 +108,9 @@ def read_outcomes(app: AppLike, sent_call: SentCall) -> list[MemberOutcome | Non
 
 
 def delete_outcomes(app: AppLike, sent_call: SentCall) -> None:
-    """Delete the outcomes of a call that is recorded. Never raises a store's error."""
+    """Delete the outcomes and the offer of a call that is recorded. Never raises a store's error."""
     with suppress(BackendError):  # they expire
-        for batch in batched(_keys(sent_call), _KEYS_PER_READ):
+        for batch in batched([offer_key(offer_id_of(sent_call)), *_keys(sent_call)], _KEYS_PER_READ):
             _store_of(app).delete_many(batch)
 
 
@@ -153,6 +154,16 @@ def _has_revoked_task(app: AppLike, task_ids: Sequence[str]) -> bool:
 
 def _store_of(app: AppLike) -> AtomicKvStore:
     return app._celeriac.state_store.open("a durable task")
+
+
+def offer_id_of(sent_call: SentCall) -> str:
+    """Return the id of a call's `CallOffer`. Logs show it, so it must not reveal the id of the call."""
+    return hashlib.blake2b(sent_call.id.encode(), digest_size=16).hexdigest()
+
+
+def offer_key(offer_id: str) -> str:
+    """Return the key of a call's `CallOffer`."""
+    return f"durable-call:{offer_id}:offer"
 
 
 def _key(call_id: str, member: int) -> str:

@@ -126,11 +126,11 @@ class StoredJournal:
         """Load the journal from data that was already read. Raises JournalLost if it is malformed."""
         self._remember(Journal() if data is None else self._decoded(_decode_journal, data), data)
 
-    def read_pages(self) -> None:
-        """Add the steps of unread pages to `steps`. Raises JournalLost if a page is missing."""
+    def read_pages(self, start: int = 0) -> None:
+        """Add the steps of unread pages, from the index `start`, to `steps`. Raises JournalLost if a page is missing."""
         if self._known_pages.issuperset(self.journal.pages):
             return
-        pages = [page for page in self.journal.pages if page not in self._known_pages]
+        pages = [page for page in self.journal.pages[start:] if page not in self._known_pages]
         page_steps = [self._decoded(_decode_page, data) for data in self._read_pages(pages)]
         if page_steps:
             self.steps = {name: step for steps in (*page_steps, self.steps) for name, step in steps.items()}
