@@ -146,7 +146,7 @@ def sleep(name: str, until: When, /) -> None:
     """Suspend the task for some seconds or a timedelta, or until a datetime. A naive datetime is in UTC.
 
     The deadline is fixed when the task first gets here. Raises like `step`, and ValueError for a negative or infinite
-    duration.
+    duration. If the journal is long, a sleep of under a second may stay in its run instead.
     """
     run_blocking(SleepCall(_current(name, "sleep"), BLOCKING, name, {}, until).perform())
 
