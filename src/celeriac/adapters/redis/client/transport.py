@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import socket
 import ssl
@@ -34,6 +35,8 @@ NOTHING: Final = _Nothing.NOTHING
 _CHUNK_BYTES = 1 << 18
 _LARGE_BYTES = 1 << 14
 """hiredis copies an argument several times while it packs a command, which is slow from about this size."""
+_PIECE_ARGUMENTS = 1000
+"""A command with more arguments is packed in pieces of this many."""
 _ENDED = (EOFError, ConnectionError)
 # The kernel treats a timeout of 0 as "no timeout".
 _SHORTEST_S = 0.001
@@ -56,6 +59,8 @@ def pack(commands: Sequence[Command]) -> bytes:
     parts: list[bytes] = []
     try:
         for command in map(tuple, commands):
+            if len(command) > _PIECE_ARGUMENTS:
+                return _pack_in_pieces(commands)
             last = command[-1]
             if type(last) is bytes and len(last) > _LARGE_BYTES:
                 head = one((*command[:-1], b"")).removesuffix(b"0\r\n\r\n")  # type: ignore[arg-type]
@@ -65,6 +70,18 @@ def pack(commands: Sequence[Command]) -> bytes:
         return b"".join(parts)
     except UnicodeEncodeError as exc:
         raise StoreRejected(f"a string for the Redis server cannot be encoded: {exc}") from None
+
+
+def _pack_in_pieces(commands: Sequence[Command]) -> bytes:
+    """Encode commands with one copy of their arguments in memory. Packing a command at once takes three."""
+    request = io.BytesIO()
+    for command in commands:
+        request.write(b"*%d\r\n" % len(command))
+        for start in range(0, len(command), _PIECE_ARGUMENTS):
+            piece = resp.pack_command(tuple(command[start : start + _PIECE_ARGUMENTS]))  # type: ignore[arg-type]
+            header_size = piece.index(b"\n") + 1
+            request.write(memoryview(piece)[header_size:])
+    return request.getvalue()
 
 
 class RedisTransport:
