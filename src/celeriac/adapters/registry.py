@@ -14,7 +14,16 @@ from weakref import WeakValueDictionary
 
 from celeriac.adapters.base.errors import MissingDriver
 from celeriac.adapters.base.options import refuse_tls_options
-from celeriac.adapters.table import BACKENDS, BROKERS, SQL_EXTRAS, Adapter, backend_row, broker_row, find_row
+from celeriac.adapters.table import (
+    BACKENDS,
+    BROKERS,
+    DRIVER_IMPORTS,
+    SQL_EXTRAS,
+    Adapter,
+    backend_row,
+    broker_row,
+    find_row,
+)
 from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
 from celeriac.model.extras import install_command
 from celeriac.model.ports import Backend, BlobStore, Broker, Clock, StateBackend
@@ -153,6 +162,16 @@ def _check_tls_options(cls: Any, url: str, options: Mapping[str, Any]) -> None:
         refuse_tls_options(
             url, options, mask_url(url), "set up TLS for this system as docs/guides/security.md describes"
         )
+
+
+def import_before_fork(row: Adapter, url: str) -> None:
+    """Import an adapter and its driver, if it is in `DRIVER_IMPORTS`."""
+    if row.name not in DRIVER_IMPORTS:
+        return
+    with suppress(Exception):  # the process that opens the store reports the error, with its fix
+        _load(row, url, BrokerMisconfigured)
+        import_driver = _load(row._replace(path=DRIVER_IMPORTS[row.name]), url, BrokerMisconfigured)
+        import_driver(url)
 
 
 def find_kombu_tables(url: str, options: Mapping[str, Any]) -> Broker | None:

@@ -20,6 +20,7 @@ from celeriac.model.errors import ImproperlyConfigured
 from celeriac.model.node_names import full_node_name
 from celeriac.model.tolerance import refuse_or_warn, warn_no_effect
 from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
+from celeriac.settings.adapters import import_shared_adapters
 from celeriac.system.processes import exit_now, send_signal
 from celeriac.system.signals import Signals
 from celeriac.worker.agents import warn_of_unconnected_agents
@@ -170,7 +171,16 @@ class AppWorker(WorkController):
         self.config = replace(self.config, queues=queues)
         if banner is not None:
             self.config = replace(self.config, banner=banner(self.config))
+        self._share_adapters()  # no earlier, because a logging setup may disable the loggers that exist
         return self.config
+
+    def _share_adapters(self) -> None:
+        """Import slow adapters once, instead of in the node and in each child that uses a store."""
+        config = self.config
+        is_forking = not config.spawns_all and config.start != "exec"
+        # A driver chooses at its import how it waits, which differs between a green pool and the node.
+        if is_forking and not config.green_pool:
+            import_shared_adapters(self.app.conf)
 
     def stop(self) -> None:
         """Start a warm shutdown, as SIGTERM does. Running tasks get a grace period; reserved tasks are requeued."""

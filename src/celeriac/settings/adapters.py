@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeGuard
 
 from celeriac.adapters.registry import (
     can_keep_results,
+    import_before_fork,
     is_sqlite_store,
     load_broker_class,
     make_scope,
@@ -144,7 +145,7 @@ def broker_class(conf: Settings, for_writing: bool = False) -> type[Broker]:
 def broker_traits(conf: Settings, for_writing: bool = False) -> type[Broker]:
     """Return a class with the configured broker's `has_exchanges`, `priority_max` and `default_lease_s`.
 
-    A worker's main process needs these values, and must not load a database driver for them.
+    A worker needs these values before it has decided whether its main process may load a database driver.
     """
     class_path, url = _configured_broker(conf, for_writing)
     if not class_path and broker_row(url).name in DATABASE_BROKERS:
@@ -203,6 +204,14 @@ def configured_store_names(conf: Settings) -> set[str]:
     """Return the technologies of the broker, the result backend and the state store, except for the default file."""
     urls = (broker_url(conf), backend_url(conf), conf["state_backend"])
     return {backend_row(url).name for url in urls if url != DEFAULT_URL}
+
+
+def import_shared_adapters(conf: Settings) -> None:
+    """Import those adapters of the broker, the result backend and the state store that forked processes can share."""
+    url = broker_url(conf)
+    import_before_fork(broker_row(url), url)
+    for url in (backend_url(conf), conf["state_backend"]):
+        import_before_fork(backend_row(url), url)
 
 
 def worker_lease_s(conf: Settings) -> float:

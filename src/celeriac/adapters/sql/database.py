@@ -342,6 +342,14 @@ class Database:
 _databases = after_fork_each(Database.reset_after_fork)
 
 
+def import_driver(url: str) -> None:
+    """Import the modules that an engine for `url` needs, by creating one. It does not connect."""
+    _, parsed = dialects.parse_database_url(url)
+    engine = sa.create_engine(f"{parsed.drivername}://")
+    if engine.driver == "psycopg":
+        use_pipelines(engine)
+
+
 def cleanup_pause_s(deleted: int) -> float:
     """Return the seconds until the next removal of expired rows, given the largest batch of the last one."""
     if deleted >= BATCH_ROWS:

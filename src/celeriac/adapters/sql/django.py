@@ -30,7 +30,7 @@ from celeriac.adapters.sql import results, schema
 from celeriac.adapters.sql.atomic import BROKEN, SqlTaskTransaction
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.adapters.sql.database import Database
+from celeriac.adapters.sql.database import Database, import_driver
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, STALL_S
 from celeriac.adapters.sql.kv import SqlKv
 from celeriac.adapters.sql.transactions import SqlTransactions
@@ -228,6 +228,12 @@ def _check_migrated(db: Database, table: sa.Table, alias: str) -> None:
 
 
 # ---------------------------------------------------------------- our own connections
+
+
+def import_django_driver(url: str) -> None:
+    """Call `import_driver` for the database of a ``django://`` URL."""
+    database_url, _ = _translate(url, {})
+    import_driver(database_url)
 
 
 def _translate(url: str, options: Mapping[str, Any], is_backend: bool = False) -> tuple[str, dict[str, Any]]:

@@ -1,6 +1,6 @@
 """A check of the broker that runs in a subprocess before the worker starts.
 
-Using a subprocess keeps the driver out of the worker's main process, and so out of every forked process but the node.
+Using a subprocess keeps connections, and drivers that may not survive a fork, out of the worker's main process.
 """
 
 from __future__ import annotations
