@@ -14,19 +14,21 @@ import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
 
 from support.paths import ROOT
-from support.processes import run_python
+from support.processes import run_python, start_python
 from support.waiting import SCALE
 from support.workers import Site
 
 PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs" / "guides").glob("*.md")])
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *(path for path in ROOT.glob("docs/**/*.md") if path.parent.name != "adr")])
+SCALING_OUT = ROOT / "docs" / "guides" / "scaling-out.md"
+"""Has a test of its own, because it needs several servers and workers."""
 RUN_S = 50 * SCALE
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -115,7 +117,9 @@ def test_the_tests_of_a_page_pass(path: Path, tmp_path: Path):
 
 
 @pytest.mark.parametrize(
-    "path", [p for p in PAGES if _read(p).modules and not _tests(_read(p))], ids=lambda path: path.stem
+    "path",
+    [p for p in PAGES if _read(p).modules and not _tests(_read(p)) and p != SCALING_OUT],
+    ids=lambda path: path.stem,
 )
 def test_the_programs_of_a_page_run_and_print_what_it_says(path: Path, tmp_path: Path, request: pytest.FixtureRequest):
     page = _read(path)
@@ -139,6 +143,23 @@ def test_the_programs_of_a_page_run_and_print_what_it_says(path: Path, tmp_path:
             words = shlex.split(command)
             if words[0] == "celeriac" and "worker" not in words:
                 _run(["-m", *words], tmp_path)
+
+
+def test_the_example_with_several_brokers_runs_on_each(tmp_path: Path, make_redis):
+    text = SCALING_OUT.read_text(encoding="utf-8")
+    for host in ("north", "south", "results"):
+        text = text.replace(f"redis://{host}:6379/0", make_redis().url())
+    (tmp_path / "page.md").write_text(text, encoding="utf-8")
+    page = _read(tmp_path / "page.md")
+    (tmp_path / "shop.py").write_text(page.modules["shop.py"])
+    (tmp_path / "program.py").write_text(page.program)
+    with ExitStack() as stack:
+        for command in page.commands:
+            arguments = ["-m", *shlex.split(command)]
+            worker = start_python(arguments, cwd=tmp_path, log=tmp_path / "worker.log", env=_environment())
+            stack.callback(worker.wait, RUN_S)
+            stack.callback(worker.terminate)
+        assert _run(["program.py"], tmp_path).splitlines() == _PRINTS.findall(page.program)
 
 
 def test_the_readme_can_be_pasted_into_a_python_shell(tmp_path: Path):
