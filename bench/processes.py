@@ -75,6 +75,17 @@ def pss_mb(pid: int) -> float:
     return _rollup_kb(pid, "Pss") / 1024
 
 
+def anonymous_pss_mb(pid: int) -> float:
+    """Proportional share of memory without files, whose share depends on what else the machine runs."""
+    return _rollup_kb(pid, "Pss_Anon") / 1024
+
+
+def peak_rss_kb(pid: int) -> int:
+    """The most resident memory that a process has had."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0])
+
+
 def rss_mb(pid: int) -> float:
     """Resident memory."""
     return _rollup_kb(pid, "Rss") / 1024

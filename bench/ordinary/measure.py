@@ -109,6 +109,7 @@ class System:
             store.use_host(folder.name)
             self._env["BENCH_STORE"] = store.url
             self.servers.append(store.pid)
+        self.url = self._env["BENCH_STORE"]
         self.client = self._start(f"-m bench.ordinary.client bench.ordinary.on_{library}", subprocess.PIPE)
         self.calls: Sequence[str] = self._answer()
         self._workers = [self._start(words) for words in workers or WORKERS[library]]
@@ -149,7 +150,8 @@ class System:
                 raise self._failure(f"{self.counter.total()} of {count} tasks ran")
             time.sleep(0.002)
 
-    def _cpu_s(self) -> float:
+    def cpu_s(self) -> float:
+        """Return the CPU time of the client, the workers and the servers so far."""
         return sum(map(cpu_s, (*self._pids, self.client.pid))) + sum(map(tree_cpu_s, self.servers))
 
     def worker_pids(self) -> list[int]:
@@ -182,23 +184,23 @@ class System:
     def measure(self, name: str, count: int) -> dict[str, Cost]:
         """Run a workload of `count` units, and return the cost per unit of each of its rows."""
         self._pids = self.worker_pids()
-        scale, before = 1e6 / count, self._cpu_s()
+        scale, before = 1e6 / count, self.cpu_s()
         if name in {"chord", "trip"}:
             wall = (
                 self.call(name, 1, count)[0] / count if name == "chord" else statistics.median(self.call(name, count))
             )
-            return {name: Cost(wall * 1e6, (self._cpu_s() - before) * scale)}
+            return {name: Cost(wall * 1e6, (self.cpu_s() - before) * scale)}
         goal = self.counter.total() + count * (3 if name == "chain" else 1)
         with self.paused():
-            before = self._cpu_s()
+            before = self.cpu_s()
             send_s = sum(self.call(name, count))
-            sent, began = self._cpu_s(), time.perf_counter()
+            sent, began = self.cpu_s(), time.perf_counter()
         self.wait_for(goal)
         run_s = time.perf_counter() - began
         time.sleep(_COMMIT_S)
         return {
             f"{name} send": Cost(send_s * scale, (sent - before) * scale),
-            f"{name} run": Cost(run_s * scale, (self._cpu_s() - sent) * scale),
+            f"{name} run": Cost(run_s * scale, (self.cpu_s() - sent) * scale),
         }
 
 
