@@ -50,7 +50,7 @@ def names_in(file: Path) -> list[str]:
 def documented_members() -> Iterator[str]:
     """Yield the attributes of the classes in the API reference that a guide names in its code."""
     guides = [file for file in DOCS.rglob("*.md") if file.parent.name not in ("adr", "reference")]
-    code = re.findall(r"(?s)```.*?```|`[^`]+`", "".join(file.read_text("utf-8") for file in guides))
+    code = [span for file in guides for span in re.findall(r"(?s)```.*?```|``.+?``|`[^`]+`", file.read_text("utf-8"))]
     words = set(re.findall(r"\b[A-Za-z]\w*", " ".join(code)))
     reference = "".join(file.read_text("utf-8") for file in (DOCS / "reference").glob("*.md") if file.stem != "web")
     targets = {name: pkgutil.resolve_name(name) for name in re.findall(r"(?m)^::: (\S+)", reference)}

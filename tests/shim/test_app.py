@@ -669,7 +669,8 @@ def test_a_priority_above_that_of_a_rabbitmq_queue_is_sent_with_one_warning(run,
                 for _ in range(2):
                     app.send_task("job", queue=queue, priority=10)
             assert len(caught) == 1, [str(warning.message) for warning in caught]
-            assert app.connection().default_channel.queue_purge(queue) == 2
+            with app.connection() as connection:
+                assert connection.default_channel.queue_purge(queue) == 2
     """
     run(program, rabbit_url)
 

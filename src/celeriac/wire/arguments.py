@@ -25,6 +25,7 @@ from celeriac.wire.codec.annotations import models_in
 from celeriac.wire.codec.codec import Codec, codec_of, mark_models
 from celeriac.wire.codec.forms import Form, Transmit
 from celeriac.wire.codec.libraries import Converter, import_pydantic
+from celeriac.wire.serialization.diagnose import GENERAL_ADVICE
 from celeriac.wire.serialization.models import (
     add_marks,
     by_name_option,
@@ -51,6 +52,11 @@ def may_name_models(function: Callable[..., Any]) -> bool:
         return not all(_is_plain(annotation) for annotation in declared.values())
     except Exception:  # noqa: BLE001 - from Python 3.14 on this evaluates the annotations, which are user code
         return True
+
+
+def _with_advice(problem: str) -> str:
+    problem = problem.removesuffix(f"; {GENERAL_ADVICE}")
+    return f"{problem}; {_ADVICE}"
 
 
 def _is_plain(annotation: Any) -> bool:
@@ -206,7 +212,7 @@ class TaskModels:
             try:
                 return (codec.dump if must_fit else codec.dump_if_fitting)(value, transmit, name)
             except EncodeError as exc:
-                raise EncodeError(f"{self._about_argument(name, exc)}; {_ADVICE}") from None
+                raise EncodeError(_with_advice(self._about_argument(name, exc))) from None
             except ValueError as exc:
                 raise (TypeError if validates else EncodeError)(self._about_argument(name, exc)) from None
 
@@ -236,7 +242,7 @@ class TaskModels:
         try:
             return self.result.dump_if_fitting(value, transmit_with(serializer), "result")
         except EncodeError as exc:
-            raise EncodeError(f"{self._name}: {self._shown('result', exc)}; {_ADVICE}") from None
+            raise EncodeError(_with_advice(f"{self._name}: {self._shown('result', exc)}")) from None
 
     def _about_argument(self, name: str, problem: object) -> str:
         return f"{self._name}: argument {name}: {self._shown(name, problem)}"

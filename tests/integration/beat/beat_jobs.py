@@ -25,9 +25,11 @@ def tick(self, file):
     note(file, f"{self.request.id} {time.time()}")
 
 
-@app.task(bind=True, name="unique_tick", unique_for=600)
-def unique_tick(self, file):
-    note(file, self.request.id)
+if "WITH_UNIQUE" in os.environ:  # without a state store, no worker would start with it
+
+    @app.task(bind=True, name="unique_tick", unique_for=600)
+    def unique_tick(self, file):
+        note(file, self.request.id)
 
 
 @app.task(bind=True, name="hold")

@@ -88,6 +88,7 @@ def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, b
 def test_an_entry_with_a_fixed_id_runs_once_for_each_due_time(site, broker, task, request):
     urls = {"sqlite": [], "redis": ["redis_url"], "rabbit": ["rabbit_url", "redis_url"]}[broker]
     here = site(*map(request.getfixturevalue, urls))
+    here.environment["WITH_UNIQUE"] = "1"
     with pytest.warns(match="not registered"):
         here.app.schedules.add("fixed", task, 0.2, args=["fixed"], options={"task_id": "nightly"}, missed="all")
     worker = here.start_worker("-c", "1")

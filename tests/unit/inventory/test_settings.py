@@ -28,6 +28,7 @@ VALUES: dict[str, Any] = {
     "broker_failover_strategy": "shuffle",
     "broker_login_method": "EXTERNAL",
     "broker_read_url": "amqp://other",
+    "broker_transport": "redis",
     "broker_transport_options": {"connect_timeout_s": 7},
     "broker_url": "amqp://other",
     "broker_use_ssl": True,

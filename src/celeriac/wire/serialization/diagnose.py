@@ -11,6 +11,7 @@ _DEPTH_MAX = 50
 _NESTED_SHOWN = 3
 """Number of path components shown for a value that is nested too deeply: enough for one argument or callback."""
 _KEY_SHOWN_MAX = 60
+GENERAL_ADVICE = "pass plain data or choose another serializer"
 
 
 def describe_encode_error(
@@ -31,7 +32,7 @@ def describe_encode_error(
     path, part = _find(value, try_encode, root)
     prefix = f"{path}: " if path else ""
     if part is None:
-        return f"{prefix}{_text(error)}; pass plain data or choose another serializer"
+        return f"{prefix}{_text(error)}; {GENERAL_ADVICE}"
     name = type(part).__name__
     reason = "" if isinstance(error, TypeError) else f" ({_text(error)})"
     return f"{prefix}object of type {name} is not {kind} serializable{reason}; {_advice(part)}"
@@ -44,7 +45,7 @@ def _advice(part: object) -> str:
         return "pass a list of the primary keys, and read the rows where they are needed"
     if "django.db.models.base.Model" in classes or hasattr(type(part), "__mapper__"):  # the latter is SQLAlchemy's
         return "pass its primary key, and read the row where it is needed"
-    return "pass plain data or choose another serializer"
+    return GENERAL_ADVICE
 
 
 def _text(error: BaseException) -> str:

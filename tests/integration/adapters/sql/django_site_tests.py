@@ -74,7 +74,8 @@ class Isolation:
         assert app.AsyncResult("known").state == "SUCCESS"
         for _, send in SENDS.values():
             send()
-        assert stored() == sum(count for count, _ in SENDS.values())
+        unsent_duplicates = 0 if connection.in_atomic_block else 2  # of a transaction, the worker merges them
+        assert stored() == sum(count for count, _ in SENDS.values()) - unsent_duplicates
 
     test_second = test_first
 

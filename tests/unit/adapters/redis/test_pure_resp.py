@@ -26,6 +26,7 @@ def parsed(module, data: bytes, piece: int) -> list[tuple[object, bool]]:
     return found
 
 
+@pytest.mark.skipif(not hasattr(hiredis, "PushNotification"), reason="this hiredis is too old to be used as a parser")
 @pytest.mark.parametrize("piece", [1, 2, 7, len(REPLIES)])
 def test_replies_are_the_same_however_they_are_split(piece):
     expected = parsed(hiredis, REPLIES, len(REPLIES))
