@@ -195,3 +195,13 @@ def test_the_limit_holds_and_every_job_runs_whatever_happens_to_the_nodes(make, 
     assert sorted(finished) == list(range(4 * (40 + PLACES)))
     assert cluster.most_at_once() <= PLACES
     assert not any(node.state.limits.permits for node in cluster.nodes)
+
+
+@on_any_broker
+def test_a_backlog_that_uses_every_place_leaves_turns_to_the_same_task_in_another_queue(make, has_lanes):
+    cluster = make(run_s=0.1, has_lanes=has_lanes)
+    LimitTable(cluster.store.kv).change_override(LIMIT.name, "", lambda _: Override(concurrency_max=1))
+    cluster.run(0.25)
+    rival = add_rival(cluster)
+    cluster.run(1.5)
+    assert len(rival.running) == 1

@@ -69,7 +69,7 @@ class Asker(Struct, frozen=True, kw_only=True):
 
     node: str
     line: str
-    """The task and the keys of the jobs."""
+    """The queue, the task and the keys of the jobs. Another node may not consume that queue."""
     now: float
     ahead_s: float
     """Turns are granted this long before they are due, which leaves time for the answer."""

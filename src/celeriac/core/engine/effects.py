@@ -104,6 +104,8 @@ class RequestPermits(Struct, frozen=True, gc=False):
     """For how long the first of the jobs has waited in the node."""
     reserve: int = 0
     """How many more permits to grant, for prefetched jobs, as far as the buckets can spare them."""
+    queue: str = ""
+    """The queue of the first of the jobs."""
 
 
 class ReleasePermits(Struct, frozen=True, gc=False):

@@ -282,8 +282,15 @@ def _request_permits(
         bucket.asked += 1
         bucket.has_released = False
         requests.append(BucketRequest(limit, bucket.key, waited_s=max(0.0, t - bucket.refused_since)))
-    held_s = t - first.held_at
-    out.effects.append(RequestPermits(limiter.name, limiter.asked, tuple(requests), held_s, limiter.asked_reserve))
+    request = RequestPermits(
+        limiter.name,
+        limiter.asked,
+        tuple(requests),
+        held_s=t - first.held_at,
+        reserve=limiter.asked_reserve,
+        queue=first.arrival.delivery.message.queue,
+    )
+    out.effects.append(request)
 
 
 def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOutput) -> None:

@@ -109,7 +109,7 @@ class PermitStore:
         before = [self._current_record(bucket, request) for bucket in stored]
         asker = Asker(
             node=self._node,
-            line=request.limiter,
+            line=f"{request.queue}:{request.limiter}",
             now=self._clock.wall(),
             ahead_s=min(_AHEAD_MAX_S, _AHEAD_MIN_S + 2 * self._latency_s),
             catch_up_s=min(_CATCH_UP_S, request.held_s),

@@ -220,7 +220,7 @@ def test_held_jobs_are_handed_back_at_shutdown(make):
 def test_a_global_limit_starts_a_job_at_its_reserved_time(make):
     node = make()
     assert not node.deliver("global")
-    assert node.of(RequestPermits) == [RequestPermits("global:", 1, (BucketRequest(GLOBAL, NO_KEY),))]
+    assert node.of(RequestPermits) == [RequestPermits("global:", 1, (BucketRequest(GLOBAL, NO_KEY),), queue="q")]
     node.step(granted(GLOBAL, node.now().wall + 0.4))
     assert node.deliver("late")  # the slot is not kept meanwhile
     node.finished(node.jobs()[0])
