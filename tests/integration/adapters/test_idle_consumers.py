@@ -244,45 +244,44 @@ def test_a_poll_ends_the_turns_of_frozen_consumers(store, fleet, monkeypatch):
         deliver(store, [alive])  # without a poll
 
 
-# ---------------------------------------------------------------- the rotation for lanes on Redis
+# ---------------------------------------------------------------- wakeups for lanes on Redis
 
 on_redis = pytest.mark.parametrize("store", ["redis"], indirect=True)
-only_one_queue = pytest.mark.parametrize("lane_fleet", [("q4",)], indirect=True)
+IDLE = "celeriac:1:idle:q4"
+ALL_WOKEN = "celeriac:1:all-woken:q4"
 
 
-def subscriber_of(node):
-    return node.broker.wakeups.listener._wakeup
+def await_idle(store, nodes):
+    """Run the nodes until the server knows that all are idle."""
+
+    def idle_count():
+        for node in nodes:
+            node.run()
+        return store.sender._shared.call("ZCARD", IDLE)
+
+    eventually(lambda: idle_count() == len(nodes))
 
 
-def lane_subscribers(store, nodes):
-    for node in nodes:
-        node.run()
-    return store.sender._shared.call("PUBSUB", "NUMSUB", "celeriac:1:wakeup:q4")[1]
-
-
-@pytest.fixture(params=[("q4",), FIVE], ids=["one queue", "five queues"])
+@pytest.fixture(params=[("q4",), MANY], ids=["one queue", "many queues"])
 def lane_fleet(store, monkeypatch, request):
-    """Six nodes that make no polls, of which one receives the wakeups for lanes."""
-    monkeypatch.setattr("celeriac.adapters.redis.wakeups._JOIN_EACH_S", 0)
+    """Six nodes that make no polls and no sweeps, and have had a wakeup for a lane."""
     monkeypatch.setattr("celeriac.adapters.redis.consumer._LANE_BACKOFF_S", 0)
+    monkeypatch.setattr("celeriac.adapters.redis.sweep._SWEEP_IN_TAKE_EACH_S", 600)
     nodes = [store.node(request.param, ManualClock()) for _ in range(6)]
-
-    def have_joined():
-        deliver(store, sorted(nodes, key=lambda node: not is_member(store, node)), lane="fair:a")
-        nodes.append(nodes.pop(0))
-        return all(is_member(store, node) for node in nodes) and lane_subscribers(store, nodes) == 1
-
-    eventually(have_joined)
+    eventually(lambda: store.sender._shared.call("PUBSUB", "NUMSUB", "celeriac:1:wakeup:q4")[1] == len(nodes))
+    deliver(store, nodes, lane="fair:a")
+    await_idle(store, nodes)
+    assert store.sender._shared.call("PERSIST", ALL_WOKEN)
     return nodes
 
 
 @on_redis
-def test_few_consumers_claim_for_a_message_in_a_lane(store, lane_fleet, monkeypatch):
+def test_one_consumer_claims_for_a_message_in_a_lane(store, lane_fleet, monkeypatch):
     claims, take = [], RedisBroker.take
     monkeypatch.setattr(RedisBroker, "take", lambda *args: (claims.append(1), take(*args))[1])
     takers = set().union(*(deliver(store, lane_fleet, lane="fair:a") for _ in range(20)))
     assert takers == set(lane_fleet)
-    assert len(claims) < 3 * 20
+    assert len(claims) == 20
 
 
 @on_redis
@@ -305,29 +304,37 @@ def test_no_lane_waits_for_a_poll_when_all_consumers_but_one_withdraw(store, lan
 
 
 @on_redis
-def test_a_poll_finds_the_lane_whose_wakeup_went_to_a_frozen_consumer(store, lane_fleet, monkeypatch):
-    monkeypatch.setattr("celeriac.adapters.redis.consumer._POLL_S", 0.01)
-    alive = next(node for node in lane_fleet if subscriber_of(node)._is_standing_by)
-    for _ in range(2 * len(lane_fleet)):
-        sent = store.send("q4", lane="fair:a")
-        eventually(lambda sent=sent: (alive.clock.advance(2), alive.has(sent))[-1])
-    deliver(store, [alive], lane="fair:a")  # without a poll
+@pytest.mark.parametrize("reason", LANE_WITHDRAWALS)
+def test_a_consumer_that_withdraws_passes_on_its_unread_wakeup(store, lane_fleet, reason):
+    (last,) = deliver(store, lane_fleet, lane="fair:a")
+    sent = store.send("q4", lane="fair:a")
+    for node in set(lane_fleet) - {last}:
+        LANE_WITHDRAWALS[reason](node)
+    eventually(lambda: any(node.has(sent) for node in lane_fleet))
 
 
 @on_redis
-@only_one_queue
-def test_consumers_of_one_queue_stop_polling_when_its_lanes_are_quiet(store, lane_fleet, monkeypatch):
-    monkeypatch.setattr("celeriac.adapters.redis.consumer._POLL_S", 0.01)
-    monkeypatch.setattr("celeriac.adapters.redis.wakeups._STANDBY_MAX_S", 0)
-    for _ in lane_fleet:
-        deliver(store, lane_fleet, lane="fair:a")
+def test_a_sweep_repeats_the_wakeup_that_went_to_a_frozen_consumer(store, lane_fleet):
+    (alive,) = deliver(store, lane_fleet, lane="fair:a")
+    sent = store.send("q4", lane="fair:a")
+    assert not alive.has(sent)
+    eventually(lambda: (alive.broker.sweep(), alive.has(sent))[-1])
 
-    def are_all_subscribed():
-        for node in lane_fleet:
-            node.clock.advance(2)
-        return lane_subscribers(store, lane_fleet) == len(lane_fleet)
 
-    eventually(lambda: are_all_subscribed() and not any(subscriber_of(node).needs_polls for node in lane_fleet))
+@on_redis
+def test_a_wakeup_for_a_lane_passes_over_dead_consumers(store, lane_fleet):
+    store.sender._shared.call("ZADD", IDLE, 0, "a channel without a subscriber")
+    deliver(store, lane_fleet, lane="fair:a")
+
+
+@on_redis
+@pytest.mark.parametrize("expired_key", [ALL_WOKEN, IDLE])
+def test_a_new_consumer_takes_part_after_a_wakeup_for_all(store, lane_fleet, expired_key):
+    nodes = [*lane_fleet, store.node(("q4",), ManualClock())]
+    store.sender._shared.call("DEL", expired_key)
+    deliver(store, nodes, lane="fair:a")
+    await_idle(store, nodes)
+    assert set().union(*(deliver(store, nodes, lane="fair:a") for _ in nodes)) == set(nodes)
 
 
 # ---------------------------------------------------------------- quiet consumers on PostgreSQL

@@ -315,15 +315,16 @@ class RedisBroker(Broker):
         self._consumed.update(queues)
         listener = self.wakeups.listener if limit > 0 else None
         is_partial = listener is not None and not listener.begin_claim(queues)
+        notice = None if listener is None else listener.idle_notice()
         # A fixed order is exact only if each step examines all queues.
         if len(queues) > FEW_QUEUES and limit > 0 and not (is_partial or self._queue_order.is_fixed):
-            settled = self._surveyed(queues).step(settlements, limit)
+            settled = self._surveyed(queues).step(settlements, limit, notice)
         else:
             queues = self._queue_order.arrange(queues) if len(queues) > 1 else queues
-            settled = self._claims.step(settlements, ClaimDemand(queues, limit))
+            settled = self._claims.step(settlements, ClaimDemand(queues, limit, idle_notice=notice))
         self._queue_order.end_turns(settled.deliveries)
         if listener is not None:
-            listener.end_claim(len(settled.deliveries), limit, skips_lanes=bool(self.lanes.skipped))
+            listener.end_claim(len(settled.deliveries), limit)
         if limit > len(settled.deliveries) and not is_partial:
             # Every message that was due has been claimed. Future due times are kept.
             self._publisher.forget_due(now)

@@ -36,6 +36,7 @@ from celeriac.adapters.redis.lease_scripts import (
     NO_DEMAND,
     POLL_LATER,
     ClaimDemand,
+    IdleNotice,
     Inbox,
     RedisLeaseOwner,
     parse_step_reply,
@@ -58,7 +59,7 @@ _POLL_ALL_S = 0.25
 """Polling interval if no list has a blocked connection."""
 _LANE_BACKOFF_S = 0.1
 """After a wakeup for a lane that another consumer has served, further ones wait this long for the caller's regular
-`needs_poll`. Otherwise every idle consumer outside the rotation would make a request for each message."""
+`needs_poll`. Otherwise every idle consumer would make a request for each message."""
 _REPLIES = 2
 
 
@@ -162,11 +163,13 @@ class RedisQueueListener:
         self.woken.difference_update(queues)
         return not self.is_listening or len(queues) >= len(self.queues)
 
-    def end_claim(self, count: int, limit: int, *, skips_lanes: bool) -> None:
+    def idle_notice(self) -> IdleNotice | None:
+        """Return what the claim has to tell the server, so that a wakeup for a lane can go to this consumer alone."""
+        return self._wakeup.idle_notice()
+
+    def end_claim(self, count: int, limit: int) -> None:
         """Record how many messages the claim has returned, which decides who receives the next wakeups."""
-        if self.is_listening and self._wakeup.note_claim(
-            count, limit, is_poll=self._is_polling, skips_lanes=skips_lanes
-        ):
+        if self.is_listening and self._wakeup.note_claim(count, limit, is_poll=self._is_polling):
             self.wake()  # `drain` rotates, after the messages have been dispatched
         self._is_polling = False
 
@@ -325,14 +328,11 @@ class RedisQueueListener:
     def _read_wakeup(self) -> None:
         try:
             self._is_poll_requested = self._wakeup.was_notified() or self._is_poll_requested
-            if self._wakeup.is_lane_ready and not self._defers_lane_wakeups():
+            if self._wakeup.is_lane_ready and time.monotonic() >= self._lane_backoff_until:
                 self._is_poll_requested = True
         except StoreUnavailable:
             # No need to unregister: the poller drops a closed descriptor.
             self._claims.error_epoch += 1
-
-    def _defers_lane_wakeups(self) -> bool:
-        return time.monotonic() < self._lane_backoff_until and not self._wakeup.is_in_lane_rotation
 
     def _read(self, waiter: _ListWaiter, timeout_s: float) -> list[Delivery]:
         """Read the replies to a wait and return its deliveries, or none if the replies are incomplete."""

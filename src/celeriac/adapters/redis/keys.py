@@ -24,7 +24,8 @@ broker.
 - ``due-sequence``: the counter for the hex digits in ``due``.
 - ``sent:<client>``: the number of a publisher's last batch. Expires after some seconds.
 - ``polled-lists`` (set, expiring): lists that a consumer polls. A producer that pushes to one publishes a wakeup.
-- ``rotation:<digest>`` (zset, expiring): idle consumers of the same lists or lanes; see ``rotate_consumers.lua``.
+- ``rotation:<digest of lists>`` (zset, expiring): idle consumers of those lists; see ``rotate_consumers.lua``.
+- ``idle:<queue>`` and related keys: the consumers to wake for lanes, described in ``idle_consumers.lua``.
 - ``paused`` (set): paused queues.
 - ``cancelled`` (zset): task id -> server time at which the cancellation expires.
 - ``dead-letters`` and related keys: dead and parked letters, described in ``dead_letters.lua``.

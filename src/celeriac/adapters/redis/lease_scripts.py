@@ -196,6 +196,13 @@ class SkippedChange(NamedTuple):
     removed: Sequence[str] = ()
 
 
+class IdleNotice(NamedTuple):
+    """Asks for the next wakeup for the lanes of some queues. It counts only if its claim is not full."""
+
+    channel: str
+    queues: Sequence[str]
+
+
 class ClaimDemand(NamedTuple):
     """The queues from which a step claims, and the maximum number of messages."""
 
@@ -203,6 +210,7 @@ class ClaimDemand(NamedTuple):
     limit: int
     inbox: Inbox | None = None
     skipped: SkippedChange | None = None
+    idle_notice: IdleNotice | None = None
 
 
 NO_DEMAND = ClaimDemand((), 0)
@@ -284,6 +292,7 @@ class LeaseScripts:
                 owner.last_key,
                 owner.janitor_id,
                 demand.skipped,
+                demand.idle_notice,
             )
         )
         return self.step.command([self._key], [request, *batch.records, *batch.follow_ups])

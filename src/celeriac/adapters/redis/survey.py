@@ -14,7 +14,7 @@ from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command, pack
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.adapters.redis.lease_scripts import NO_DEMAND, ClaimDemand
+from celeriac.adapters.redis.lease_scripts import NO_DEMAND, ClaimDemand, IdleNotice
 from celeriac.model.message import Settlement, SettleResult
 from celeriac.runtime.batches import batched
 
@@ -71,7 +71,7 @@ class SurveyedQueues:
         self._packed_commands = pack(self._commands)
         self._survey = _Survey()
 
-    def step(self, settlements: Sequence[Settlement], limit: int) -> SettleResult:
+    def step(self, settlements: Sequence[Settlement], limit: int, idle_notice: IdleNotice | None) -> SettleResult:
         """Settle and claim like `RedisClaims.step`. Fewer than `limit` messages are returned only after a new survey."""
         is_valid = time.monotonic() < self._survey.valid_until
         likely_queues = self._next_queues(limit + _SPARE_QUEUES) if is_valid else ()
@@ -88,7 +88,7 @@ class SurveyedQueues:
 
         try:
             self._survey = self._new_survey()
-            demand = ClaimDemand(self._next_queues(len(self.queues)), missing_count)
+            demand = ClaimDemand(self._next_queues(len(self.queues)), missing_count, idle_notice=idle_notice)
             deliveries = (*settled.deliveries, *self._claims.step((), demand).deliveries)
         except STORE_ERRORS:
             self._claims.error_epoch += 1  # so the caller polls again, and gets the error then

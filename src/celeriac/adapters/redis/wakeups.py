@@ -4,14 +4,15 @@ Consumers of the same lists take turns to receive the wakeups for them, while th
 consumer joins that rotation after a wakeup for which another was faster. Each delivery ends its turn, and the next one
 begins with a claim. The rotation only spares requests: no message depends on it.
 
-Consumers that have seen lanes and skip none form a rotation of their own, which covers the wakeups for lanes too.
+For a lane, the sender's script chooses one idle consumer (``idle_consumers.lua``), and wakes all if it knows of none.
+After either kind of wakeup, a consumer reports with its next claim that it is idle.
 """
 
 from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from math import inf
@@ -25,6 +26,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.diagnostics import log, log_refused_write
 from celeriac.adapters.redis.keys import RedisKeys
+from celeriac.adapters.redis.lease_scripts import IdleNotice
 from celeriac.runtime.batches import batched
 
 _Action = Literal["join", "pass", "skip", "leave"]
@@ -34,21 +36,14 @@ _JOIN_EACH_S = 1.0
 _MEMBERS_MIN = 3
 _QUEUES_PER_MEMBER = 10
 """A turn begins with a claim from all queues, so consumers with more queues need a larger rotation to gain from it."""
-_FREQUENT_S = 2.0
-"""Standing by costs polls, so a consumer that makes none otherwise joins only after two futile wakeups in this time."""
-_STANDBY_MAX_S = 20.0
-"""Such a consumer leaves after this long without a turn. That is before the rotation expires."""
 _ROTATION_TIMEOUT_S = 2.0
 _REGISTRATION_TTL_S = 30
 """Seconds for which producers keep sending wakeups after the last registration."""
 _REGISTER_EACH_S = 10.0
 _LISTS_PER_COMMAND = 500
+_LANE_WAKEUP = b"lane:"
+"""Precedes the queue in a wakeup on a consumer's own channel."""
 _NO_WAKEUPS = "cannot subscribe to wakeups, so lanes and queues without a blocking connection are only polled: %s"
-
-
-def _rotation_key(keys: RedisKeys, names: Iterable[str]) -> str:
-    digest = sha256(repr(sorted(names)).encode()).hexdigest()
-    return f"{keys.own_prefix}rotation:{digest[:16]}"
 
 
 class RedisWakeupSubscriber:
@@ -67,25 +62,24 @@ class RedisWakeupSubscriber:
         self._watched: dict[bytes, str] = {}
         """The queue of each list that has a blocked connection only at times."""
         self._queues = queues
-        self._lane_channels = [f"{keys.wakeup_channel}:{queue}" for queue in queues]
+        self._channels = [f"{keys.wakeup_channel}:{queue}" for queue in queues]
         self._own_channel = f"{keys.wakeup_channel}:{keys.own_prefix}{secrets.token_hex(8)}".encode()
-        self._list_channels = [keys.wakeup_channel] if lists else []
-        self._channels = [self._own_channel.decode(), *self._lane_channels, *self._list_channels]
-        self._list_rotation = _rotation_key(keys, lists)
-        self._lane_rotation = _rotation_key(keys, [*lists, *self._lane_channels])
-        self._shares_lanes = False
-        """Which of the two rotations is this consumer's. It does not change while it is a member."""
+        if lists:
+            self._channels += (self._own_channel.decode(), keys.wakeup_channel)
+        self._rotation = f"{keys.own_prefix}rotation:{sha256(repr(sorted(lists)).encode()).hexdigest()[:16]}"
         self._is_member = False
         self._is_standing_by = False
         self._was_list_named = False
         self._join_at = 0.0
-        self._futile_at = -inf
-        self._standby_until = inf
         self._action: _Action | None = None
         """What the last claim means for the rotation."""
         self._register_at = 0.0 if lists else inf
         self.woken: set[str] = set()
         """The queues that have had a wakeup. The caller removes those from which it claims."""
+        self._lane_queues: set[str] = set()
+        """The queues that have ever had a wakeup for a lane."""
+        self._unreported_queues: set[str] = set()
+        """Those of them for which the server may not have this consumer among the idle ones."""
         self.has_seen_lanes = False
         self.is_lane_ready = False
         """Set by a wakeup for a lane, and reset by the caller."""
@@ -102,17 +96,7 @@ class RedisWakeupSubscriber:
     @property
     def needs_polls(self) -> bool:
         """Whether messages can arrive without a wakeup."""
-        return self._is_refused or self._is_standing_by or bool(self._lists)
-
-    @property
-    def is_in_lane_rotation(self) -> bool:
-        """Whether other consumers may leave the wakeups for lanes to this one."""
-        return self._is_member and self._shares_lanes
-
-    @property
-    def _rotated_channels(self) -> list[str]:
-        """The channels that it does not receive while it stands by."""
-        return [*self._lane_channels, *self._list_channels] if self._shares_lanes else self._list_channels
+        return self._is_refused or bool(self._lists)
 
     def subscribe(self) -> bool:
         """Register the lists for wakeups and subscribe. Return True if a new connection was opened.
@@ -174,61 +158,45 @@ class RedisWakeupSubscriber:
         if self._is_member:
             self._action = self._action or "join"  # renews the rotation, or restores it on a server that has lost it
 
-    def note_claim(self, count: int, limit: int, *, is_poll: bool, skips_lanes: bool) -> bool:
+    def idle_notice(self) -> IdleNotice | None:
+        """Return the notice for the next claim, if one is needed."""
+        if not (self._unreported_queues and self._is_subscribed):
+            return None
+        return IdleNotice(self._own_channel.decode(), tuple(self._unreported_queues))
+
+    def note_claim(self, count: int, limit: int, *, is_poll: bool) -> bool:
         """Record how many messages a claim has returned, and return whether `rotate` has something to do.
 
         `is_poll` marks the regular claim, which no wakeup has caused.
         """
-        may_share_lanes = self.has_seen_lanes and not skips_lanes
-        was_named = self._was_list_named or (self.is_lane_ready and may_share_lanes)
+        if count < limit and self._is_subscribed:
+            self._unreported_queues.clear()
+        was_named = self._was_list_named
         self._was_list_named = False
-        if not self._is_member:
-            self._shares_lanes = may_share_lanes
-        if self._shares_lanes != may_share_lanes:
-            self._action = "leave"
-        elif self._is_standing_by:
+        if self._is_standing_by:
             if count and is_poll:  # the consumer whose turn it is may be dead or frozen
                 self._action = "skip"
-            elif time.monotonic() >= self._standby_until:
-                self._action = "leave"
         elif count and self._is_member:
             self._action = "pass" if count < limit else "leave"
-        elif was_named and not count:
-            self._note_futile_wakeup()
-        return self._action is not None
-
-    def _note_futile_wakeup(self) -> None:
-        now = time.monotonic()
-        is_frequent = now - self._futile_at < _FREQUENT_S
-        self._futile_at = now
-        if now >= self._join_at and (self._lists or self._is_member or is_frequent):
+        elif was_named and not count and time.monotonic() >= self._join_at:
             self._action = self._action or "join"
+        return self._action is not None
 
     def rotate(self) -> None:
         """Join, advance or leave the rotation if the last claim calls for that. Never raises."""
         action = self._action
         self._action = None
-        if action is None or not self._is_subscribed or not self._rotated_channels:
+        if action is None or not self._is_subscribed:
             return
         self._is_member = action != "leave"
-        if self._is_standing_by and not self._is_member:
-            with suppress(StoreUnavailable):  # `subscribe` reconnects
-                self._end_standby()
         if not self._run_rotation(action):
             self._join_at = time.monotonic() + _JOIN_EACH_S
             if action == "pass":  # too few consumers are left
                 self._leave()
         elif self._is_member and not self._is_standing_by:
             self._is_standing_by = True
-            self._standby_until = inf if self._lists else time.monotonic() + _STANDBY_MAX_S
             with suppress(StoreUnavailable):  # `subscribe` reconnects
-                self.conn.send((("UNSUBSCRIBE", *self._rotated_channels),))
-
-    def _end_standby(self) -> None:
-        """Subscribe again. The confirmation for the last of all channels causes a claim."""
-        self._is_standing_by = False
-        channels = self._channels if self._shares_lanes else self._list_channels
-        self.conn.send((("SUBSCRIBE", *channels),))
+                self.conn.send((("UNSUBSCRIBE", self._keys.wakeup_channel),))
 
     def _leave(self) -> None:
         if self._is_member:
@@ -239,8 +207,7 @@ class RedisWakeupSubscriber:
         """Run ``rotate_consumers.lua``, and return whether this consumer may leave the wakeups to others."""
         members_min = _MEMBERS_MIN + len(self._queues) // _QUEUES_PER_MEMBER
         arguments = (self._own_channel, action, _REGISTRATION_TTL_S, members_min, secrets.randbits(16))
-        rotation = self._lane_rotation if self._shares_lanes else self._list_rotation
-        command = script("rotate_consumers").command([self._keys.own_prefix, rotation], arguments)
+        command = script("rotate_consumers").command([self._keys.own_prefix, self._rotation], arguments)
         try:
             return bool(self._shared.run((command,), _ROTATION_TIMEOUT_S)[0] == 1)
         except STORE_ERRORS:
@@ -252,9 +219,19 @@ class RedisWakeupSubscriber:
             self._is_subscribed = False
             with suppress(StoreUnavailable):  # `subscribe` reconnects
                 self.conn.send((("UNSUBSCRIBE",),))
+            self._leave_idle()
         self._is_standing_by = False
         self._action = None
         self._leave()
+
+    def _leave_idle(self) -> None:
+        if not self._lane_queues:
+            return
+        self._unreported_queues.update(self._lane_queues)
+        steps = self._keys.steps
+        arguments = (self._own_channel, len(steps), *steps, *self._lane_queues)
+        with suppress(*STORE_ERRORS):  # the janitor repeats a wakeup that nobody has answered
+            self._shared.run((script("leave_idle").command([self._keys.own_prefix], arguments),), _ROTATION_TIMEOUT_S)
 
     def close(self) -> None:
         """Close the connection. Idempotent."""
@@ -287,13 +264,16 @@ class RedisWakeupSubscriber:
         if kind != b"message":
             return False
         if not data:
-            self.has_seen_lanes = True
             self.is_lane_ready = True
-            self.woken.add(channel.decode().removeprefix(f"{self._keys.wakeup_channel}:"))
+            self._note_lane(channel.decode().removeprefix(f"{self._keys.wakeup_channel}:"))
+        elif channel == self._own_channel and data.startswith(_LANE_WAKEUP):
+            self._note_lane(data.removeprefix(_LANE_WAKEUP).decode())
+            return True
         elif channel == self._own_channel:
             if self._is_standing_by:  # otherwise it has received every wakeup
+                self._is_standing_by = False
                 self._was_list_named = data == b"help"
-                self._end_standby()
+                self.conn.send((("SUBSCRIBE", self._keys.wakeup_channel),))
         elif data in self._watched:
             self.is_lane_ready = True
             self.woken.add(self._watched[data])
@@ -302,3 +282,9 @@ class RedisWakeupSubscriber:
             self.woken.add(self._lists[data])
             return True
         return False
+
+    def _note_lane(self, queue: str) -> None:
+        self.has_seen_lanes = True
+        self.woken.add(queue)
+        self._lane_queues.add(queue)
+        self._unreported_queues.add(queue)

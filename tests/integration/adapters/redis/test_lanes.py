@@ -170,12 +170,13 @@ def test_a_listener_learns_of_a_message_in_a_lane(make_redis, redis_url, open_br
     eventually(lambda: "a0" in received(taker, polls=is_refused), 10)
 
 
-def test_after_a_useless_wakeup_a_listener_relies_on_its_regular_poll(open_broker, monkeypatch):
+def test_after_a_useless_wakeup_a_listener_relies_on_its_regular_poll(open_broker, outside, monkeypatch):
     monkeypatch.setattr(consumer, "_LANE_BACKOFF_S", 3600.0)
     winner, loser = open_broker(), open_broker()
     wakeup_fd = loser.wakeups.listen(Q)
 
     def is_woken_by(name: str) -> bool:
+        outside.delete(f"{OWN}all-woken:{Q[0]}")  # so that the wakeup is for all consumers
         winner.publish([message(name)])
         assert select.select([wakeup_fd], [], [], 20)[0]
         return loser.wakeups.drain_wakeups()

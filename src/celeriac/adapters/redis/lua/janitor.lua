@@ -11,6 +11,7 @@
 -- and unusable keys.
 --@include clock
 --@include envelopes
+--@include idle_consumers
 --@include maxmemory
 --@include wakeups
 local own = KEYS[1]
@@ -69,6 +70,11 @@ for _, queue in ipairs(call_or({}, 'ZRANGEBYSCORE', own .. 'next-due', '-inf', a
   end
   if left <= 0 then
     break
+  end
+end
+for _, queue in ipairs(call_or({}, 'SMEMBERS', own .. 'woken-queues')) do
+  if take_over_wakeup(own, queue, steps) then
+    wake_for_lanes(own, queue) -- the consumer that was woken may be frozen or dead
   end
 end
 local expired_owners = {}

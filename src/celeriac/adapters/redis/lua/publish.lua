@@ -3,7 +3,10 @@
 -- ARGV: the number; its lifetime in seconds; and for each message: its queue, its list or '' if it has a lane, and its
 -- envelope. A message with the priority "high" and no lane has both a list and an entry.
 --@include envelopes
+--@include idle_consumers
 --@include wakeups
+local WAKE_ALL_EACH_S = 60 -- a new consumer learns from that wakeup that the queue has lanes
+defers_wakeups = true
 local own = KEYS[1]
 local now = server_time()
 local lists = {}
@@ -71,6 +74,13 @@ for queue in pairs(runs) do
 end
 for at = #high, 1, -1 do
   push_high(own, high[at].list, high[at].queue, high[at].raw)
+end
+for queue in pairs(woken) do
+  if redis.call('SET', own .. 'all-woken:' .. queue, 1, 'NX', 'EX', WAKE_ALL_EACH_S) then
+    wake_for_lanes(own, queue)
+  else
+    wake_idle(own, queue, 1)
+  end
 end
 for list in pairs(lists) do
   notify_pollers(own, list)

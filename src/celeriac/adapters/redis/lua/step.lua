@@ -36,6 +36,7 @@ local inbox = request[13] -- {step, queue} of the waiting connection that makes 
 local last_known_key = request[14] -- the owner's, because a server may have lost its latest writes
 local janitor_id = request[15] -- the name of this process as janitor
 local skipped_change = request[16] -- the `change` of skipped_lanes.lua, or nil if the owner skips no lane
+local idle_notice = request[17] -- {channel, queues} for idle_consumers.lua, or nil
 
 allow_at_maxmemory(OWN)
 local LEASES = OWN .. 'leases'

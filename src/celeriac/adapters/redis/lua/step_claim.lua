@@ -332,16 +332,32 @@ elseif paused_with_lanes then
   due[#due + 1] = string.format('%.6f', now + 1)
 end
 
-if defers_wakeups then
+if defers_wakeups and (has_lanes or next(woken)) then
+--@include idle_consumers
   -- Wake other consumers for the lanes that this step has freed and not claimed itself.
   for queue in pairs(woken) do
-    local keys = {OWN .. 'turns:+:' .. queue}
-    for _, step in ipairs(STEPS) do
-      keys[#keys + 1] = OWN .. 'turns:' .. step .. ':' .. queue
-    end
-    if redis.call('EXISTS', unpack(keys)) > 0 then
+    if has_turns(OWN, queue, STEPS) then
       wake_for_lanes(OWN, queue)
     end
+  end
+  for position in pairs(has_lanes or {}) do
+    local queue = queues[position]
+    if take_over_wakeup(OWN, queue, STEPS) then
+      if #envelopes < limit then
+        wake_for_lanes(OWN, queue) -- the next consumer may skip the same lanes
+      else
+        wake_idle(OWN, queue, 2) -- with two successors for each, a burst reaches all consumers in a few steps
+      end
+    end
+  end
+end
+
+if idle_notice and #envelopes < limit then
+  local IDLE_S = 120 -- longer than WAKE_ALL_EACH_S in publish.lua
+  local channel, lane_queues = unpack(idle_notice)
+  for _, queue in ipairs(lane_queues) do
+    redis.pcall('ZADD', OWN .. 'idle:' .. queue, 'NX', string.format('%.6f', now), channel)
+    redis.pcall('EXPIRE', OWN .. 'idle:' .. queue, IDLE_S)
   end
 end
 
