@@ -35,7 +35,7 @@ class Node:
     def __init__(self, cluster, queue="q", lease_s=1e6, slots=SLOTS, run_s=None, **policy):
         self.slots = slots
         self.run_s = run_s
-        self.queue = queue
+        self.queues = queue.split(",")
         self.flush_at = inf
         self.cluster, self.want, self.events, self.queued, self.running = cluster, 0, [], [], {}
         self.broker = MemoryBroker(URL, {"lease_s": 1e6})
@@ -66,7 +66,7 @@ class Node:
             self.flush()
             if self.permits.is_watching and (changed := self.permits.read_changes()):
                 self.events.append(changed)
-        if not self.events and self.want and (taken := self.broker.take([self.queue], self.want, 0)):
+        if not self.events and self.want and (taken := self.broker.take(self.queues, self.want, 0)):
             self.want, cluster.deliveries = 0, cluster.deliveries + len(taken)
             cluster.claims += 1
             self.events.append(

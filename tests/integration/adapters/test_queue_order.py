@@ -1,5 +1,6 @@
 """The transport option ``queue_order_strategy``."""
 
+from collections import Counter
 from contextlib import closing
 
 import pytest
@@ -48,6 +49,22 @@ def test_a_worker_empties_its_queues_in_order(store, strategy, order, request, t
             send_backlog()
             eventually(lambda: len(site.lines("order")) == 2 * len(expected))
             assert site.lines("order") == 2 * expected
+
+
+@pytest.mark.parametrize("store", ["sqlite", "redis", "postgres"])
+def test_queues_get_equal_shares_when_large_and_small_claims_alternate(store, request, tmp_path):
+    url = f"sqlite:///{tmp_path}/queues.db" if store == "sqlite" else request.getfixturevalue(f"{store}_url")
+    with app_with(url, "round_robin") as app:
+        with app.batch():
+            for queue in "ab" * 20:
+                app.send_task("t", queue=queue)
+        broker = app._celeriac.producer.broker()
+
+        def serve(*limits):
+            return "".join(delivery.message.queue for limit in limits for delivery in broker.take(["a", "b"], limit, 0))
+
+        assert Counter(serve(8, 1, 8, 1)) == {"a": 9, "b": 9}
+        assert serve(8, 1, 1, 1, 1) == "bbbbbbbb" + "abab", "a batch of short tasks costs no later turns"
 
 
 def test_on_redis_a_priority_counts_before_the_queue(redis_url):

@@ -10,14 +10,19 @@ from sqlalchemy.orm import Session
 from celeriac import Celeriac, chord, group
 from celeriac.client import producer as producers
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, EncodeError
+from celeriac.model.ids import random_id
 from celeriac.testing import Sandbox
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
 JOBS = """
-from celeriac import Celeriac
+from celeriac import Celeriac, Limit
 
 app = Celeriac()
+
+@app.task(limits=[Limit("db", max_concurrency=5)])
+def fail():
+    raise ValueError
 
 @app.task(bind=True)
 def where(self, *before):
@@ -108,6 +113,46 @@ def test_commands_and_events_use_the_chosen_broker(sites):
         site.app.control.enable_events(reply=True, timeout=WAIT_S, limit=1)
     here.app.events.Receiver(connection, {"*": events.append}).capture(limit=1, timeout=WAIT_S, wakeup=True)
     assert events[0]["hostname"] == THERE
+
+
+def send_unique(app):
+    return task_of(app, unique_for=600).apply_async(queue="unique")
+
+
+def has_unique_call(app):
+    task_id = random_id()
+    return task_of(app, unique_for=600).apply_async(queue="unique", task_id=task_id).id != task_id
+
+
+STATE_OF_ONE_BROKER = {
+    "backlog": (
+        lambda app: app.send_task("jobs.where", queue="backlog"),
+        lambda app: any(counts.queue == "backlog" for counts in app.operations.queues.list()),
+    ),
+    "unique call": (send_unique, has_unique_call),
+    "pause": (
+        lambda app: app.operations.queues.pause_task("jobs.paused"),
+        lambda app: app.operations.queues.paused_tasks(),
+    ),
+    "failure": (
+        lambda app: app.send_task("jobs.fail"),
+        lambda app: any(failures.task == "jobs.fail" for failures in app.operations.failures.groups().groups),
+    ),
+}
+
+
+@pytest.mark.parametrize(("create", "exists"), STATE_OF_ONE_BROKER.values(), ids=STATE_OF_ONE_BROKER)
+def test_what_brokers_with_one_result_store_do_not_share(sites, create, exists):
+    here, there = sites
+    create(here.app)
+    eventually(lambda: exists(here.app))
+    assert not exists(there.app)
+
+
+def test_brokers_with_one_result_store_share_their_limits(sites):
+    here, there = sites
+    here.app.operations.limits.set("db", max_concurrency=3)
+    assert there.app.operations.limits.reset("db")
 
 
 @pytest.fixture

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import lru_cache
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreMisconfigured
@@ -16,6 +17,8 @@ LEVELS = 10
 NORMAL = 5
 _NAMED = {"low": 2, "normal": NORMAL, "high": 8}
 _STRATEGIES = ("round_robin", "priority", "sorted")
+_SIZES_MAX = 32
+"""The number of recent sizes of claims whose rounds are remembered."""
 _ALLOWED = "an integer from 0 to 9, or 'low', 'normal' or 'high'"
 
 
@@ -50,7 +53,12 @@ def validate_message(message: Message) -> int:
 
 
 class QueueOrder:
-    """The order in which a consumer tries its queues. `strategy` is the transport option ``queue_order_strategy``."""
+    """The order in which a consumer tries its queues. `strategy` is the transport option ``queue_order_strategy``.
+
+    Each size of claim has its own rounds, in which a queue gets one turn. A worker's claims vary in patterns: a large search
+    that is handed back may follow each small refill. With common rounds, the same queues would get the searches every time.
+    Counting messages instead would make a queue sit out one long task for each short one in its last claim.
+    """
 
     def __init__(self, strategy: object = None) -> None:
         if strategy and strategy not in _STRATEGIES:
@@ -62,17 +70,25 @@ class QueueOrder:
         self._turns = itertools.count(1)
         self._last_turns: defaultdict[str, int] = defaultdict(int)
         """By queue. It is empty unless queues take turns."""
+        self._round_of_size: Callable[[int], set[str]] = lru_cache(_SIZES_MAX)(lambda _limit: set())
+        self._round: set[str] = set()
+        """The queues that have had their turn in the round of the last claim."""
 
-    def arrange(self, queues: Sequence[str]) -> tuple[str, ...]:
-        """Return `queues` for the next claim. By default, the one that has waited longest for a turn is first."""
+    def arrange(self, queues: Sequence[str], limit: int) -> tuple[str, ...]:
+        """Return `queues` for a claim of up to `limit` messages. By default, the one whose turn it is comes first."""
         if len(queues) < 2 or self.is_fixed:
             return tuple(sorted(queues) if self._is_sorted else queues)
-        return tuple(sorted(queues, key=self._last_turns.__getitem__))
+        self._round = self._round_of_size(limit)
+        longest_waiting = sorted(queues, key=self._last_turns.__getitem__)
+        return tuple(sorted(longest_waiting, key=self._round.__contains__))
 
     def end_turn(self, queue: str) -> None:
         """Put a queue behind all others, unless the order is fixed."""
         if self._last_turns:
             self._last_turns[queue] = next(self._turns)
+            if queue in self._round:
+                self._round.clear()
+            self._round.add(queue)
 
     def end_turns(self, deliveries: Sequence[Delivery]) -> None:
         """End the turn of each queue that a claim has served."""

@@ -343,7 +343,7 @@ class SimpleBroker(QueueHooks):
         has_received = False
         has_read = False
         denial = None
-        for queue in self._queue_order.arrange(queues):
+        for queue in self._queue_order.arrange(queues, limit):
             for source in self._sources(queue):
                 if wanted <= 0:
                     return has_received

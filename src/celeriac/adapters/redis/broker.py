@@ -320,7 +320,7 @@ class RedisBroker(Broker):
         if len(queues) > FEW_QUEUES and limit > 0 and not (is_partial or self._queue_order.is_fixed):
             settled = self._surveyed(queues).step(settlements, limit, notice)
         else:
-            queues = self._queue_order.arrange(queues) if len(queues) > 1 else queues
+            queues = self._queue_order.arrange(queues, limit) if len(queues) > 1 else queues
             settled = self._claims.step(settlements, ClaimDemand(queues, limit, idle_notice=notice))
         self._queue_order.end_turns(settled.deliveries)
         if listener is not None:

@@ -109,7 +109,7 @@ class RedisQueueListener:
         self._queues = tuple(dict.fromkeys(queues))
         if order.is_fixed and len(self._queues) > 1:
             # A blocked connection claims by itself, so its messages and the others would arrive in any order.
-            self._queues = order.arrange(self._queues)
+            self._queues = order.arrange(self._queues, limit=1)
             blocking_max = 0
         lists = [(step, queue) for step in keys.steps for queue in self._queues]
         if claims.can_unblock is False:
@@ -265,7 +265,7 @@ class RedisQueueListener:
         if not conn.is_open or waiter.owner is not claims.owner:
             self._prepare(waiter)
         owner = claims.owner
-        queues = self._order.arrange(self._blocked_queues)
+        queues = self._order.arrange(self._blocked_queues, self._limit)
         waiter.owner = owner
         waiter.queues = queues
         waiter.number = claims.new_number()

@@ -74,7 +74,7 @@ class SurveyedQueues:
     def step(self, settlements: Sequence[Settlement], limit: int, idle_notice: IdleNotice | None) -> SettleResult:
         """Settle and claim like `RedisClaims.step`. Fewer than `limit` messages are returned only after a new survey."""
         is_valid = time.monotonic() < self._survey.valid_until
-        likely_queues = self._next_queues(limit + _SPARE_QUEUES) if is_valid else ()
+        likely_queues = self._next_queues(limit, limit + _SPARE_QUEUES) if is_valid else ()
         settled = SettleResult()
         if likely_queues:
             settled = self._claims.step(settlements, ClaimDemand(likely_queues, limit))
@@ -88,7 +88,7 @@ class SurveyedQueues:
 
         try:
             self._survey = self._new_survey()
-            demand = ClaimDemand(self._next_queues(len(self.queues)), missing_count, idle_notice=idle_notice)
+            demand = ClaimDemand(self._next_queues(limit, len(self.queues)), missing_count, idle_notice=idle_notice)
             deliveries = (*settled.deliveries, *self._claims.step((), demand).deliveries)
         except STORE_ERRORS:
             self._claims.error_epoch += 1  # so the caller polls again, and gets the error then
@@ -99,10 +99,10 @@ class SurveyedQueues:
         held = self._claims.owner.held
         return SettleResult(settled.stale, tuple(delivery for delivery in deliveries if delivery.receipt.key in held))
 
-    def _next_queues(self, plain_max: int) -> list[str]:
+    def _next_queues(self, limit: int, plain_max: int) -> list[str]:
         """Return the queues that had messages in the order of their turns, with at most `plain_max` plain ones."""
         survey = self._survey
-        queues = self._order.arrange(self.queues)
+        queues = self._order.arrange(self.queues, limit)
         plain = islice(filter(survey.plain.__contains__, queues), plain_max)
         return list(filter(survey.others.union(plain).__contains__, queues))
 

@@ -62,10 +62,10 @@ class RedisWakeupSubscriber:
         self._watched: dict[bytes, str] = {}
         """The queue of each list that has a blocked connection only at times."""
         self._queues = queues
-        self._channels = [f"{keys.wakeup_channel}:{queue}" for queue in queues]
         self._own_channel = f"{keys.wakeup_channel}:{keys.own_prefix}{secrets.token_hex(8)}".encode()
+        self._channels = [self._own_channel.decode(), *(f"{keys.wakeup_channel}:{queue}" for queue in queues)]
         if lists:
-            self._channels += (self._own_channel.decode(), keys.wakeup_channel)
+            self._channels.append(keys.wakeup_channel)
         self._rotation = f"{keys.own_prefix}rotation:{sha256(repr(sorted(lists)).encode()).hexdigest()[:16]}"
         self._is_member = False
         self._is_standing_by = False

@@ -284,7 +284,7 @@ class SqlBroker(Broker):
     def _arranged(self, claim: Claim) -> Claim:
         """Return a claim in the order in which it is about to be made."""
         self.wakeups.woken.difference_update(claim.queues)
-        return Claim(self._queue_order.arrange(claim.queues), claim.limit)
+        return Claim(self._queue_order.arrange(claim.queues, claim.limit), claim.limit)
 
     def _end_claim(self, deliveries: Sequence[Delivery], claim: Claim) -> None:
         self.wakeups.end_claim(

@@ -130,7 +130,7 @@ def claim(
     taken: list[TakenRow] = []
     more: list[str] = []
     has_cancellations = False
-    for name in order.arrange(request.queues):
+    for name in order.arrange(request.queues, request.limit):
         status = statuses.get(name)
         if status is None or not (status.has_ready or status.has_due):
             continue
