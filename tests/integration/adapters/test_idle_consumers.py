@@ -317,7 +317,7 @@ def test_a_consumer_that_withdraws_passes_on_its_unread_wakeup(store, lane_fleet
 def test_a_sweep_repeats_the_wakeup_that_went_to_a_frozen_consumer(store, lane_fleet):
     (alive,) = deliver(store, lane_fleet, lane="fair:a")
     sent = store.send("q4", lane="fair:a")
-    assert not alive.has(sent)
+    assert store.sender._shared.call("ZCARD", IDLE) == len(lane_fleet) - 1
     eventually(lambda: (alive.broker.sweep(), alive.has(sent))[-1])
 
 

@@ -7,20 +7,19 @@ from contextlib import closing
 import pytest
 from sqlalchemy.orm import Session
 
-from celeriac import Celeriac, chord, group
+from celeriac import Celeriac, Limit, chord, group
 from celeriac.client import producer as producers
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, EncodeError
-from celeriac.model.ids import random_id
 from celeriac.testing import Sandbox
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
 JOBS = """
-from celeriac import Celeriac, Limit
+from celeriac import Celeriac
 
 app = Celeriac()
 
-@app.task(limits=[Limit("db", max_concurrency=5)])
+@app.task
 def fail():
     raise ValueError
 
@@ -115,23 +114,13 @@ def test_commands_and_events_use_the_chosen_broker(sites):
     assert events[0]["hostname"] == THERE
 
 
-def send_unique(app):
-    return task_of(app, unique_for=600).apply_async(queue="unique")
-
-
-def has_unique_call(app):
-    task_id = random_id()
-    return task_of(app, unique_for=600).apply_async(queue="unique", task_id=task_id).id != task_id
-
-
 STATE_OF_ONE_BROKER = {
     "backlog": (
         lambda app: app.send_task("jobs.where", queue="backlog"),
         lambda app: any(counts.queue == "backlog" for counts in app.operations.queues.list()),
     ),
-    "unique call": (send_unique, has_unique_call),
     "pause": (
-        lambda app: app.operations.queues.pause_task("jobs.paused"),
+        lambda app: app.operations.queues.pause_task(task_of(app).name),
         lambda app: app.operations.queues.paused_tasks(),
     ),
     "failure": (
@@ -149,8 +138,17 @@ def test_what_brokers_with_one_result_store_do_not_share(sites, create, exists):
     assert not exists(there.app)
 
 
+def test_a_call_is_unique_within_one_broker(sites):
+    here, there = (task_of(site.app, unique_for=600, queue="unique") for site in sites)
+    first_id = here.delay().id
+    assert here.delay().id == first_id
+    assert there.delay().id != first_id
+
+
 def test_brokers_with_one_result_store_share_their_limits(sites):
     here, there = sites
+    for site in sites:
+        task_of(site.app, limits=[Limit("db", max_concurrency=5)])
     here.app.operations.limits.set("db", max_concurrency=3)
     assert there.app.operations.limits.reset("db")
 
