@@ -957,6 +957,38 @@ def test_a_connection_in_use_is_not_taken_over(
     assert (used.is_open, proxy.accepted) == (True, 2)
 
 
+def test_a_connection_that_waits_for_deliveries_is_not_taken_over_before_its_first_channel(
+    pair: tuple[SharedAmqpConnection, SharedAmqpConnection],
+) -> None:
+    first, second = pair
+    first.start_receiving()
+    first.open()
+
+    second.open()
+
+    assert not first.poll_events(0.01)
+    assert (first.is_open, first.epoch) == (True, 1)
+
+
+def test_a_channel_opens_although_the_socket_is_taken_over_just_before(
+    pair: tuple[SharedAmqpConnection, SharedAmqpConnection], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = pair
+    open_first = first.open
+
+    def open_both(timeout_s: float | None) -> None:
+        """Do what another thread may do at this point."""
+        open_first(timeout_s)
+        second.open()
+
+    monkeypatch.setattr(first, "open", open_both)
+
+    channel = first.open_channel(ignore_event)
+
+    assert declare(channel, "q").queue == "q"
+    assert (first.epoch, second.epoch) == (2, 1)
+
+
 def test_a_lost_connection_is_not_taken_over(
     pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy
 ) -> None:

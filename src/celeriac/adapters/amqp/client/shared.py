@@ -85,9 +85,13 @@ class SharedAmqpConnection(AmqpConnection):
         return self._endpoint if self.is_open else None
 
     def start_receiving(self) -> None:
-        """Have the node probed at intervals until `close`, because a missing delivery causes no timeout."""
+        """Have the node probed at intervals until `close`, because a missing delivery causes no timeout.
+
+        From now on the socket is in use even without a channel, so it is no `spare`.
+        """
         if not self.is_receiving:
-            self.is_receiving = True
+            with self._mutex:
+                self.is_receiving = True
             self.cluster.register(self)
 
     def leave(self, endpoint: Endpoint, reason: str) -> None:
@@ -133,7 +137,8 @@ class SharedAmqpConnection(AmqpConnection):
     def _forget_if_unused(self) -> OpenedConnection | None:
         opened = self._established
         with self._mutex:
-            if opened is None or not self.is_open or self._channels or self._events:
+            is_used = self.is_receiving or self._channels or self._events
+            if opened is None or not self.is_open or is_used:
                 return None
             self._forget_socket()
         return opened
@@ -189,10 +194,18 @@ class SharedAmqpConnection(AmqpConnection):
             # The connection may have been lost while idle.
             with suppress(StoreUnavailable):
                 self._read_available()
-        self.open(timeout_s)
-        channel = self._new_channel(on_event)
+        channel = self._connect_with_channel(on_event, timeout_s)
         self.exchange(channel, ((methods.channel_open(channel.number), replies.CHANNEL_OPEN_OK),), timeout_s)
         return channel
+
+    def _connect_with_channel(self, on_event: OnEvent, timeout_s: float | None) -> AmqpChannel:
+        while True:
+            self.open(timeout_s)
+            with self._mutex:
+                # Until it has a channel, another thread may take the socket as its `spare`.
+                was_taken_over = self._sock is None and self._fatal_error is None
+                if not was_taken_over:
+                    return self._new_channel(on_event)
 
     def _new_channel(self, on_event: OnEvent) -> AmqpChannel:
         with self._mutex:

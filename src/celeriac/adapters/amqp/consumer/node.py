@@ -188,10 +188,10 @@ class NodeConsumer:
 
     def _add_queues(self, queues: Sequence[str]) -> None:
         with self._starting:
+            self._connection.start_receiving()
             self.queues = self.queues.union(queues)
             self.are_pauses_outdated = True
             if self._maintenance is None:
-                self._connection.start_receiving()
                 self._maintenance = MaintenanceThread(self._run_round)
                 self._maintenance.start()
                 # The first probe creates its queue, which is impossible once a node is cut off.
