@@ -26,6 +26,8 @@ PROOF_TESTS = (
     "test_the_median_pickup_is_as_fast_as_a_push_and_needs_no_poll",
     "test_the_median_wakeup_is_as_fast_as_a_push_and_needs_no_poll",
     "test_a_backend_that_pushes_wakes_at_once",
+    # This one also counts a consumer's first claim, if its thread is slow to start.
+    "test_a_consumer_is_woken_with_few_round_trips",
     # This one kills processes at arbitrary moments.
     "test_deaths_of_busy_consumers_lose_nothing",
 )

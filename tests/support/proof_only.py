@@ -76,9 +76,10 @@ _VARIANTS = {
     "test_routing_by_topic_and_key_brings_a_task_where_it_belongs": "theirs-ours",
     "test_a_distant_eta_waits_on_the_server_and_not_in_a_worker": "theirs",
     # The same simulation with further sizes, rates and seeds.
-    "test_a_busy_worker_does_not_waste_the_turns_of_a_global_rate": r"two pools-[37]",
+    "test_a_busy_worker_does_not_waste_the_turns_of_a_global_rate": r"two pools-[03]",
     "test_a_limit_for_each_customer_holds_together_with_one_for_all": r"^20-total(1-each1-(3|1-False)|2-each2-(1|3-False))",
-    "test_a_limited_backlog_stays_in_the_store_and_another_key_starts_at_once": r"^one pool.*-3\]|^two pools.*-1\]",
+    "test_a_limited_backlog_stays_in_the_store_and_another_key_starts_at_once": r"^one pool.*-3\]|^two pools.*-1\]|^two pools-limits2",
+    "test_jobs_that_are_held_for_too_long_stay_ahead_of_the_backlog": "two pools-limits1",
     "test_an_order_survives_limits_prefetch_and_killed_nodes": r"-([3-57]|1\d)\]",
     "test_many_keys_cost_fewer_than_two_deliveries_per_start": "two pools-300-limits0",
     "test_two_tasks_share_one_limit_and_use_all_of_it": "1-False|3-True",
