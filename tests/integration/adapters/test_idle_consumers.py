@@ -252,14 +252,15 @@ ALL_WOKEN = "celeriac:1:all-woken:q4"
 
 
 def await_idle(store, nodes):
-    """Run the nodes until the server knows that all are idle."""
+    """Run the nodes until the server knows that all are idle, and none has a wakeup left to answer."""
 
-    def idle_count():
+    def are_idle():
         for node in nodes:
             node.run()
-        return store.sender._shared.call("ZCARD", IDLE)
+        has_wakeups = any(node.selector.select(0) or node.broker.wakeups.woken_queues() for node in nodes)
+        return not has_wakeups and store.sender._shared.call("ZCARD", IDLE) == len(nodes)
 
-    eventually(lambda: idle_count() == len(nodes))
+    eventually(are_idle)
 
 
 @pytest.fixture(params=[("q4",), MANY], ids=["one queue", "many queues"])
