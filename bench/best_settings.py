@@ -32,7 +32,7 @@ _QUIET_S = 0.1
 _QUIET_SHARE = 0.2
 """A server that uses less than this share of a core has stored what was sent."""
 _QUIET_WAITS_MAX = 100
-_BASELINES = {"solo": "baseline solo", "prefork": "baseline prefork", "single process": "baseline solo"}
+_BASELINES = {"solo": "baseline solo", "prefork": "baseline prefork", "single process": "baseline single process"}
 
 
 class Setup(NamedTuple):
@@ -79,7 +79,7 @@ def start_systems(options: argparse.Namespace, stack: ExitStack, folder: Path) -
     if options.baseline:
         source = extract(options.baseline, folder)
         compileall.compile_dir(source / "src", quiet=1)  # compiling would add to a worker's memory
-        setups |= {_BASELINES[pool]: setups[pool]._replace(source=source) for pool in ("prefork", "solo")}
+        setups |= {baseline: setups[name]._replace(source=source) for name, baseline in _BASELINES.items()}
     compileall.compile_dir(ROOT / "src", quiet=1)
     store = stack.enter_context(rabbit_server(folder)) if options.broker == "rabbitmq" else "redis"
     systems = {}

@@ -450,6 +450,18 @@ def test_has_changed_is_true_when_the_prefetch_window_is_used_up(opened):
     assert broker.wakeups.has_changed()
 
 
+def test_a_window_widens_to_the_demand_although_its_deliveries_are_settled_before_the_next_take(opened):
+    """That is the order in a worker with `--single-process`, where no take finds the window full."""
+    broker = opened(amqp_relay_s=60.0)
+    broker.publish([message(str(number)) for number in range(30)])
+    (first,) = heard(broker, 1, limit=10)
+    broker.settle([Settlement(first.receipt, Ack())])
+
+    broker.take(["q"], 10, 0.0)
+
+    wait_until(lambda: broker.admin.depth(["q"])[0].ready == 19, BOUND_S * scale(), "ten more are delivered")
+
+
 def test_a_prefetched_message_is_taken_without_a_round_trip(rabbit_vhost, rabbit_server, open_broker):
     with FaultyProxy(("127.0.0.1", rabbit_server.port)) as proxy:
         broker = open_broker(rabbit_vhost.url(port=proxy.port), timeout_s=3 * BOUND_S)

@@ -12,7 +12,7 @@ import pytest
 from celeriac.adapters.amqp.consumer.prefetch import BACKLOG_WAIT_S
 from support.paths import APPS
 from support.servers.rabbit import Vhost
-from support.servers.rabbit_relay import CANCEL, DELIVER, PUBLISH, NodeRelay
+from support.servers.rabbit_relay import ACK, CANCEL, DELIVER, PUBLISH, NodeRelay
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
@@ -94,6 +94,18 @@ def test_one_worker_starts_short_tasks_in_the_order_of_the_queue(site: Site, nod
     start_worker(site)
     assert await_starts(site, len(names)) == names
     assert node.counts[DELIVER] <= 1.1 * len(names)
+
+
+@proof
+@pytest.mark.parametrize("option", ["--pool=prefork", "--pool=solo", "--single-process"])
+def test_a_backlog_of_short_tasks_is_acknowledged_in_batches(site: Site, node: NodeRelay, option: str) -> None:
+    count = 2000
+    with site.app.batch():
+        for number in range(count):
+            site.send("function", number, ignore_result=True)
+    start_worker(site, option)
+    await_starts(site, count)
+    assert node.counts[ACK] < count / 4
 
 
 def test_a_full_pool_blocks_only_the_queue_whose_next_task_needs_it(site: Site) -> None:

@@ -70,6 +70,8 @@ class PushConsumer:
         self._dispatcher = dispatcher
         self._topology = topology
         self._numbers = itertools.count(1)
+        self._limiting_feeds: Sequence[QueueFeed] = ()
+        """The feeds whose windows cut the last `take` short. Its deliveries may be settled before the next one."""
 
     # ---------------------------------------------------------------- taking
 
@@ -94,7 +96,8 @@ class PushConsumer:
                 self.process_incoming()
                 deliveries += self._dispatcher.take_ready(queues, demand - len(deliveries), self.paused)
         self.wanted = queues if len(deliveries) < demand else ()
-        if deliveries and self.needs_demand(self.wanted):
+        self._limiting_feeds = list(filter(self._is_used_up, map(self._feed, self.wanted))) if deliveries else ()
+        if self._limiting_feeds:
             self.connection.notify()
         return deliveries
 
@@ -155,18 +158,27 @@ class PushConsumer:
 
     def _is_used_up(self, feed: QueueFeed, demand: int = 0) -> bool:
         """Return whether a queue delivers nothing more, or far less than `demand`, and may get another consumer now."""
-        if feed.ready or feed.is_changing or feed.queue in self.paused:
+        if feed.ready:
             return False
         has_backlog = feed.load.ready_count > demand
         is_narrow = has_backlog and is_too_narrow([consumer.window for consumer in feed.consumers], demand)
         for consumer in feed.consumers:
-            if feed.is_single_active or (consumer.unacked < consumer.window and not is_narrow):
+            if consumer.unacked < consumer.window and not is_narrow:
                 return False
+        return self._may_widen(feed)
+
+    def _may_widen(self, feed: QueueFeed) -> bool:
+        if feed.is_changing or feed.queue in self.paused or (feed.is_single_active and feed.consumers):
+            return False
         return time.monotonic() >= feed.retry_at
 
     def _plan(self, queues: Sequence[str], demand: int) -> dict[QueueFeed, int]:
         """Return the feeds that get another consumer, each with its window. The caller passes them to `_subscribe`."""
-        feeds = [feed for feed in map(self._feed, queues) if self._is_used_up(feed, demand // len(queues))]
+        feeds = [
+            feed
+            for feed in map(self._feed, queues)
+            if self._is_used_up(feed, demand // len(queues)) or (feed in self._limiting_feeds and self._may_widen(feed))
+        ]
         plan: dict[QueueFeed, int] = {}
         for feed in feeds:
             shortfall = self._shortfall(feed, math.ceil(demand / len(feeds)))
@@ -176,7 +188,7 @@ class PushConsumer:
         return plan
 
     def _shortfall(self, feed: QueueFeed, demand: int) -> int:
-        """Return the part of a queue's demand that the deliveries which still wait for a check will not meet."""
+        """Return the part of a queue's demand that neither the room in its window nor its untaken deliveries meet."""
         wall = time.time()
         arrival_times = [
             delivery.received_at
@@ -188,7 +200,9 @@ class PushConsumer:
         if max(len(arrival_times), len(self._dispatcher.pending_work)) >= _UNTAKEN_MAX:
             return 0
         recent_since = time.monotonic() - _CHECK_S
-        return demand - sum(received_at > recent_since for received_at in arrival_times)
+        recent_count = sum(received_at > recent_since for received_at in arrival_times)
+        room = sum(max(0, consumer.window - consumer.unacked) for consumer in feed.consumers)
+        return demand - room - max(recent_count, len(feed.ready))
 
     def _subscribe(self, plan: dict[QueueFeed, int]) -> None:
         """Start the planned consumers. Raises StoreUnavailable, or a refusal if no other queue is being consumed."""
