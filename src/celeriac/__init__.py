@@ -10,7 +10,7 @@ from celeriac.app.decorators import shared_batch_task, shared_task
 from celeriac.app.report import bugreport
 from celeriac.app.task import CoroutineTask, Task
 from celeriac.canvas import Signature, chain, chord, chunks, group, maybe_signature, signature, subtask, xmap, xstarmap
-from celeriac.core.limits import Limit
+from celeriac.client.named_limits import Limit
 from celeriac.model.context import detached
 from celeriac.model.entities import Binding, Broadcast, Exchange, Queue
 from celeriac.model.ids import new_id as uuid

@@ -20,6 +20,7 @@ from celeriac.client.blobs import make_blobs
 from celeriac.client.calls import make_follow_ups
 from celeriac.client.declaration import explicit_option
 from celeriac.client.errbacks import takes_errors
+from celeriac.client.named_limits import LimitedCall
 from celeriac.client.options import (
     FROM_SETTINGS,
     HOOKS,
@@ -35,6 +36,7 @@ from celeriac.client.overrides import with_declared_options
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.seeds import read_id_secret
 from celeriac.core.keys import argument_values
+from celeriac.core.limits import limit_costs
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import backoff_s, retries_automatically
 from celeriac.core.unfit import as_unfit
@@ -58,7 +60,7 @@ from celeriac.model.ids import new_id
 from celeriac.model.introspection import passes_arguments_on, wrapper_parameters
 from celeriac.model.message import Message, Record
 from celeriac.model.options import OPTIONS, TASK_OPTIONS
-from celeriac.model.policy import Batching, TaskPolicy
+from celeriac.model.policy import Batching, TaskLimits, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.run import JobResult
 from celeriac.model.states import PENDING
@@ -121,6 +123,8 @@ class TaskInternals:
         """Whether the task's class overrides `__call__`."""
         self._resolved: ResolvedOptions | None = None
         self._policy: tuple[int, TaskPolicy] | None = None
+        self._named_limits: TaskLimits | None = None
+        """The limits of `policy`, if a `Limit` is among them."""
         self._annotations: Any = None
         """The `task_annotations` value that `annotate` last applied."""
         self._models: TaskModels | None = None
@@ -319,6 +323,8 @@ class TaskInternals:
                 return policy
         self.annotate()
         policy = make_task_policy(self.task, self.task.app)
+        shared = () if policy.limits is None else policy.limits.shared
+        self._named_limits = policy.limits if any(limit.name != policy.name for limit in shared) else None
         self._policy = (version, policy)
         return policy
 
@@ -357,6 +363,8 @@ class TaskInternals:
     def needs_position_check(self) -> bool:
         """Return whether `require_known_positions` can refuse a call."""
         keys = self.policy.key_arguments
+        if self._named_limits is not None and self._named_limits.cost_arguments:
+            return True
         may_be_shifted = self.hides_signature or self.may_change_arguments
         return any(key.path for key in keys) or (may_be_shifted and bool(keys or self.models()))
 
@@ -371,7 +379,7 @@ class TaskInternals:
         self.require_known_keys(args, kwargs)
 
     def require_known_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Like `require_known_positions`, for the keys alone."""
+        """Like `require_known_positions`, for the keys and costs alone. Also raises like `limit_costs`."""
         keys = self.policy.key_arguments
         if left_out := self._maybe_supplied(args, kwargs):
             positions = [key.position for key in keys if key.position is not None and key.parameter not in kwargs]
@@ -379,6 +387,8 @@ class TaskInternals:
             if any(positions) or (positions and (self._consumed or self.check_arguments.missing(args, kwargs))):
                 raise self._unclear_positions(left_out)
         argument_values(keys, args, kwargs)
+        if self._named_limits is not None:
+            limit_costs(self._named_limits, args, kwargs)
 
     def _maybe_supplied(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
         """Return the parameters because of which the positional arguments of a call may be shifted."""
@@ -466,6 +476,9 @@ class TaskInternals:
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body with automatic retries applied. A coroutine function's coroutine is returned unawaited."""
+        if self._named_limits is not None and (run := get_current_run()) is not None:
+            is_eager = bool(run.context.is_eager or run.context.called_directly)
+            run.limited_call = LimitedCall(self.task.app, self._named_limits, args, kwargs, is_eager=is_eager)
         integration = self.task.app._celeriac.integration
         if not self.retried_errors and integration is None and not self.is_atomic:
             return self._body(*args, **kwargs)

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Literal
 
+from celeriac.client.named_limits import Limit
 from celeriac.core.guesses import meanings_of
-from celeriac.core.limits import Limit
 from celeriac.core.options import advice_on_name, check_spelling
 from celeriac.model.entities import Exchange, Queue
 from celeriac.model.message import Priority

@@ -13,7 +13,7 @@ from celeriac.client.key_secret import key_secret
 from celeriac.client.other_brokers import producer_for
 from celeriac.client.protocols import AppLike
 from celeriac.core.lanes import FAIR, LANE_HEADER, ORDER, keyed_lane, lane_of, limit_lane
-from celeriac.core.limits import LIMIT_KEYS_HEADER, joint_digest, limit_keys
+from celeriac.core.limits import LIMIT_COSTS_HEADER, LIMIT_KEYS_HEADER, joint_digest, limit_costs, limit_keys
 from celeriac.core.options import check_lane_options, require_lanes
 from celeriac.model.call import Call
 from celeriac.model.errors import BrokerUnavailable
@@ -89,7 +89,11 @@ def _lane_of_key(policy: TaskPolicy, option: str, key: object, secret: bytes) ->
 
 
 def _with_limit_lane(policy: TaskPolicy, call: Call) -> Call:
-    """Return a call with the keys of its limits, and in their lane. A fair or ordered lane replaces that."""
+    """Return a call with the costs and keys of its limits, and in their lane. A fair or ordered lane replaces that."""
+    if policy.limits is not None and policy.limits.cost_arguments:
+        with suppress(TypeError, ValueError):  # the run fails with that error
+            costs = limit_costs(policy.limits, call.args, call.kwargs)
+            call = replace(call, headers={**call.headers, LIMIT_COSTS_HEADER: costs})
     if policy.limits is not None and policy.limits.key_groups:
         with suppress(Exception):  # the worker then reads the arguments, or warns that it cannot
             keys = limit_keys(policy.limits, call.args, call.kwargs)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
 from typing import Any, TypeVar
@@ -10,8 +10,9 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from celeriac.client.key_secret import has_key_secret, secret_reader
+from celeriac.client.named_limits import Limit
 from celeriac.core.durations import seconds_of
-from celeriac.core.limits import Limit, key_arguments, rate_interval_s, rate_text, with_task_rate
+from celeriac.core.limits import key_arguments, rate_interval_s, rate_text, with_task_rate
 from celeriac.model.hidden import HiddenArguments
 from celeriac.model.policy import Debounce, KeyArgument, LaneRule, SharedLimit, TaskLimits, Uniqueness, key_label
 from celeriac.settings import Settings
@@ -40,15 +41,34 @@ def make_limits(
     concurrency = option("max_concurrency")
     by = _parsed(option, "limit_by", partial(key_arguments, function))
     shared = _parsed(option, "limits", partial(_named_limits, task, function))
+    if option("durable") is True and (budget := next((limit for limit in shared if limit.cost), None)):
+        raise ValueError(
+            f"limits: {budget.name!r} has a cost, which each run of a durable task would pay again; "
+            "give it to the step that makes the request, as in durable.Step(name, limits=[...])"
+        )
     if concurrency:
         shared.append(SharedLimit(task, concurrency_max=concurrency, by=by))
     limits = TaskLimits(by=by, shared=tuple(shared), is_global=scope == "global")
     limits = with_task_rate(limits, task, _task_rate(option, conf))
     if limits == TaskLimits():
         return None
-    if conf is None or not limits.key_groups:
+    return limits if conf is None else _with_hidden_keys(limits, function, option("serializer"), conf)
+
+
+def make_step_limits(
+    task: str, declared: Sequence[Limit], function: Callable[..., Any], serializer: str | None, conf: Settings
+) -> TaskLimits:
+    """Return the limits of a step of `task`. Raises ValueError if they do not fit the step's function."""
+    limits = TaskLimits(shared=tuple(_named_limits(task, function, declared)))
+    return _with_hidden_keys(limits, function, serializer, conf)
+
+
+def _with_hidden_keys(
+    limits: TaskLimits, function: Callable[..., Any], serializer: str | None, conf: Settings
+) -> TaskLimits:
+    if not limits.key_groups:
         return limits
-    hidden = hidden_by_settings(conf, function, option("serializer"))
+    hidden = hidden_by_settings(conf, function, serializer)
     hides_all = has_key_secret(conf)
     shared = [replace(limit, hides_key=hides_all or _is_hidden(limit.by, hidden)) for limit in limits.shared]
     return replace(limits, shared=tuple(shared), read_secret=secret_reader(conf))
@@ -75,13 +95,21 @@ def _named_limits(task: str, function: Callable[..., Any], value: object) -> lis
             raise ValueError(f"{task!r} is the name of the task's own limit; give the Limit another name")
         if any(limit.name == known.name for known in shared):
             raise ValueError(f"the limit {limit.name!r} is given twice")
-        try:
-            by = key_arguments(function, limit.by)
-        except ValueError as exc:
-            raise ValueError(f"the limit {limit.name!r} applies by {limit.by!r}, but {exc}") from None
-        interval_s = rate_interval_s(limit.rate)
-        shared.append(SharedLimit(limit.name, interval_s, limit.max_concurrency or 0, by, rate=rate_text(limit.rate)))
+        shared.append(_resolve_limit(limit, function))
     return shared
+
+
+def _resolve_limit(limit: Limit, function: Callable[..., Any]) -> SharedLimit:
+    try:
+        by = key_arguments(function, limit.by)
+    except ValueError as exc:
+        raise ValueError(f"the limit {limit.name!r} applies by {limit.by!r}, but {exc}") from None
+    try:
+        cost = next(iter(key_arguments(function, limit.cost)), None)
+    except ValueError as exc:
+        raise ValueError(f"the limit {limit.name!r} has the cost {limit.cost!r}, but {exc}") from None
+    interval_s = rate_interval_s(limit.rate)
+    return SharedLimit(limit.name, interval_s, limit.max_concurrency or 0, by, rate=rate_text(limit.rate), cost=cost)
 
 
 def has_limit(value: object) -> bool:

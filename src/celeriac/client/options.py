@@ -23,10 +23,11 @@ from celeriac.client.limits import (
     make_stats_split,
     make_uniqueness,
 )
+from celeriac.client.named_limits import Limit
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.retry_policy import NO_RETRIES, PublishRetries, publish_retries
-from celeriac.core.limits import Limit, check_same_definitions
+from celeriac.core.limits import check_same_definitions
 from celeriac.core.options import ADDRESS, checked_options, drop_conflicting, override_route
 from celeriac.core.prepare import SendDefaults
 from celeriac.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError

@@ -5,10 +5,11 @@
 | ``limit:bucket:NAME:DIGEST`` | The `BucketRecord` of a limit, or of one of its keys. |
 | ``limit:node:ID`` | Exists while the node's lease lasts. Its places count only that long. |
 | ``limit:overrides:SHARD:NAME`` | What operators have set, by digest. The shard is the digest's first two digits. That for all keys has an empty digest. |
-| ``limit:changes`` | The latest overrides that were changed, for the nodes whose tasks wait. |
+| ``limit:changes`` | The latest overrides that were changed and turns that came nearer, for the nodes whose tasks wait. |
 | ``paused-tasks`` | The names of the paused tasks. |
 | ``limit:paused`` | Those that 0.1.0rc1 has paused. They stay paused on all brokers until they are resumed. |
 | ``limit:keys:NAME`` | The keys that were used last. A key-value store cannot list them. |
+| ``limit:steps`` | The limits that durable steps have used. No task declares them. |
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.core.buckets import BucketRecord, bucket_id
+from celeriac.core.buckets import BucketRecord, at_interval, bucket_id
 from celeriac.core.keys import Key
 from celeriac.core.limits import LIMIT_KEYS_HEADER, LimitKeys, limit_keys, rate_interval_s
 from celeriac.model.blobs import BLOB
 from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac.model.message import Message
-from celeriac.model.policy import SharedLimit, TaskLimits, key_label
+from celeriac.model.policy import KeyArgument, SharedLimit, TaskLimits, key_label
 from celeriac.model.ports import AtomicKvStore
 from celeriac.wire.protocol2 import decode_request
 
@@ -37,6 +38,8 @@ T = TypeVar("T")
 RECENT_KEYS_MAX = 100
 _RECENT_KEEP_S = 86400.0
 _CHANGES_KEY = "limit:changes"
+_STEPS_KEY = "limit:steps"
+_STEPS_KEEP_S = 30 * 86400.0
 _PAUSED_KEY = "paused-tasks"
 _PAUSED_KEYS = (_PAUSED_KEY, "limit:paused")
 _CHANGES_MAX = 100
@@ -69,6 +72,20 @@ class Changes(Struct, frozen=True):
 
     count: int = 0
     latest: tuple[tuple[str, str], ...] = ()
+
+
+class _StepLimit(Struct, frozen=True):
+    """The definition of a limit, as a step of `task` has last used it."""
+
+    task: str
+    name: str
+    rate: str
+    by: tuple[str, ...]
+    hides_key: bool
+
+    def as_shared(self) -> SharedLimit:
+        by = tuple(map(KeyArgument, self.by))
+        return SharedLimit(self.name, rate_interval_s(self.rate), by=by, rate=self.rate, hides_key=self.hides_key)
 
 
 class StoredBucket(Struct, frozen=True):
@@ -153,6 +170,41 @@ class LimitTable:
             return None
         return replace(bucket, record=record, data=data)
 
+    def write_buckets(
+        self, stored: Sequence[StoredBucket], before: Sequence[BucketRecord], after: Sequence[BucketRecord]
+    ) -> bool:
+        """Write the records of all buckets, or of none, and return whether they were written.
+
+        If undoing a write fails too, a turn of the rate is lost.
+        """
+        undo: list[tuple[StoredBucket, BucketRecord]] = []
+        for bucket, old, new in zip(stored, before, after, strict=True):
+            written = self.write_bucket(bucket, new)
+            if written is None:
+                for each, record in undo:
+                    self.write_bucket(each, record)
+                return False
+            undo.append((written, old))
+        return True
+
+    def adjust_bucket(
+        self, limit: SharedLimit, digest: str, change: Callable[[BucketRecord, float], BucketRecord], now: float
+    ) -> bool:
+        """Replace a record with what `change` makes of it at `now`, and return whether that differs.
+
+        If the next turn comes earlier, the nodes that wait for it are told.
+        """
+        for _ in range(_CONFLICTS_MAX):
+            (bucket,) = self.read_buckets([(limit, digest)])
+            interval_s = bucket.limit.interval_s
+            before = at_interval(bucket.record, interval_s)
+            after = change(before, now)
+            if after == before or self.write_bucket(bucket, after) is not None:
+                if after.next_turn_at(interval_s) < before.next_turn_at(interval_s):
+                    self._announce(limit.name, digest)
+                return after != before
+        raise BackendUnavailable(f"the limit {limit.name!r} changes too often to be written")
+
     def change_bucket(self, name: str, change: Callable[[BucketRecord], BucketRecord]) -> bool:
         """Try once to change the record of a bucket, given by its id. Return False if another node was faster."""
         (data,) = self._kv.get_many([_bucket_key(name)])
@@ -194,12 +246,15 @@ class LimitTable:
             changed = change(shard.get(digest))
             return others if changed is None else {**others, digest: changed}
 
+        before = self._update(_shard_key(name, digest[:2]), dict[str, Override], {}, change_shard, keep_s=None)
+        self._announce(name, digest)
+        return digest in before
+
+    def _announce(self, name: str, digest: str) -> None:
         def announce(changes: Changes) -> Changes:
             return Changes(changes.count + 1, (*changes.latest, (name, digest))[-_CHANGES_MAX:])
 
-        before = self._update(_shard_key(name, digest[:2]), dict[str, Override], {}, change_shard, keep_s=None)
         self._update(_CHANGES_KEY, Changes, Changes(), announce, keep_s=None)
-        return digest in before
 
     def changes(self) -> Changes:
         """Return the latest changes to overrides."""
@@ -218,6 +273,23 @@ class LimitTable:
             return
         for key in _PAUSED_KEYS:
             self._update(key, set[str], set(), lambda tasks: tasks - {task}, keep_s=None)
+
+    # Steps
+
+    def step_limits(self) -> list[tuple[str, SharedLimit]]:
+        """Return the limits that steps have used last, each after the name of its task."""
+        entries = _decode(self._kv.get_many([_STEPS_KEY])[0], list[_StepLimit], [])
+        return [(entry.task, entry.as_shared()) for entry in entries]
+
+    def add_step_limit(self, task: str, limit: SharedLimit) -> None:
+        """Add a limit to `step_limits`."""
+        new = _StepLimit(task, limit.name, limit.rate, tuple(argument.name for argument in limit.by), limit.hides_key)
+
+        def add(entries: list[_StepLimit]) -> list[_StepLimit]:
+            others = [entry for entry in entries if (entry.task, entry.name) != (task, limit.name)]
+            return [new, *others][:RECENT_KEYS_MAX]
+
+        self._update(_STEPS_KEY, list[_StepLimit], [], add, keep_s=_STEPS_KEEP_S)
 
     # Keys
 

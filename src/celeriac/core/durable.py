@@ -49,7 +49,7 @@ _OCCURRENCE = re.compile(r"#\d+\Z")
 StepKind = Literal["step", "loop", "sleep", "wait_for", "call", "done"]
 StepOutcome = Literal["value", "error", "timeout", "cancelled", "abandoned"]
 """`cancelled` stands for `durable.Cancelled`, and `abandoned` for a coroutine that the body has cancelled itself."""
-WaitKind = Literal["sleep", "wait_for", "call", "retry", "pause"]
+WaitKind = Literal["sleep", "wait_for", "call", "retry", "limit", "pause"]
 Place = Literal["body", "branch", "overlap"]
 """Who has made a call: the body, or another thread or asyncio task. It is `overlap` if both were in a call."""
 Revocation = Literal["", "cancel", "terminate"]

@@ -1,10 +1,10 @@
-"""Task limits: their definitions, and the keys that they take from arguments."""
+"""Task limits: their definitions, and the keys and costs that they take from arguments."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass
 from math import inf
+from numbers import Real
 from typing import Any, get_args
 
 from msgspec.structs import replace
@@ -16,50 +16,17 @@ from celeriac.model.policy import KeyArgument, KeyField, SharedLimit, TaskLimits
 
 LIMIT_KEYS_HEADER = "celeriac_limit_keys"
 """The header in which a sender passes the digests of `LimitKeys`, for workers that cannot decode the body."""
+LIMIT_COSTS_HEADER = "celeriac_limit_costs"
+"""The same for `LimitCosts`."""
 NO_KEY = Key(text="", digest="")
 """The key of a limit without `by`, and of a message whose arguments cannot be read."""
 
 LimitKeys = Mapping[str, Key]
 """The keys of one call under its task's limits, by `key_label`."""
+LimitCosts = Mapping[str, float]
+"""The costs of one call under those of its task's limits that have a `cost`, by the limit's name."""
 
-_NAME_CHARS_MAX = 100
-
-
-@dataclass(frozen=True)
-class Limit:
-    """A limit that holds for all workers, and for all tasks that have it in their option `limits`.
-
-    Args:
-        name: Up to 100 printable characters. Limits with the same name are one limit, also in other processes.
-        rate: The most starts: a number per second, or text such as ``"500/m"``. Starts are spread evenly.
-        max_concurrency: The most runs at once.
-        by: The name of a parameter, or a tuple of names. The limit then holds separately for each value.
-
-    Raises:
-        ValueError: An argument is invalid, or neither `rate` nor `max_concurrency` is given.
-    """
-
-    name: str
-    _: KW_ONLY
-    rate: str | float | None = None
-    max_concurrency: int | None = None
-    by: str | Sequence[str] | None = None
-
-    def __post_init__(self) -> None:
-        name: object = self.name
-        if not (isinstance(name, str) and name.strip() and name.isprintable() and len(name) <= _NAME_CHARS_MAX):
-            raise ValueError(
-                f"Limit: the name {name!r:.120} is not text of 1 to {_NAME_CHARS_MAX} printable characters"
-            )
-        if self.rate is None and self.max_concurrency is None:
-            raise ValueError(f"limit {name!r} limits nothing; give it a rate, a max_concurrency or both")
-        try:
-            if self.rate is not None:
-                check_rate(self.rate)
-            check_concurrency(self.max_concurrency)
-            parameter_names(self.by)
-        except ValueError as exc:
-            raise ValueError(f"limit {name!r}: {exc}") from None
+_COST_MAX = 1e15
 
 
 def check_rate(rate: object) -> None:
@@ -108,8 +75,8 @@ def check_same_definitions(limits_of_tasks: Iterable[tuple[str, TaskLimits | Non
                 )
 
 
-def _definition(limit: SharedLimit) -> tuple[float, int, str]:
-    return round(limit.interval_s, 9), limit.concurrency_max, key_label(limit.by)
+def _definition(limit: SharedLimit) -> tuple[float, int, str, bool]:
+    return round(limit.interval_s, 9), limit.concurrency_max, key_label(limit.by), limit.cost is None
 
 
 def _describe(limit: SharedLimit) -> str:
@@ -119,7 +86,8 @@ def _describe(limit: SharedLimit) -> str:
 def describe_amounts(limit: SharedLimit) -> str:
     """Return text such as ``500/m, 20 at a time``."""
     concurrency = f"{limit.concurrency_max} at a time" if limit.concurrency_max else ""
-    return ", ".join(filter(None, (limit.rate, concurrency))) or "unlimited"
+    rate = f"{limit.rate} of {limit.cost.name}" if limit.rate and limit.cost else limit.rate
+    return ", ".join(filter(None, (rate, concurrency))) or "unlimited"
 
 
 def limit_keys(limits: TaskLimits, args: Sequence[Any], kwargs: Mapping[str, Any]) -> LimitKeys:
@@ -129,6 +97,27 @@ def limit_keys(limits: TaskLimits, args: Sequence[Any], kwargs: Mapping[str, Any
         values = argument_values(group, args, kwargs)
         keys[key_label(group)] = key_of(values[0] if len(values) == 1 else values, limits.read_secret())
     return keys
+
+
+def limit_costs(limits: TaskLimits, args: Sequence[Any], kwargs: Mapping[str, Any]) -> LimitCosts:
+    """Return the costs of a call. Raises as `checked_cost` does."""
+    costs: dict[str, float] = {}
+    for limit in limits.shared:
+        if limit.cost is not None:
+            (value,) = argument_values([limit.cost], args, kwargs)
+            costs[limit.name] = checked_cost(value, f"limit {limit.name!r}: the cost {limit.cost.name!r}")
+    return costs
+
+
+def checked_cost(value: object, subject: str) -> float:
+    """Return a cost. Raises TypeError or ValueError about `subject`, without the value, which may be hidden."""
+    if isinstance(value, bool) or not isinstance(value, Real):
+        raise TypeError(f"{subject} is not a number but {type(value).__name__}; pass an int or a float")
+    if value < 0:
+        raise ValueError(f"{subject} is negative; pass a number from 0")
+    if not value <= _COST_MAX:
+        raise ValueError(f"{subject} is out of range; pass a number from 0 to {_COST_MAX:g}")
+    return float(value)
 
 
 def joint_digest(keys: LimitKeys) -> str:
@@ -184,7 +173,7 @@ def key_arguments(function: Callable[..., Any], names: object) -> tuple[KeyArgum
         name, *fields = declared.split(".")
         one = named.get(name)
         if one is None and not any(other.kind is other.VAR_KEYWORD for other in parameters):
-            raise ValueError(f"{name!r} is not a parameter of the task; it has {', '.join(named) or 'none'}")
+            raise ValueError(f"{name!r} is not a parameter of the function; it has {', '.join(named) or 'none'}")
         default = None if one is None or one.default is one.empty else one.default
         position = positional.index(name) if name in positional else None
         path = _path_in(resolved_hints(function).get(name), fields) if fields else ()

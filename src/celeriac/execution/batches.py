@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS, InterruptibleCoroutine, unwrap_interrupt
 from celeriac.execution.thread_calls import ThreadCall
-from celeriac.model.context import Context, Run, awaited_in, time_limits_of
+from celeriac.model.context import Context, Run, awaited_in, time_limits_of, under_limits
 from celeriac.model.errors import Retry, SoftTimeLimitExceeded
 from celeriac.model.exception_groups import ungrouped
 from celeriac.model.task_exit import TimeLimitExit, reported_error
@@ -181,16 +181,17 @@ class BatchBuffer:
     async def _run(self, members: Sequence[_Member]) -> object:
         """Call the body within its time limits. Return what it returns, or a `Raised`."""
         loop = asyncio.get_running_loop()
-        items = BatchItems(member.item for member in members)
         call: asyncio.Future[Any]
         if self._task._celeriac.runs_on_loop:
-            coroutine: Any = InterruptibleCoroutine(self._await_body(items))
+            coroutine: Any = InterruptibleCoroutine(self._await_body(members))
             call = asyncio.Task(coroutine, loop=loop)
             coroutine.task = call
             interrupt = coroutine.break_in
         else:
             call = on_thread = ThreadCall(loop, Run(self._task, Context()))
-            on_thread.submitted = loop.run_in_executor(self._thread, on_thread.perform, partial(self._call_body, items))
+            on_thread.submitted = loop.run_in_executor(
+                self._thread, on_thread.perform, partial(self._call_body, members)
+            )
             on_thread.submitted.add_done_callback(on_thread.settle)
             interrupt = on_thread.interrupt
         self._call = call, interrupt
@@ -218,22 +219,25 @@ class BatchBuffer:
             return Raised(reported_error(hard_limit), returned.trace)
         return returned
 
-    def _scopes(self) -> ExitStack:
+    def _scopes(self, members: Sequence[_Member]) -> ExitStack:
         with ExitStack() as scopes:
+            scopes.enter_context(under_limits(member.run.limited_call for member in members))
             for scope in BODY_SCOPES:
                 scopes.enter_context(scope(self._task))
             return scopes.pop_all()
 
-    def _call_body(self, items: BatchItems) -> object:
+    def _call_body(self, members: Sequence[_Member]) -> object:
+        items = BatchItems(member.item for member in members)
         try:
-            with self._scopes():
+            with self._scopes(members):
                 return self._body(items)
         except BaseException as error:  # noqa: BLE001 - it is the outcome of every item
             return Raised(error, error.__traceback__)
 
-    async def _await_body(self, items: BatchItems) -> object:
+    async def _await_body(self, members: Sequence[_Member]) -> object:
+        items = BatchItems(member.item for member in members)
         try:
-            with self._scopes():
+            with self._scopes(members):
                 return await await_batch(self._task, self._body(items))
         except BaseException as error:  # noqa: BLE001 - it is the outcome of every item
             return Raised(unwrap_interrupt(error), error.__traceback__)

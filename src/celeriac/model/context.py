@@ -6,7 +6,7 @@ coroutines therefore each see their own run, and a task that another task calls 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar, Token
 from datetime import datetime
@@ -478,6 +478,8 @@ class Run(Struct, eq=False):
     """The lists and dicts that its retry takes over from the request, each with its position or its name."""
     used_threads: frozenset[int] = frozenset()
     """The threads that have made one of its `thread_calls`."""
+    limited_call: Any = None
+    """The `celeriac.client.named_limits.LimitedCall` of a task with named limits."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
@@ -489,6 +491,21 @@ TASK_SCOPED: list[ContextVar[Any]] = []
 A worker resets them after each task: a time limit can interrupt the block before it resets them, and the next task must
 not inherit stale state, such as a batch that will never be sent.
 """
+
+limited_calls: ContextVar[Sequence[Any] | None] = ContextVar("celeriac_limited_calls", default=None)
+"""Like `Run.limited_call`, for the running step or for the items of the running batch."""
+TASK_SCOPED.append(limited_calls)
+
+
+@contextmanager
+def under_limits(calls: Iterable[Any]) -> Generator[None]:
+    """Set `limited_calls` for a block. None stands for a call without named limits."""
+    token = limited_calls.set([call for call in calls if call is not None])
+    try:
+        yield
+    finally:
+        limited_calls.reset(token)
+
 
 peek_run: Callable[[], Run | None] = _current.get
 """A faster `get_current_run` for the path of every message. The run that it returns may be over."""

@@ -126,6 +126,11 @@ class DurableControl(Protocol):
         """Whether the body has begun and not ended."""
         ...
 
+    @property
+    def is_replaying(self) -> bool:
+        """Whether an earlier run has already got beyond this point of the body."""
+        ...
+
     def enclose(self, body: Callable[[], Any]) -> Any:
         """Like `perform`, for a body that is called as a function."""
         ...

@@ -70,6 +70,8 @@ class SharedLimit(Struct, frozen=True):
     """`interval_s` as it was written, such as ``500/m``."""
     hides_key: bool = False
     """Whether the values of `by` must not be stored or shown."""
+    cost: KeyArgument | None = None
+    """The argument that says how many turns of the rate a start takes. Without it, that is one."""
 
 
 class TaskLimits(Struct, frozen=True):
@@ -93,6 +95,11 @@ class TaskLimits(Struct, frozen=True):
         """The distinct groups of arguments that the limits apply by."""
         groups = (self.by, *(limit.by for limit in self.shared))
         return tuple({key_label(group): group for group in groups if group}.values())
+
+    @property
+    def cost_arguments(self) -> tuple[KeyArgument, ...]:
+        """The arguments that are the cost of a call under one of the limits."""
+        return tuple(limit.cost for limit in self.shared if limit.cost is not None)
 
 
 def key_label(arguments: tuple[KeyArgument, ...]) -> str:
@@ -195,7 +202,7 @@ class TaskPolicy(Struct, frozen=True, gc=False):
         """The arguments that decide whether and when a call runs."""
         groups = [rule.by or () for rule in (self.lane, self.unique, self.debounce) if rule is not None]
         if self.limits is not None:
-            groups += self.limits.key_groups
+            groups += (*self.limits.key_groups, self.limits.cost_arguments)
         return tuple(argument for group in groups for argument in group)
 
     @property

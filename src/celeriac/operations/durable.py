@@ -27,7 +27,7 @@ class DurableWait(Struct, frozen=True, kw_only=True):
     """What a durable task waits for. Times are POSIX seconds."""
 
     kind: WaitKind
-    """``wait_for``, ``sleep``, ``call`` or ``retry``."""
+    """``wait_for``, ``sleep``, ``call``, ``retry`` or ``limit``."""
     step: str
     """The step that waits. It is empty for a retry of the whole task."""
     events: tuple[str, ...]
@@ -42,6 +42,8 @@ class DurableWait(Struct, frozen=True, kw_only=True):
             return f"event {' or '.join(self.events)}"
         if self.kind == "retry":
             return f"retry of {self.step or 'the task'}"
+        if self.kind == "limit":
+            return f"limit of {self.step}"
         return f"{self.kind} {self.step}"
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import difflib
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 from msgspec import Struct
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from celeriac.client.key_secret import key_secret
 from celeriac.control.limit_table import LimitTable, Override, StoredBucket, shown_key
-from celeriac.core.buckets import is_used_up, starts_in_last_minute
+from celeriac.core.buckets import is_used_up, reopened, starts_in_last_minute
 from celeriac.core.keys import Key, key_of
 from celeriac.core.limits import NO_KEY, check_rate, rate_text
 from celeriac.model.errors import InvalidArgument, NotFound
@@ -44,7 +44,7 @@ class LimitUse(Struct, frozen=True, kw_only=True):
 
 
 class LimitStatus(Struct, frozen=True, kw_only=True):
-    """A limit that the app's tasks declare, with its use."""
+    """A limit that the app's tasks declare or their steps have used, with its use."""
 
     name: str
     """The name of a `Limit`, or that of a task with `max_concurrency` or a global `rate_limit`."""
@@ -131,9 +131,14 @@ class LimitOperations:
         self._table().change_override(name, found.digest, merge)
 
     def reset(self, name: str, *, key: object = None) -> bool:
-        """Undo `set` for one key or, without `key`, what was set for all keys. Return whether anything was set."""
-        found = self._key(self._declared(name).limit, key)
-        return self._table().change_override(name, found.digest, lambda _known: None)
+        """Undo `set` for one key or, without `key`, what was set for all keys. Return whether anything changed.
+
+        It also ends a hold, and the wait that a cost has caused. For a limit with `by`, that takes the `key`.
+        """
+        limit = self._declared(name).limit
+        found = self._key(limit, key)
+        was_closed = self._table().adjust_bucket(limit, found.digest, reopened, self._app._celeriac.times.wall())
+        return self._table().change_override(name, found.digest, lambda _known: None) or was_closed
 
     def _table(self) -> LimitTable:
         return LimitTable(self._app._celeriac.state_store.open("a cluster-wide limit"))
@@ -141,12 +146,20 @@ class LimitOperations:
     def _all_declared(self) -> dict[str, _Declared]:
         limits: dict[str, SharedLimit] = {}
         tasks: defaultdict[str, list[str]] = defaultdict(list)
-        for name, task in sorted(self._app._celeriac.load_tasks().items()):
-            for limit in () if task._celeriac.policy.limits is None else task._celeriac.policy.limits.shared:
-                if limit.hides_key or limit.name not in limits:
-                    limits[limit.name] = limit
+        for name, limit in self._limits_of_tasks():
+            if limit.hides_key or limit.name not in limits:
+                limits[limit.name] = limit
+            if name not in tasks[limit.name]:
                 tasks[limit.name].append(name)
         return {name: _Declared(limit, tasks[name]) for name, limit in limits.items()}
+
+    def _limits_of_tasks(self) -> Iterator[tuple[str, SharedLimit]]:
+        policies = [task._celeriac.policy for _, task in sorted(self._app._celeriac.load_tasks().items())]
+        for policy in policies:
+            for limit in () if policy.limits is None else policy.limits.shared:
+                yield policy.name, limit
+        if durable_tasks := {policy.name for policy in policies if policy.is_durable}:
+            yield from ((task, limit) for task, limit in self._table().step_limits() if task in durable_tasks)
 
     def _declared(self, name: str) -> _Declared:
         known = self._all_declared()

@@ -601,6 +601,8 @@ def _describe_wait(journal: JournalView | None) -> str:
         return "waits for " + " or ".join(f'"{name}"' for name in wait.events) + until
     if wait.retry:
         return f'waits for retry {wait.retry} of the step "{wait.name}"{until}'
+    if wait.kind == "step":
+        return f'waits for a limit of the step "{wait.name}"'
     action = "sleeps in the step" if wait.kind == "sleep" else "waits for the tasks of the call"
     return f'{action} "{wait.name}"{until}'
 

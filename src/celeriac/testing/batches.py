@@ -8,7 +8,7 @@ from contextlib import closing
 from typing import Any
 
 from celeriac.execution.batches import BatchItems, Raised, collector, outcomes_of, value_of
-from celeriac.model.context import Run
+from celeriac.model.context import Run, under_limits
 from celeriac.model.run import JobResult
 from celeriac.model.task_exit import reported_error
 from celeriac.runtime.django_threads import lent_connections
@@ -48,7 +48,8 @@ def perform_batch(
         if joined:
             runs, items, futures = zip(*joined, strict=True)
             try:
-                returned = call_body(runs, BatchItems(items))
+                with under_limits(run.limited_call for run in runs):
+                    returned = call_body(runs, BatchItems(items))
             except BaseException as error:  # noqa: BLE001 - each item raises it
                 returned = Raised(reported_error(error), error.__traceback__)
             for done, outcome in zip(futures, outcomes_of(runs[0].task.name, len(runs), returned), strict=True):

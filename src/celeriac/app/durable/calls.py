@@ -196,6 +196,9 @@ class DurableCall(ABC):
             self.run.warn(text)
 
     def _check_entry(self) -> None:
+        if self._options.get("limits") and self.kind != "step":
+            text = f"durable.{self.kind} cannot take limits; give them to a step, or to the task that is called"
+            self._writer.fail(ValueError, self.key, text)
         entry = self._writer.step(self.key) or self._writer.open_step(self.key)
         if entry is None and self._writer.step_count >= rules.STEPS_MAX:
             raise ValueError(self.describe(f"a task has at most {rules.STEPS_MAX:,} steps; use durable.loop"))

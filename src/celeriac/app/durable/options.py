@@ -1,4 +1,4 @@
-"""The retry options and the time limit of one step."""
+"""The retry options and the limits of one step."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 
 from msgspec import Struct
 
+from celeriac.client.named_limits import Limit
 from celeriac.core.retry import BackoffPolicy, automatic_delay_s, backoff_policy_of, retries_automatically
 from celeriac.model.errors import NoEffectWarning
 
@@ -38,11 +39,13 @@ class Step:
         retry_jitter: Whether to randomize the backoff.
         retry_kwargs: Options of the retry's message.
         soft_time_limit: The seconds for one attempt of a step, or for one item of a loop.
+        limits: Rates that each attempt of a step waits for, while the task is suspended. Their `by` and `cost` name
+            parameters of the step's function. A loop or a call cannot have them.
         **unknown: Always refused.
 
     Raises:
         TypeError: An option is unknown, or its value has the wrong type.
-        ValueError: A number is out of range.
+        ValueError: A number is out of range, or a limit has a `max_concurrency`.
     """
 
     __slots__ = ("name", "options")
@@ -61,6 +64,7 @@ class Step:
         retry_jitter: bool = _OF_TASK,
         retry_kwargs: Mapping[str, Any] = _OF_TASK,
         soft_time_limit: float = _OF_TASK,
+        limits: Sequence[Limit] = _OF_TASK,
         **unknown: NoReturn,
     ) -> None:
         self.name = name
@@ -74,6 +78,7 @@ class Step:
             "retry_jitter": retry_jitter,
             "retry_kwargs": retry_kwargs,
             "soft_time_limit": soft_time_limit,
+            "limits": limits,
         }
         try:
             if unknown:
@@ -96,6 +101,8 @@ def _checked(option: str, value: Any) -> Any:
         if not all(isinstance(cls, type) and issubclass(cls, BaseException) for cls in classes):
             raise TypeError(f"{option}={value!r} is not an exception class or a tuple of them")
         return classes
+    if option == "limits":
+        return _checked_limits(value)
     if option in _DURATION_OPTIONS:
         _check_duration(option, value)
     elif option == "max_retries" and value is not None and (type(value) is not int or value < 0):
@@ -103,6 +110,19 @@ def _checked(option: str, value: Any) -> Any:
     elif option == "retry_kwargs" and not isinstance(value, Mapping):
         raise TypeError(f"retry_kwargs={value!r} is not a dict")
     return value
+
+
+def _checked_limits(value: Any) -> tuple[Limit, ...]:
+    limits = tuple(value) if isinstance(value, (list, tuple, set, frozenset)) else (value,)
+    for limit in limits:
+        if not isinstance(limit, Limit):
+            raise TypeError(f"limits: {limit!r} is not a Limit; write limits=[Limit('name', rate='10/m')]")
+        if limit.max_concurrency is not None:
+            raise ValueError(
+                f"limits: {limit.name!r} has a max_concurrency, but a step can only take a rate; "
+                "give the task a second Limit for the concurrency"
+            )
+    return limits
 
 
 def _check_duration(option: str, value: Any) -> None:
@@ -168,7 +188,7 @@ def warn_of_unused_retries(task: Any, name: str, options: Mapping[str, Any]) -> 
     """Warn if a step has retry options, but no error that they could apply to."""
     if "autoretry_for" in options or task.autoretry_for or options.get("max_retries") == 0:
         return
-    if unused_options := [option for option in options if option != "soft_time_limit"]:
+    if unused_options := [option for option in options if option not in ("soft_time_limit", "limits")]:
         option = unused_options[0]
         text = f"task {task.name}, step {name!r}: {option} has no effect; name the errors to retry in autoretry_for"
         warnings.warn(text, NoEffectWarning, stacklevel=1)

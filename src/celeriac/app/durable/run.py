@@ -147,6 +147,11 @@ class DurableRun:
         return self.transactions is not None
 
     @property
+    def is_replaying(self) -> bool:
+        """See `DurableControl`."""
+        return self.replay.key_ahead() is not None
+
+    @property
     def fields(self) -> RequestFields:
         """The fields of the run's message. Not available if the task was called directly."""
         fields = self.run.context.fields

@@ -14,10 +14,13 @@ from celeriac.app.durable.calls import DurableCall
 from celeriac.app.durable.drivers import END, ON_LOOP, Driver
 from celeriac.app.durable.options import warn_of_unused_retries
 from celeriac.app.durable.run import DurableRun, Suspension
+from celeriac.app.durable.step_rates import limited_call_of, take_turn
+from celeriac.client.named_limits import LimitedCall
 from celeriac.core import durable as rules
 from celeriac.core.durable import Payload, RecordedStep
 from celeriac.execution.coroutine_interrupts import unwrap_interrupt
 from celeriac.execution.step_limits import limit_step
+from celeriac.model.context import under_limits
 from celeriac.model.errors import TaskPredicate
 from celeriac.model.exception_groups import ungrouped
 from celeriac.wire.codec.codec import Codec
@@ -58,6 +61,7 @@ class _Work(DurableCall):
         _require_function(name, function)
         self._codecs = codecs_of(function)
         self._has_attempted = False
+        self._limited_call: LimitedCall | None = None
         if options:
             warn_of_unused_retries(run.task, name, options)
 
@@ -77,6 +81,7 @@ class _Work(DurableCall):
             await self._wait_for_retry(retry_at)
         if run.should_pause:
             await run.suspend(self._driver, Suspension())
+        await self._wait_for_limits()
         run.running_keys.add(self.key)
         self._has_attempted = True
         try:
@@ -96,6 +101,25 @@ class _Work(DurableCall):
         finally:
             run.running_keys.discard(self.key)
         await self._retry_or_record(failure)
+
+    async def _wait_for_limits(self) -> None:
+        """Take a turn of the step's limits for the next attempt, or suspend the run."""
+        run = self.run
+        try:
+            call = limited_call_of(run, self._options.get("limits", ()), self._function, self._args, self._kwargs)
+        except (TypeError, ValueError) as error:
+            self._writer.fail(type(error), self.key, error)
+        self._limited_call = call
+        if call is None or run.is_eager:
+            return
+        run.running_keys.add(self.key)  # another branch must not end the run between the charge and the attempt
+        try:
+            retry_at = await take_turn(run, self._driver, self.key, call, self._started_at)
+        finally:
+            run.running_keys.discard(self.key)
+        if retry_at is not None:
+            self._keep_open(retry_at=None)
+            await run.suspend(self._driver, Suspension("limit", self.key, retry_at))
 
     async def _perform(self, work: Callable[[], Any]) -> Any:
         """Run the user's code, within the step's time limit."""
@@ -140,7 +164,8 @@ class StepCall(_Work):
     kind = "step"
 
     async def _attempt(self) -> None:
-        value = await self._perform(partial(self._function, *self._args, **self._kwargs))
+        with nullcontext() if self._limited_call is None else under_limits([self._limited_call]):
+            value = await self._perform(partial(self._function, *self._args, **self._kwargs))
         if inspect.iscoroutine(value):
             value.close()
             raise TypeError(self.describe("its function is a coroutine function; use durable.astep"))

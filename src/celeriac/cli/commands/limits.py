@@ -115,7 +115,7 @@ def set_limit(invocation: Invocation, /, name: str, values: Sequence[str], **amo
 @_key_option
 @click.pass_obj
 def reset(invocation: Invocation, /, name: str, values: Sequence[str]) -> None:
-    """Undo a change of one key, or the change of all keys."""
+    """Undo a change of one key, or the change of all keys, and end a hold."""
     with _limits(invocation) as operations:
         if not operations.reset(name, key=_key(values)):
             notice(invocation, "There was no such change.")

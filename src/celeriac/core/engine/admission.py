@@ -72,6 +72,8 @@ def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOu
     for job in jobs:
         limiter = _limiter_of(state, job, t)
         job.limiter = limiter
+        if limiter.buckets and limiter.limits.cost_arguments:
+            _read_costs(state, job, limiter)
         limits.paused_arrivals += limiter.limits.is_paused
         if limits.has_lanes:
             is_held = _admit_with_lanes(state, job, limiter, counts, t, out)
@@ -98,6 +100,13 @@ def _limiter_of(state: EngineState, job: InFlightJob, t: float) -> Limiter:
     if limiter.limits is not limits:
         state.limits.set_limits(limiter, limits)
     return limiter
+
+
+def _read_costs(state: EngineState, job: InFlightJob, limiter: Limiter) -> None:
+    job.costs = state.limits.costs_of(job.arrival.delivery.message, limiter.limits)
+    for bucket in limiter.buckets:
+        if bucket.limit.name in job.costs:
+            bucket.observe_cost(job.costs[bucket.limit.name])
 
 
 def _sweep(state: EngineState, t: float) -> None:
@@ -204,7 +213,7 @@ def _held_max(state: EngineState, limiter: Limiter, held: int, t: float) -> int:
 
 
 def _crowd_wanted(bucket: Bucket) -> int:
-    interval_s = bucket.limit.interval_s
+    interval_s = bucket.interval_s
     return int(max(_CROWD_MIN, min(_CROWD_MAX, _HOLD_S / interval_s if interval_s else inf)))
 
 

@@ -89,6 +89,8 @@ class BucketRequest(Struct, frozen=True, gc=False):
     key: Key
     waited_s: float = 0.0
     """For how long it has refused this node."""
+    costs: tuple[float, ...] = ()
+    """Under a limit with a cost, that of each job."""
 
 
 class RequestPermits(Struct, frozen=True, gc=False):

@@ -14,12 +14,15 @@ from typing import NamedTuple
 from celeriac.core.buckets import bucket_id
 from celeriac.core.keys import Key
 from celeriac.core.lanes import limit_lane
-from celeriac.core.limits import NO_KEY, LimitKeys, joint_digest
+from celeriac.core.limits import NO_KEY, LimitCosts, LimitKeys, joint_digest
 from celeriac.model.message import Message
 from celeriac.model.policy import LaneRule, SharedLimit, TaskLimits, key_label
 
 _HEAD_START_S = 2.0
 """A new key asks for permits before the keys that were served this recently. More would let new keys starve old ones."""
+_COST_WEIGHT = 0.2
+_MEAN_COST_MIN = 1e-9
+"""Keeps a rate from looking like none after many calls that cost nothing."""
 
 
 class Deferral(NamedTuple):
@@ -50,6 +53,7 @@ class Bucket:
         "is_scarce",
         "key",
         "limit",
+        "mean_cost",
         "refused_since",
         "used_up_at",
     )
@@ -73,6 +77,18 @@ class Bucket:
         """The number of outstanding requests."""
         self.has_released = False
         """Whether this node has released a place since its last request."""
+        self.mean_cost: float | None = None
+        """The moving average of the costs of the jobs that have arrived, if the limit has a cost."""
+
+    def observe_cost(self, cost: float) -> None:
+        """Add a job to `mean_cost`."""
+        mean_cost = cost if self.mean_cost is None else self.mean_cost
+        self.mean_cost = mean_cost + (cost - mean_cost) * _COST_WEIGHT
+
+    @property
+    def interval_s(self) -> float:
+        """The time that the rate usually requires between two starts."""
+        return self.limit.interval_s * max(_MEAN_COST_MIN, 1.0 if self.mean_cost is None else self.mean_cost)
 
     def reopen(self) -> None:
         """Forget when to ask, because the limit has changed."""
@@ -83,7 +99,7 @@ class Bucket:
 
     def pace_s(self, t: float) -> float:
         """Return the least time to expect between two starts on this node."""
-        return max(self.limit.interval_s, (t - self.refused_since) / max(1, self.limit.concurrency_max))
+        return max(self.interval_s, (t - self.refused_since) / max(1, self.limit.concurrency_max))
 
 
 class Limiter:
@@ -95,6 +111,7 @@ class Limiter:
         "asked_at",
         "asked_reserve",
         "buckets",
+        "charged_seqs",
         "deferred",
         "front",
         "has_reserve",
@@ -138,6 +155,8 @@ class Limiter:
         """The number of permits in the outstanding request, or 0."""
         self.asked_reserve = 0
         """The further permits that the last request asked for, as a reserve."""
+        self.charged_seqs: list[int] = []
+        """The jobs whose costs were in the last request. No other job can use their permits."""
         self.has_reserve = False
         """Whether the last answer granted any of those."""
         self.asked_at = t
@@ -191,7 +210,7 @@ class Limiter:
     @property
     def shared_interval_s(self) -> float:
         """The longest time that one of its buckets requires between two starts."""
-        return max((bucket.limit.interval_s for bucket in self.buckets), default=0.0)
+        return max((bucket.interval_s for bucket in self.buckets), default=0.0)
 
 
 def limiter_name(task: str, keys: LimitKeys) -> str:
@@ -206,6 +225,7 @@ class LimitState:
         "buckets",
         "changed",
         "claim_max",
+        "costs_of",
         "crowds",
         "defers_cheaply",
         "has_lanes",
@@ -234,6 +254,8 @@ class LimitState:
         """For each scarce bucket, the number of limiters that hold jobs which wait for it."""
         self.keys_of: Callable[[Message, TaskLimits], LimitKeys] = lambda _message, _limits: {}
         """Returns the keys of a message under its limits. The node sets it, because the engine decodes nothing."""
+        self.costs_of: Callable[[Message, TaskLimits], LimitCosts] = lambda _message, _limits: {}
+        """The same for its costs."""
         self.lane_of: Callable[[Message, LaneRule], str] = lambda message, _rule: message.lane
         """Returns the lane of a message under `ordered_by`. The node sets it, too."""
         self.permits: dict[int, tuple[Bucket, ...]] = {}

@@ -75,7 +75,7 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         pool = state.pool_of(jobs[0].task)
         wanted = _permits_wanted(limiter, len(jobs), unused_permits[limiter])
         if wanted > 0 and not limiter.asked and _is_open(state, limiter, now.monotonic):
-            _request_permits(state, jobs[0], limiter, wanted, kept_slots[pool], now, out)
+            _request_permits(state, jobs[:wanted], limiter, kept_slots[pool], now, out)
         if now.monotonic + EPSILON_S < limiter.keeps_slots_until:
             state.limits.wake_at = min(state.limits.wake_at, limiter.keeps_slots_until)
             kept_slots[pool] += min(limiter.asked, max(0, _idle_slots(pool) - kept_slots[pool]))
@@ -260,10 +260,12 @@ def _is_open(state: EngineState, limiter: Limiter, t: float) -> bool:
 
 
 def _request_permits(
-    state: EngineState, first: InFlightJob, limiter: Limiter, wanted: int, taken: int, now: Now, out: StepOutput
+    state: EngineState, jobs: Sequence[InFlightJob], limiter: Limiter, taken: int, now: Now, out: StepOutput
 ) -> None:
-    """Request permits for the jobs from `first` on, or wait for a slot. `taken` idle slots are kept for others."""
+    """Request permits for these jobs, or wait for a slot. `taken` idle slots are kept for others."""
     t = now.monotonic
+    first = jobs[0]
+    wanted = len(jobs)
     pool = state.pool_of(first.task)
     idle = _idle_slots(pool) - taken
     if not limiter.is_contended or limiter.shared_interval_s >= _RARE_S:
@@ -277,11 +279,13 @@ def _request_permits(
     without_slot = 0 if limiter.is_contended else wanted - limiter.asked
     limiter.asked_reserve = min(without_slot, reserve_max(state, pool)) if without_slot else 0
     limiter.asked_at = t
+    limiter.charged_seqs = [job.seq for job in jobs if job.costs]
     requests: list[BucketRequest] = []
     for limit, bucket in zip(limiter.limits.shared, limiter.buckets, strict=True):
         bucket.asked += 1
         bucket.has_released = False
-        requests.append(BucketRequest(limit, bucket.key, waited_s=max(0.0, t - bucket.refused_since)))
+        costs = () if limit.cost is None else tuple(job.costs[limit.name] for job in jobs if job.costs)
+        requests.append(BucketRequest(limit, bucket.key, waited_s=max(0.0, t - bucket.refused_since), costs=costs))
     request = RequestPermits(
         limiter.name,
         limiter.asked,
@@ -312,14 +316,16 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
         return
     limiter.served_at = t
     state.limits.resume_at = -inf
-    jobs = [job for job in state.limited if job.limiter is limiter and job.permit_at is None]
-    for job, at in zip(jobs, event.starts, strict=False):
+    jobs = {job.seq: job for job in state.limited if job.limiter is limiter and job.permit_at is None}
+    starts = zip(limiter.charged_seqs or jobs, event.starts, strict=False)
+    permits = [(jobs[seq], at) for seq, at in starts if seq in jobs]
+    for job, at in permits:
         job.permit_at = max(t, t + at - now.wall)
         job.release_at = max(job.release_at, job.permit_at + _PERMIT_VALID_S)
         if counted:
             state.limits.permits[job.seq] = tuple(counted)
-    if len(event.starts) > len(jobs):
-        _release_places(counted, len(event.starts) - len(jobs), out)
+    if len(event.starts) > len(permits):
+        _release_places(counted, len(event.starts) - len(permits), out)
 
 
 def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:

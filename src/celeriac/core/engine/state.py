@@ -19,6 +19,7 @@ from msgspec import Struct
 from celeriac.core.engine.effects import Effect, ExitNode, FinalState, RequestMessages, SettleItem
 from celeriac.core.engine.events import Arrival
 from celeriac.core.engine.limiter import Limiter, LimitState
+from celeriac.core.limits import LimitCosts
 from celeriac.model.message import Head, Receipt, Verdict
 from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
 
@@ -107,12 +108,13 @@ class InFlightJob(Struct, gc=False):
     ran: bool = False
     """For a concluding job: whether the body was started in this delivery."""
     limiter: Limiter | None = None
-    """The limiter of a job whose task has limits. The next three fields apply only to such a job."""
+    """The limiter of a job whose task has limits. The next four fields apply only to such a job."""
     ticket: int = 0
     """Its place in line."""
     held_at: float = 0.0
     permit_at: float | None = None
     """The start time that the state store has granted, if any."""
+    costs: LimitCosts | None = None
 
     @property
     def is_failure_path(self) -> bool:

@@ -1,4 +1,4 @@
-"""The keys that a node reads from the arguments of a message: those of limits and `ordered_by`."""
+"""The keys and costs that a node reads from the arguments of a message: those of limits and `ordered_by`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from celeriac.control.limit_table import keys_of_message
 from celeriac.core.engine.limiter import LimitState
 from celeriac.core.lanes import LANE_HEADER, ORDER, is_lane_of, rule_lane
-from celeriac.core.limits import LimitKeys
+from celeriac.core.limits import LIMIT_COSTS_HEADER, LimitCosts, LimitKeys, checked_cost, limit_costs
 from celeriac.model.blobs import BLOB
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.message import LANE_CHARS_MAX, Message
@@ -27,6 +27,7 @@ def configure_limits(limits: LimitState, facts: BrokerFacts, accept: Collection[
     """Tell the engine what the broker can do for limits, and how to read the keys of a message."""
     keys = MessageKeys(accept)
     limits.keys_of = keys.limit_keys
+    limits.costs_of = keys.limit_costs
     limits.lane_of = keys.ordered_lane
     limits.defers_cheaply = facts.atomic_commit or facts.atomic_follow_ups
     limits.has_lanes = facts.lanes == "ordered"
@@ -55,6 +56,20 @@ class MessageKeys:
             )
             self._warn(message, "limit_key_unknown", text)
         return keys or {}
+
+    def limit_costs(self, message: Message, limits: TaskLimits) -> LimitCosts:
+        """Return the costs of a message under its limits. One that cannot be read is 0."""
+        names = [limit.name for limit in limits.shared if limit.cost is not None]
+        if message.content_type != BLOB:
+            with suppress(Exception):
+                fields = decode_request(message, self._accept)
+                return limit_costs(limits, fields.args, fields.kwargs)
+        with suppress(Exception):
+            costs = json.loads(message.headers)[LIMIT_COSTS_HEADER]
+            return {name: checked_cost(costs[name], name) for name in names}
+        text = "its cost is invalid or cannot be read, so it is not counted; send it through the task object"
+        self._warn(message, "limit_cost_unknown", text)
+        return dict.fromkeys(names, 0.0)
 
     def ordered_lane(self, message: Message, rule: LaneRule) -> str:
         """Return the lane of a message under `ordered_by`, which it was not sent to."""

@@ -113,11 +113,13 @@ class PermitStore:
             now=self._clock.wall(),
             ahead_s=min(_AHEAD_MAX_S, _AHEAD_MIN_S + 2 * self._latency_s),
             catch_up_s=min(_CATCH_UP_S, request.held_s),
+            costs={bucket.limit.name: bucket.costs for bucket in wanted if bucket.costs},
         )
         spare = min(rules.spare_places(limit, record, asker.now) for limit, record in zip(limits, before, strict=True))
         reserve = int(max(0, min(request.reserve, spare - request.count)))
         decision = rules.decide(limits, before, asker, request.count + reserve, [one.waited_s for one in wanted])
-        if not self._write_all(stored, before, decision.records):
+        self._unwritten.update(bucket.id for bucket in stored)  # `flush` corrects the places after a partial write
+        if not self._table.write_buckets(stored, before, decision.records):
             return None
         answers: list[BucketAnswer] = []
         for bucket, asked, record, has_refused in zip(stored, wanted, decision.records, decision.refusals, strict=True):
@@ -159,24 +161,6 @@ class PermitStore:
         is_due = bucket not in self._checked_buckets
         self._checked_buckets.add(bucket)
         return is_due
-
-    def _write_all(
-        self, stored: Sequence[StoredBucket], before: Sequence[BucketRecord], after: Sequence[BucketRecord]
-    ) -> bool:
-        """Write the records of all buckets, or of none, and return whether they were written.
-
-        If undoing a write fails too, a turn of the rate is lost. Places are not, because `flush` corrects the count.
-        """
-        undo: list[tuple[StoredBucket, BucketRecord]] = []
-        for bucket, old, new in zip(stored, before, after, strict=True):
-            self._unwritten.add(bucket.id)
-            written = self._table.write_bucket(bucket, new)
-            if written is None:
-                for each, record in undo:
-                    self._table.write_bucket(each, record)
-                return False
-            undo.append((written, old))
-        return True
 
     def release(self, release: ReleasePermits) -> None:
         """Give places back. The store learns of it with the next `request` for that bucket, or with `flush`."""

@@ -1,0 +1,117 @@
+"""The rate limits of a step: `durable.Step(name, limits=[...])`."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from celeriac.app.durable.drivers import Driver
+from celeriac.app.durable.run import DurableRun
+from celeriac.app.task import TaskBase
+from celeriac.client.limits import make_step_limits
+from celeriac.client.named_limits import Limit, LimitedCall
+from celeriac.client.own_message import celery_options
+from celeriac.client.protocols import TaskLike
+from celeriac.control.limit_table import shown_key
+from celeriac.core.buckets import POLL_MIN_S, Asker
+from celeriac.core.step_turns import decide_step
+from celeriac.model.policy import TaskLimits
+
+_SWAPS_MAX = 16
+_AHEAD_S = 0.02
+_CATCH_UP_S = 0.05
+_STAY_S = 0.5
+"""A step waits this long in its run. A suspension for each turn could not keep up with a high rate."""
+
+
+def limited_call_of(
+    run: DurableRun,
+    declared: Sequence[Limit],
+    function: Callable[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+) -> LimitedCall | None:
+    """Return an attempt under a step's limits, if it has any. Raises TypeError or ValueError if they do not fit."""
+    task = run.task
+    if isinstance(function, TaskBase):
+        _refuse_bypass(cast("TaskLike", function), task, declared)
+        function = function.run
+    if not declared:
+        return None
+    task_limits = _limit_names(task)
+    if repeated := [limit.name for limit in declared if limit.name in task_limits]:
+        raise ValueError(
+            f"the task has the limit {repeated[0]!r} too, so each run would take the step's turn; leave it out there"
+        )
+    limits = make_step_limits(task.name, declared, function, task._celeriac.option("serializer"), task.app.conf)
+    return LimitedCall(task.app, limits, args, kwargs, is_eager=run.is_eager)
+
+
+def _limit_names(task: TaskLike) -> set[str]:
+    return {limit.name for limit in (task._celeriac.policy.limits or TaskLimits()).shared}
+
+
+def _refuse_bypass(called: TaskLike, caller: TaskLike, declared: Sequence[Limit]) -> None:
+    """Raise ValueError if a task that is a step's function has a limit that neither the step nor its task has."""
+    if not called._celeriac.is_bound:
+        return
+    bypassed = _limit_names(called) - _limit_names(caller) - {limit.name for limit in declared}
+    if bypassed or "rate_limit" in celery_options(called):
+        raise ValueError(
+            f"a step calls {called.name} as a function, without its limits; send it with durable.call(name, task.s(...)), "
+            "give its Limit to durable.Step(name, limits=[...]), or pass task.run to do without"
+        )
+
+
+async def take_turn(run: DurableRun, driver: Driver, key: str, call: LimitedCall, since_at: float) -> float | None:
+    """Charge a step to its limits and return None, or return the POSIX time at which it should ask again."""
+    stays_until = time.monotonic() + (_STAY_S if run.stays.is_allowed else 0.0)
+    request = partial(run.writer.use_store, partial(_request, run, key, call, since_at))
+    while True:
+        retry_at: float | None = await driver.do_io(request)
+        if retry_at is None:
+            return None
+        wait_s = max(0.0, retry_at - run.now())
+        if time.monotonic() + wait_s >= stays_until:
+            return retry_at
+        await driver.sleep(wait_s)
+        if run.is_ending:
+            return retry_at
+
+
+def _request(run: DurableRun, key: str, call: LimitedCall, since_at: float) -> float | None:
+    table = call.table()
+    waiter = hashlib.sha256(f"{run.fields.id}:{key}".encode()).hexdigest()[:12]
+    wanted = [(limit, call.key(name).digest) for name, limit in call.limits.items()]
+    costs = {name: [cost] for name, cost in call.costs.items()}
+    for _ in range(_SWAPS_MAX):
+        buckets = table.read_buckets(wanted)
+        now = run.now()
+        waited_s = max(0.0, now - since_at)
+        asker = Asker(
+            node=waiter, line="", now=now, ahead_s=_AHEAD_S, catch_up_s=min(_CATCH_UP_S, waited_s), costs=costs
+        )
+        # An operator may have added a concurrency. A step has no lease with which it could hold a place.
+        limits = [replace(bucket.limit, concurrency_max=0) for bucket in buckets]
+        before = [bucket.record for bucket in buckets]
+        turn = decide_step(limits, before, asker, waited_s)
+        for bucket, record in zip(buckets, turn.records, strict=True):
+            if record.minute != bucket.record.minute:
+                _show_to_operators(run, call, bucket.limit.name)
+        if table.write_buckets(buckets, before, turn.records):
+            return turn.retry_at
+    return run.now() + POLL_MIN_S
+
+
+def _show_to_operators(run: DurableRun, call: LimitedCall, name: str) -> None:
+    table = call.table()
+    limit = call.limits[name]
+    table.add_step_limit(run.task.name, limit)
+    if limit.by:
+        key = call.key(name)
+        table.add_recent_keys(name, {key.digest: shown_key(limit, key)})
