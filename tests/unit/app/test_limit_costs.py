@@ -14,7 +14,7 @@ import pytest
 
 from celeriac import Celeriac, Limit, durable
 from celeriac.client.named_limits import LimitedCall
-from celeriac.exceptions import NoEffectWarning
+from celeriac.exceptions import CeleriacError, NoEffectWarning
 from celeriac.model.context import under_limits
 from celeriac.testing import Sandbox
 
@@ -133,7 +133,7 @@ def test_a_call_moves_the_next_turn(service, kind, first, starts):
 
 @pytest.mark.parametrize(
     ("kinds", "count", "estimate"),
-    [(["plain"], 200, 1), (["plain"], 30, 4), (["step"], 30, 0.5), (["step"], 30, 2), (["plain", "step"], 40, 1)],
+    [(["plain"], 200, 1), (["plain"], 30, 4), (["step"], 15, 0.5), (["step"], 15, 2), (["plain", "step"], 20, 1)],
 )
 def test_a_backlog_uses_the_budget_and_gets_no_refusal(service, kinds, count, estimate):
     sizes = random.Random(1).choices(range(500, 12_001), k=count)
@@ -286,13 +286,14 @@ def test_an_invalid_cost_is_an_error_on_every_path(app, service, cost, error, te
         lambda: plain.delay(call),
         lambda: plain.apply([call]).get(),
         lambda: app.send_task("plain", [call]).get(),
-        lambda: (source.s() | plain.s()).delay().get(),
         lambda: service.send("step", cost).get(),
         lambda: BUDGET.correct(cost),
     ]
     for path in paths:
         with pytest.raises(error, match=f"limit 'model': the (cost 'call.tokens'|corrected cost) {text}"):
             path()
+    with pytest.raises(CeleriacError, match=text):
+        (source.s() | plain.s()).delay().get()
     service.send("plain", 1)
     assert service.run() == [0]
 

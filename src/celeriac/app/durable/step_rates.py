@@ -68,10 +68,10 @@ def _refuse_bypass(called: TaskLike, caller: TaskLike, declared: Sequence[Limit]
         )
 
 
-async def take_turn(run: DurableRun, driver: Driver, key: str, call: LimitedCall, since_at: float) -> float | None:
+async def take_turn(run: DurableRun, driver: Driver, call: LimitedCall, since_at: float) -> float | None:
     """Charge a step to its limits and return None, or return the POSIX time at which it should ask again."""
     stays_until = time.monotonic() + (_STAY_S if run.stays.is_allowed else 0.0)
-    request = partial(run.writer.use_store, partial(_request, run, key, call, since_at))
+    request = partial(run.writer.use_store, partial(_request, run, call, since_at))
     while True:
         retry_at: float | None = await driver.do_io(request)
         if retry_at is None:
@@ -84,9 +84,10 @@ async def take_turn(run: DurableRun, driver: Driver, key: str, call: LimitedCall
             return retry_at
 
 
-def _request(run: DurableRun, key: str, call: LimitedCall, since_at: float) -> float | None:
+def _request(run: DurableRun, call: LimitedCall, since_at: float) -> float | None:
     table = call.table()
-    waiter = hashlib.sha256(f"{run.fields.id}:{key}".encode()).hexdigest()[:12]
+    # The branches of a task share one position, because they have one timer.
+    waiter = hashlib.sha256(run.fields.id.encode()).hexdigest()[:12]
     wanted = [(limit, call.key(name).digest) for name, limit in call.limits.items()]
     costs = {name: [cost] for name, cost in call.costs.items()}
     for _ in range(_SWAPS_MAX):

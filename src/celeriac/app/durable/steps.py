@@ -114,7 +114,7 @@ class _Work(DurableCall):
             return
         run.running_keys.add(self.key)  # another branch must not end the run between the charge and the attempt
         try:
-            retry_at = await take_turn(run, self._driver, self.key, call, self._started_at)
+            retry_at = await take_turn(run, self._driver, call, self._started_at)
         finally:
             run.running_keys.discard(self.key)
         if retry_at is not None:

@@ -91,6 +91,8 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     if state.limits.has_lanes:
         update_lanes(state, now, out)
     state.limits.is_active = bool(state.limited or state.limits.permits or state.limits.skipped or state.first_calls)
+    if not state.limits.is_active:
+        state.limits.wake_at = inf  # a lane has reopened early, and no step would come here to remove its timer
 
 
 def _follow_first_calls(state: EngineState, t: float) -> None:
