@@ -26,6 +26,8 @@ _RECHECK_SHARE = 1 / 3
 """A step asks again after this share of its expected wait, which a refund or a higher rate may shorten."""
 _RECHECK_MIN_S = 60.0
 _RECHECK_WITH_COST_MIN_S = 2.0
+_WAIT_MAX_S = 3600.0
+"""A longer wait counts as this, so that a step notices when an operator ends a mistaken hold."""
 
 
 class StepTurn(NamedTuple):
@@ -46,8 +48,8 @@ def decide_step(
     if all(_is_due(limit, record, asker) for limit, record in buckets):
         return StepTurn([rules.granted(limit, record, asker, 1) for limit, record in buckets])
     waits_s = [_wait_s(limit, record, asker, rules.waiters_before(record, asker)) for limit, record in buckets]
-    wait_s = max(waits_s)
-    index = waits_s.index(wait_s)
+    index = waits_s.index(max(waits_s))
+    wait_s = min(waits_s[index], _WAIT_MAX_S)
     changed = [rules.without_waiter(record, asker) for _, record in buckets]
     if len(changed[index].waiters) >= _WAITERS_MAX:
         scatter = crc32(asker.node.encode()) / 2**32

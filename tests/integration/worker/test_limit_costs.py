@@ -30,7 +30,7 @@ def test_two_workers_share_costs_corrections_and_holds(jobs):
     tasks = [jobs.spend_plainly, jobs.spend_in_batch, jobs.spend_in_step]
     operations = jobs.app.operations
     for task in tasks:
-        task.delay({"account": f"corrected {task.name}", "tokens": 1, "used": 10**7}).get(WAIT_S)
+        task.delay({"account": f"corrected {task.name}", "tokens": 1, "used": 10**15}).get(WAIT_S)
         task.delay({"account": f"held {task.name}", "tokens": 1, "used": 1, "hold_s": 3600}).get(WAIT_S)
     accounts = [f"{cause} {task.name}" for cause in ("corrected", "held") for task in tasks]
     waiting = [jobs.spend_plainly.delay({"account": account, "tokens": 1, "used": 1}) for account in accounts]

@@ -215,6 +215,22 @@ def test_a_call_that_is_revoked_while_it_waits_costs_nothing(service, kind):
     assert results[1].state == "REVOKED"
 
 
+def test_a_step_notices_the_reset_of_an_endless_wait(app, service):
+    service.send("step", 1e15, hold=1e300)
+    service.send("step", 1)
+    service.run(1)
+    app.operations.limits.reset("model", key="acme")
+    assert service.run(3600) == [0, 1200]
+
+
+def test_steps_that_find_the_queue_of_a_limit_full_still_start(service, monkeypatch):
+    monkeypatch.setattr("celeriac.core.step_turns._WAITERS_MAX", 2)
+    for _ in range(8):
+        service.send("step", 2000)
+    assert len(service.run()) == 8
+    assert all(later - earlier > 1.9 for earlier, later in pairwise(service.starts))
+
+
 def test_a_batch_corrects_its_keys_by_their_estimates(app, service):
     @app.batch_task(size=2, wait=1, limits=[BUDGET])
     def embed(call):
