@@ -5,6 +5,9 @@ the top, and recorded steps return their values instead of running. Each call ha
 uses are told apart by their order, so concurrent branches need different names. A task fails with RuntimeError if it
 makes a call such as `astep`, and then makes another or returns without having awaited it or started it as an asyncio task.
 
+A wrong call, such as one with an invalid name, fails the task with the error that is documented for it. The body cannot
+catch that error.
+
 In eager mode and in plain calls the records stay in memory: retries and `sleep` take no time, `call` applies its
 signature, and a wait for an event fails the task with RuntimeError.
 """
@@ -20,7 +23,7 @@ from celeriac.app.durable.calls import idempotency_key, is_changed, is_done
 from celeriac.app.durable.children import WorkflowCall
 from celeriac.app.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
 from celeriac.app.durable.options import Step
-from celeriac.app.durable.run import DurableRun
+from celeriac.app.durable.run import DurableRun, refuse
 from celeriac.app.durable.steps import LoopCall, StepCall
 from celeriac.app.durable.waits import EventCall, SleepCall, When
 from celeriac.app.durable.writer import describe
@@ -82,6 +85,7 @@ def step(name: str | Step, function: Callable[P, R], /, *args: P.args, **kwargs:
 
     A step that is interrupted by a kill runs again. An error that ``autoretry_for`` covers is retried here, and is raised
     only when the retries are used up. It is recorded for good if the body catches it and makes another durable call.
+    `Task.retry` in the function retries the step in the same way.
 
     Args:
         name: The name of the step, or a `Step` with options.
@@ -302,22 +306,22 @@ def _current(name: object, blocking_call: str = "") -> DurableRun:
         caller = "no task is running in this thread" if run is None else f"task {run.task.name} lacks durable=True"
         if run is not None and run.task._celeriac.is_durable:
             caller = "hooks and signal receivers cannot make them"
-        raise RuntimeError(f"step {name!r:.220}: durable calls belong in the body of a durable task, but {caller}")
+        refuse(RuntimeError(f"step {name!r:.220}: durable calls belong in the body of a durable task, but {caller}"))
     try:
         if isinstance(name, Step):
             raise ValueError("this call has no options; give the name alone")  # noqa: TRY004 - as for any other name
         check_name(name)
     except ValueError as error:
-        raise ValueError(describe(run.task.name, name, error)) from None
+        refuse(ValueError(describe(run.task.name, name, error)))
     if blocking_call and not run.durable.is_eager and running_loop() is not None:
         advice = f"durable.{blocking_call} would block the event loop; await durable.a{blocking_call}"
-        raise RuntimeError(describe(run.task.name, name, advice))
+        refuse(RuntimeError(describe(run.task.name, name, advice)))
     return run.durable
 
 
 def _current_for_events(kinds: object, blocking_call: str = "") -> DurableRun:
     if not isinstance(kinds, Mapping) or not kinds:
-        raise TypeError(f'wait_for_any needs the type of each event, such as {{"approved": Any}}, not {kinds!r:.200}')
+        refuse(TypeError(f'wait_for_any needs the type of each event, such as {{"approved": Any}}, not {kinds!r:.200}'))
     runs = [_current(name, blocking_call) for name in kinds]
     return runs[0]
 
@@ -329,5 +333,5 @@ def _workflow_call(
     run = _current(text, "call" if driver is BLOCKING else "")
     if not isinstance(signature, Signature):
         advice = f"give a signature such as task.s(), not {type(signature).__name__}"
-        raise TypeError(describe(run.task.name, text, advice))
+        refuse(TypeError(describe(run.task.name, text, advice)))
     return WorkflowCall(run, driver, text, options, as_node(signature), timeout=timeout, propagate=propagate)

@@ -19,6 +19,7 @@ from celeriac.core.lanes import ORDER
 from celeriac.core.prepare import prepare_retry
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.context import Context, Run, amend_fields, get_current_run
+from celeriac.model.durable import DurableControl, RetryTerms
 from celeriac.model.errors import BrokerRejected, EncodeError, Reject, Retry
 from celeriac.model.hidden import ALL_HIDDEN, HiddenArguments, hides_all
 from celeriac.model.introspection import signature_of
@@ -29,6 +30,28 @@ from celeriac.wire.saferepr import saferepr
 from celeriac.wire.serialization.serializers import by_content_type
 
 log = logging.getLogger("celeriac.worker")
+
+
+def _run_of(request: Context) -> Run | None:
+    run = get_current_run()
+    while run is not None and run.context is not request:
+        run = run.parent
+    return run
+
+
+def durable_run_of(request: Context) -> DurableControl | None:
+    """Return the durable run that has this request, or None."""
+    run = _run_of(request)
+    return None if run is None else run.durable
+
+
+def retry_terms_of(task: Any, max_retries: int | None) -> RetryTerms:
+    """Return the terms of a retry of the whole task. A given `max_retries` also holds for the run's automatic retry."""
+    request = task.request
+    if max_retries is None:
+        return RetryTerms(request.retries, task.max_retries, task.default_retry_delay)
+    request.update(_max_retries=max_retries)
+    return RetryTerms(request.retries, max_retries, task.default_retry_delay)
 
 
 def collect_retry(
@@ -45,10 +68,8 @@ def collect_retry(
         RuntimeError: The task is not being run by a worker or by `apply`.
     """
     request = task.request
-    run = get_current_run()
+    run = _run_of(request)
     fields = request.fields
-    while run is not None and run.context is not request:
-        run = run.parent
     if fields is None:
         _send_without_message(task, args, kwargs, options)
         return

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from celeriac._state import task_named
 from celeriac.app.call_options import aapply_async_signature, apply_async_signature, on_commit_signature, typed_as
-from celeriac.app.retry import collect_retry, retry_in_batch, shown_arguments
+from celeriac.app.retry import collect_retry, durable_run_of, retry_in_batch, retry_terms_of, shown_arguments
 from celeriac.app.sending import as_own_result, call_with_copies, publish_call
 from celeriac.app.task_internals import TaskInternals
 from celeriac.canvas.signature import Signature
@@ -380,6 +380,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         The retry is committed together with the outcome of this run. If the task was called directly as a function, it
         is not retried and the original exception is raised. Several retries with the same arguments in one run are one.
 
+        In a step of a durable task, and without new arguments, it retries that step by the step's own count. A durable
+        task is retried even if it catches the exception or gives ``throw=False``: what it returns is discarded.
+
         Args:
             args: Positional arguments for the retry. Defaults to the current ones.
             kwargs: Keyword arguments for the retry. Defaults to the current ones.
@@ -400,32 +403,38 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """
         request = self.request
         current = sys.exc_info()[1]
-        if request.called_directly:
+        durable_run = durable_run_of(request)
+        has_new_arguments = args is not None or kwargs is not None
+        step = None if durable_run is None or has_new_arguments else durable_run.running_step()
+        if request.called_directly and step is None:
             if self._celeriac.batching is None:
                 self._celeriac.end_direct_call(exc, current)
-            if args is not None or kwargs is not None:
+            if has_new_arguments:
                 raise TypeError(f"{self.name}: retry() in a batch takes no args or kwargs; each call keeps its item")
             retry = partial(TaskBase.retry, self, eta=eta, countdown=countdown, max_retries=max_retries, **options)
             return retry_in_batch(self, retry, current if exc is None else exc, throw=throw)
-        if max_retries is not None:
-            request.update(_max_retries=max_retries)
-        retries_max = self.max_retries if max_retries is None else max_retries
+        terms = retry_terms_of(self, max_retries) if step is None else step.retry_terms(max_retries)
         attempt = Attempt(
             name=self.name,
             id=request.id,
-            retries=request.retries,
-            max_retries=retries_max,
+            retries=terms.retries,
+            max_retries=terms.max_retries,
             task_args=request.args,
             task_kwargs=request.kwargs,
             current=current,
             reprs=shown_arguments(request, self._celeriac.policy.hidden),
         )
-        decision = decide_retry(attempt, exc, countdown_s=countdown, eta=eta, default_delay_s=self.default_retry_delay)
+        decision = decide_retry(attempt, exc, countdown_s=countdown, eta=eta, default_delay_s=terms.default_delay_s)
         if isinstance(decision, GiveUp):
             raise decision.error from decision.cause
         when = {"eta": decision.eta} if decision.eta is not None else {"countdown": decision.delay_s}
-        collect_retry(self, args, kwargs, {**options, **when}, exc or current)
         again = Retry(exc=exc if exc is not None else current, when=decision.when, is_eager=request.is_eager)
+        if step is not None:
+            step.request_retry({**options, **when}, exc or current)
+        else:
+            collect_retry(self, args, kwargs, {**options, **when}, exc or current)
+            if durable_run is not None:
+                durable_run.end_with(again)
         if throw:
             raise again
         return again

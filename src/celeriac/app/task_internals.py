@@ -54,6 +54,7 @@ from celeriac.model.context import (
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
 from celeriac.model.equal_calls import CallGate
 from celeriac.model.errors import Retry
+from celeriac.model.exception_groups import soft_limit_in
 from celeriac.model.ids import new_id
 from celeriac.model.introspection import passes_arguments_on, wrapper_parameters
 from celeriac.model.message import Message, Record
@@ -537,7 +538,8 @@ class TaskInternals:
     async def _awaited(self, coroutine: CoroutineType[Any, Any, Any]) -> Any:
         try:
             return await coroutine
-        except self.retried_errors as exc:
+        except BaseException as error:
+            exc = soft_limit_in(error) or error
             again = self.retry_automatically(exc)
             if again is exc:
                 raise

@@ -187,6 +187,13 @@ def _set_times(fields: dict[str, Any], chosen: Mapping[str, Any], now: float) ->
         fields["expires"] = _expires(chosen["expires"], now)
 
 
+def start_time_of(options: Mapping[str, Any], now: float) -> float:
+    """Return the POSIX time at which a call with these options is due. Raises the same errors as `prepare`."""
+    times: dict[str, datetime] = {}
+    _set_times(times, merge_options({}, options), now)
+    return times["eta"].timestamp() if "eta" in times else now
+
+
 def _set_lineage(fields: dict[str, Any], template: Call, parent: Context) -> None:
     """Take the parent id and the root id from the calling task, unless options give them."""
     fields["parent_id"] = fields.get("parent_id") or template.parent_id or parent.id

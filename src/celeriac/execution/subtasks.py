@@ -7,6 +7,7 @@ runs: they maintain a connection pool that this run happened to open, or return 
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
@@ -25,8 +26,8 @@ _HARD_UNWIND_S = 0.5
 """The same after a hard limit or a termination. The node ends the process one second after those."""
 _POLL_S = 0.1
 _NOT_ENDED = "they did not end when they were cancelled"
-_FORWARDING_MODULES = ("asyncio.tasks", "asyncio.taskgroups")
-"""The modules that create tasks for their callers, as `gather` does."""
+_FORWARDING_MODULES = ("asyncio.tasks", "asyncio.taskgroups", "opentelemetry.instrumentation.asyncio", "wrapt.wrappers")
+"""The modules that create tasks for their callers, as `gather` does, and those that wrap these functions."""
 
 
 class _Origin(NamedTuple):
@@ -144,18 +145,32 @@ def _create_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> 
 
 @cache
 def _is_library(module: str, task_module: str) -> bool:
-    """Return whether a module belongs to Python, to Celeriac or to an installed package that does not define the task."""
+    """Return whether a module belongs to Python, to Celeriac or to a distribution that does not define the task."""
     package = module.partition(".")[0]
     if package == task_module.partition(".")[0]:
         return False
     if package == "celeriac" or package in sys.stdlib_module_names:
         return True
+    installation = _installation_of(module)
+    return installation is not None and installation != _installation_of(task_module)
+
+
+@cache
+def _installation_of(module: str) -> Path | None:
+    """Return a path that identifies the distribution which has installed a module, or None if none has."""
     path = Path(getattr(sys.modules.get(module), "__file__", None) or "")
     depth = module.count(".") + (path.stem == "__init__")
     if depth >= len(path.parents):
-        return False
+        return None
     folder = path.parents[depth]
-    return folder.name in ("site-packages", "dist-packages") or any(folder.glob("*.dist-info"))
+    # `importlib.metadata` would parse every row, and check that its file exists, while the event loop waits.
+    row_start = b"\n" + os.fsencode(path.relative_to(folder).as_posix()) + b","
+    for record in folder.glob("*.dist-info/RECORD"):
+        with suppress(OSError):
+            if row_start in b"\n" + record.read_bytes():
+                return record
+    # The package managers of operating systems leave the list of files out.
+    return path if folder.name in ("site-packages", "dist-packages") else None
 
 
 def _names_of(tasks: Iterable[asyncio.Task[Any]]) -> list[str]:

@@ -19,6 +19,7 @@ from celeriac.model.atomic import AtomicControl
 from celeriac.model.call import Call, RequestFields, RequestLabels, Signature
 from celeriac.model.dumped import DumpResult
 from celeriac.model.durable import DurableControl
+from celeriac.model.exception_groups import soft_limit_in
 from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
 from celeriac.model.options import HEADER_OPTIONS
@@ -533,9 +534,11 @@ async def await_body(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
         value = await coroutine
     except GeneratorExit:  # its loop is gone
         raise
-    except BaseException:
+    except BaseException as error:
         if run.subtasks is not None and not run.is_copy:
             await run.subtasks.cancel(run)
+        if (limit := soft_limit_in(error)) is not None:
+            raise limit from None
         raise
     if run.subtasks is not None and run.interrupted_by is not None:
         await run.subtasks.cancel(run)

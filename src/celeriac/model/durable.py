@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Protocol
 
-from celeriac.model.errors import TaskRevokedError
+from celeriac.model.errors import TaskPredicate, TaskRevokedError
 from celeriac.model.message import Message
 
 TICKET_HEADER = "celeriac_durable"
@@ -91,6 +91,14 @@ class DurableJob(NamedTuple):
     """See `JobFrame.may_stay`."""
 
 
+class RetryTerms(NamedTuple):
+    """The count and the options by which `Task.retry` decides, for a task or for one step."""
+
+    retries: int
+    max_retries: int | None
+    default_delay_s: float
+
+
 class Duplicate(NamedTuple):
     """A second call of a durable task that has ended. Its sender gets the outcome, and the body does not run."""
 
@@ -104,6 +112,18 @@ class Duplicate(NamedTuple):
     - `of_caller`: The rest of another durable task's `call`. It goes on with the outcome.
     - `other`: Other steps. They fail, because a task continues only one workflow.
     """
+
+
+class RunningStep(Protocol):
+    """A step or a loop whose function is running, as `Task.retry` uses it."""
+
+    def retry_terms(self, max_retries: int | None) -> RetryTerms:
+        """Return the step's own count and options. `max_retries` overrides its limit, unless it is None."""
+        ...
+
+    def request_retry(self, options: Mapping[str, Any], cause: BaseException | None) -> None:
+        """Retry the step with these call options, however its function ends. Raises Reject if they are invalid."""
+        ...
 
 
 class DurableControl(Protocol):
@@ -136,6 +156,14 @@ class DurableControl(Protocol):
 
     async def finish_steps(self) -> None:
         """Let the running steps end and be recorded, before the asyncio tasks that run them are cancelled."""
+        ...
+
+    def running_step(self) -> RunningStep | None:
+        """Return the step whose function the caller is in, or None."""
+        ...
+
+    def end_with(self, predicate: TaskPredicate) -> None:
+        """End the run with this exception even if the body catches it, and begin no further call. The first one counts."""
         ...
 
     def has_raised(self, error: BaseException) -> bool:

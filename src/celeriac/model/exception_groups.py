@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from celeriac.model.durable import Replacing
-from celeriac.model.errors import TaskPredicate
+from celeriac.model.errors import SoftTimeLimitExceeded, TaskPredicate
 
 _GROUP: Any = getattr(builtins, "BaseExceptionGroup", ())
 _CONTROLS = (TaskPredicate, Replacing)
@@ -25,3 +25,17 @@ def ungrouped(error: BaseException) -> BaseException:
     """
     members = [ungrouped(member) for member in members_of(error)]
     return members[0] if members and all(isinstance(member, _CONTROLS) for member in members) else error
+
+
+def soft_limit_in(error: BaseException) -> SoftTimeLimitExceeded | None:
+    """Return the soft time limit that is the only error in a group, at any depth, or None.
+
+    Before Python 3.13, a `TaskGroup` wraps it, because it takes no subclass of `CancelledError` for a cancellation.
+    """
+    match members_of(error):
+        case [SoftTimeLimitExceeded() as limit]:
+            return limit
+        case [member]:
+            return soft_limit_in(member)
+        case _:
+            return None

@@ -69,6 +69,15 @@ def test_the_cleanup_of_a_subtask_that_gather_has_cancelled_is_not_interrupted(s
     assert site.lines("gathered") == ["unwound"]
 
 
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="Python has no TaskGroup")
+@pytest.mark.parametrize("pool", ["asyncio", "prefork"])
+def test_a_soft_limit_that_leaves_a_task_group_is_unwrapped(site_of, pool):
+    site = site_of(pool)
+    with pytest.raises(SoftTimeLimitExceeded):
+        site.send("grouped", soft_time_limit=LIMIT_S).get(WAIT_S)
+    assert site.send("grouped_with_retry", soft_time_limit=LIMIT_S).get(WAIT_S) == "retried"
+
+
 @pytest.mark.parametrize(("task", "args"), [("campaign", ["raises"]), ("batched", [])])
 def test_the_sandbox_cancels_subtasks_too(tmp_path, task, args):
     jobs = runpy.run_path(str(APPS / "subtask_jobs.py"), run_name="subtask_jobs")
@@ -145,24 +154,27 @@ def test_a_forgotten_await_is_logged_with_its_line(site_of, pool, task):
 
 
 def test_an_installed_app_is_told_from_the_libraries_beside_it(tmp_path):
-    (tmp_path / "shop-1.0.dist-info").mkdir()
-    (tmp_path / "library.py").write_text("import asyncio\ndef start(): return asyncio.create_task(asyncio.sleep(120))")
+    for name, rows in {"shop": "shop.py,,\nbilling.py,,\n", "library": "library.py,,\nother/unlisted.py,,\n"}.items():
+        (tmp_path / f"{name}-1.0.dist-info").mkdir()
+        (tmp_path / f"{name}-1.0.dist-info" / "RECORD").write_text(rows)
+    for file in ("billing.py", "unlisted.py", "library.py"):
+        (tmp_path / file).write_text("import asyncio\ndef start(): return asyncio.create_task(asyncio.sleep(120))")
     (tmp_path / "shop.py").write_text(_INSTALLED_APP)
     with closing(Site(tmp_path, "shop")) as site:
         site.start_worker("-P", "asyncio")
         site.send("fail").get(WAIT_S, propagate=False)
-        assert site.send("cancelled").get(WAIT_S) == [True, False]
+        assert site.send("cancelled").get(WAIT_S) == [True, True, True, False]
 
 
 _INSTALLED_APP = """
-import asyncio, celeriac, library
+import asyncio, billing, celeriac, library, unlisted
 
 app = celeriac.Celeriac("shop")
 subtasks = []
 
 @app.task
 async def fail():
-    subtasks.extend([asyncio.create_task(asyncio.sleep(120)), library.start()])
+    subtasks.extend([asyncio.create_task(asyncio.sleep(120)), billing.start(), unlisted.start(), library.start()])
     raise ValueError
 
 @app.task

@@ -73,6 +73,19 @@ async def gathered(name):
     await asyncio.gather(mailing(name, asyncio.Semaphore()), asyncio.sleep(_BOUND_S))
 
 
+@app.task
+async def grouped():
+    async with asyncio.TaskGroup(), asyncio.TaskGroup():
+        await asyncio.sleep(_BOUND_S)
+
+
+@app.task(bind=True, autoretry_for=(SoftTimeLimitExceeded,), retry_kwargs={"countdown": 0, "soft_time_limit": _BOUND_S})
+async def grouped_with_retry(self):
+    async with asyncio.TaskGroup():
+        await asyncio.sleep(0 if self.request.retries else _BOUND_S)
+    return "retried"
+
+
 class Wrapped(Task):
     def __call__(self, *args, **kwargs):
         return self.run(*args, **kwargs)

@@ -735,6 +735,10 @@ async def _one_name_in_two_branches():
     await asyncio.gather(*(durable.astep("a", asyncio.sleep, 0) for _ in range(2)))
 
 
+async def _concurrent_calls():
+    await asyncio.gather(durable.acall("a", group()), durable.acall("b", group()))
+
+
 async def _wait_in_another_task():
     await asyncio.gather(durable.asleep("a", 1))
 
@@ -745,6 +749,7 @@ async def _wait_in_another_task():
         (lambda: durable.step("outer", durable.step, "a", int), RuntimeError, "a step cannot make durable calls"),
         (_wait_on_a_thread, RuntimeError, "own thread"),
         (_wait_in_another_task, RuntimeError, "own thread or asyncio task"),
+        (_concurrent_calls, RuntimeError, "give one call a group"),
         (_blocking_on_a_loop, RuntimeError, "await durable.astep"),
         (lambda: durable.step("a", asyncio.sleep, 0), TypeError, "use durable.astep"),
         (_one_name_in_two_branches, ValueError, "two concurrent branches"),
@@ -765,7 +770,7 @@ async def _wait_in_another_task():
 )
 def test_bad_input_fails_the_task_with_its_name_and_step(app, body, error, text):
     app.conf.task_body_bytes_max = 10_000
-    task = app.task(durable=True, name="job", autoretry_for=(EncodeError,))(body)
+    task = app.task(durable=True, name="job", autoretry_for=(Exception,))(body)
     with Sandbox(app) as sandbox:
         with pytest.raises(error, match=f"task job, step .*{text}"):
             task.delay().get()

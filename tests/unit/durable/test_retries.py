@@ -1,11 +1,14 @@
 """The retries, time limits and idempotency keys of single steps, and of calls."""
 
 import asyncio
+from contextlib import suppress
+from datetime import datetime, timedelta, timezone
 
 import pytest
 
 from celeriac import Celeriac, durable, group
 from celeriac.exceptions import ChordError, JournalLost, NoEffectWarning, SoftTimeLimitExceeded
+from celeriac.testing import Sandbox
 
 RETRIED = {"autoretry_for": (ConnectionError,), "max_retries": 2, "default_retry_delay": 10}
 DAY_S = 86400
@@ -59,6 +62,105 @@ def test_a_task_fails_with_the_original_error_and_a_retry_by_hand_gives_the_step
     app.operations.failures.retry(result.id)
     sandbox.advance(60)
     assert len(did) == 6
+
+
+@pytest.mark.filterwarnings("error::celeriac.exceptions.NoEffectWarning")
+@pytest.mark.parametrize(
+    ("step_options", "arguments", "times_s"),
+    [
+        ({}, {}, [0, 10, 20]),
+        ({}, {"countdown": 3}, [0, 3, 6]),
+        ({}, {"countdown": 2 * DAY_S, "max_retries": 1}, [0, 2 * DAY_S]),
+        ({"max_retries": 3, "default_retry_delay": 7}, {}, [0, 7, 14, 21]),
+        (RETRIED, {"max_retries": 1}, [0, 10]),
+    ],
+)
+def test_retry_in_a_step_follows_its_arguments_and_then_the_steps_options(
+    app, sandbox, did, step_options, arguments, times_s
+):
+    def ship():
+        did(round(sandbox.clock.monotonic()))
+        raise task.retry(exc=ConnectionError(), **arguments)
+
+    @app.task(durable=True, bind=True, max_retries=2, default_retry_delay=10)
+    def task(self):
+        try:
+            return durable.step(durable.Step("ship", **step_options), ship)
+        except Exception as error:
+            return repr(error)
+
+    assert (task.delay().get(), did) == ("ConnectionError()", times_s)
+
+
+def test_retry_in_a_step_takes_a_time_and_call_options(app, sandbox):
+    def ship():
+        if not task.request.retries:
+            raise task.retry(eta=datetime.now(timezone.utc) + timedelta(hours=5), priority=7)
+        return [round(sandbox.clock.monotonic() / 3600), task.request.delivery_info["priority"]]
+
+    task = app.task(durable=True, name="task")(lambda: durable.step("ship", ship))
+    assert task.delay().get() == [5, 7]
+
+
+@pytest.mark.parametrize("way", ["delay", "apply", "__call__"])
+def test_an_item_that_catches_its_retry_is_repeated_and_the_next_has_a_new_count(app, sandbox, did, way):
+    def pages(cursor):
+        for page in range(cursor or 0, 3):
+            did(page)
+            if not task.request.retries:
+                with suppress(Exception):
+                    task.retry()
+            yield page + 1
+
+    task = app.task(durable=True, name="task", max_retries=1)(lambda: durable.loop("pages", pages))
+    getattr(task, way)()
+    sandbox.advance("1 hour")
+    assert did == [0, 0, 1, 1, 2, 2]
+
+
+@pytest.mark.parametrize("kind", ["steps", "loop"])
+@pytest.mark.parametrize(
+    ("setting", "options", "states", "page_count"),
+    [
+        ("task_time_limit", {}, ["SUSPENDED", "SUSPENDED", "SUCCESS"], 5),
+        ("task_soft_time_limit", {}, ["SUSPENDED", "SUSPENDED", "SUCCESS"], 5),
+        ("task_time_limit", {"soft_time_limit": 95}, ["FAILURE"], 3),
+    ],
+)
+def test_only_a_tasks_own_time_limit_bounds_a_series_of_steps(app, did, kind, setting, options, states, page_count):
+    app.conf[setting] = 100
+
+    def read(page):
+        sandbox.advance(30)
+        return did(page, page + 1)
+
+    @app.task(durable=True, **options)
+    def task():
+        if kind == "loop":
+            durable.loop("pages", lambda cursor: map(read, range(cursor or 0, 5)))
+        else:
+            for page in range(5):
+                durable.step("page", read, page)
+
+    with Sandbox(app) as sandbox:
+        task.delay().get(propagate=False)
+        assert ([run.state for run in sandbox.ran], did) == (states, [*range(page_count)])
+
+
+def test_the_handler_of_the_apps_soft_limit_stays_in_its_run(app):
+    app.conf.task_soft_time_limit = 100
+
+    @app.task(durable=True)
+    def task():
+        durable.step("begin", int)
+        try:
+            sandbox.advance(200)
+        except SoftTimeLimitExceeded:
+            durable.step("save", int)
+
+    with Sandbox(app) as sandbox:
+        task.delay().get()
+        assert [run.state for run in sandbox.ran] == ["SUCCESS"]
 
 
 def test_a_retry_lets_concurrent_steps_end(app, sandbox, did):

@@ -11,7 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.app.durable.children import revoke_children
-from celeriac.app.durable.run import DurableRun
+from celeriac.app.durable.run import DurableRun, refuse
 from celeriac.client.journals.call_outcomes import recover_call
 from celeriac.client.journals.index import remove_from_index
 from celeriac.client.journals.store import StoredJournal, UnstoredJournal, new_copy
@@ -262,10 +262,11 @@ def begin_eager_run(task: TaskLike, run: Run, earlier_run: Run | None) -> Durabl
     while caller is not None:
         context = caller.context
         if not (context.is_eager or context.called_directly):
-            raise RuntimeError(
+            text = (
                 f"task {task.name} is durable, but task {caller.task.name} runs it in its own process, where its steps "
                 "would not be recorded; send it with delay(), or from a durable task with durable.call(name, task.s())"
             )
+            refuse(RuntimeError(text))
         related_run = related_run or caller.durable
         caller = caller.parent
     task_id = run.context.id or new_id()

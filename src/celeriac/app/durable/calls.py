@@ -18,7 +18,7 @@ from celeriac.app.durable.branches import GRACE_S, Branch, Use, running_step
 from celeriac.app.durable.drivers import ON_LOOP, Driver, is_asyncio_cancellation
 from celeriac.app.durable.keys import ADVICE
 from celeriac.app.durable.options import StepRetries, retries_of
-from celeriac.app.durable.run import DurableRun, StepRetry, Suspension
+from celeriac.app.durable.run import DurableRun, StepRetry, Suspension, refuse
 from celeriac.app.durable.writer import describe
 from celeriac.core import durable as rules
 from celeriac.core.durable import (
@@ -85,7 +85,7 @@ class DurableCall(ABC):
         try:
             self._use = run.branches.begin_use(branch, self.name)
         except ValueError as error:
-            raise ValueError(self.describe(error)) from None
+            refuse(ValueError(self.describe(error)))
         try:
             self._check_entry()
             await self._check_path()
@@ -121,7 +121,7 @@ class DurableCall(ABC):
         if transactions is None:
             raise RuntimeError(self.describe("hooks and signal receivers cannot make durable calls"))
         if current_step(run) is not None:
-            raise RuntimeError(self.describe("a step cannot make durable calls; make them in the task's body"))
+            refuse(RuntimeError(self.describe("a step cannot make durable calls; make them in the task's body")))
         await self._check_earlier_calls_awaited()
         branch = run.branches.current()
         if branch is not run.branches.body and (run.uncaught_calls or run.cancelled_calls):
@@ -131,14 +131,15 @@ class DurableCall(ABC):
             await run.stop(self._driver)
         if self.is_wait and (run.running_keys or branch is not run.branches.body):
             text = "only the body's own thread or asyncio task can wait, and only while no step is running"
-            # A race with `asyncio.wait` would take an error that it can catch for the end of the wait.
-            self._writer.fail(RuntimeError, self.name, f"{text}; for a deadline, give the wait timeout=")
+            if self.kind == "call":
+                text += "; to run several tasks at once, give one call a group(...) of their signatures"
+            refuse(RuntimeError(self.describe(f"{text}; for a deadline, give the wait timeout=")))
         if (transaction := transactions.opened_since() or run.sessions.around_caller(is_wait=self.is_wait)) is not None:
             text = (
                 f"it is called inside {transaction}, which a wait or a retry would roll back while the steps stay "
                 "recorded; open the transaction inside the function of one step"
             )
-            raise RuntimeError(self.describe(text))
+            refuse(RuntimeError(self.describe(text)))
         return branch
 
     async def _check_earlier_calls_awaited(self) -> None:
@@ -198,7 +199,7 @@ class DurableCall(ABC):
     def _check_entry(self) -> None:
         entry = self._writer.step(self.key) or self._writer.open_step(self.key)
         if entry is None and self._writer.step_count >= rules.STEPS_MAX:
-            raise ValueError(self.describe(f"a task has at most {rules.STEPS_MAX:,} steps; use durable.loop"))
+            refuse(ValueError(self.describe(f"a task has at most {rules.STEPS_MAX:,} steps; use durable.loop")))
         if entry is not None and entry.kind != self.kind:
             text = f"it was recorded by durable.{entry.kind}; give durable.{self.kind} another name"
             self._writer.fail(DecodeError, self.key, text)
@@ -383,12 +384,19 @@ class DurableCall(ABC):
             await self._record_error(error)
 
     async def _retry(self, error: BaseException, retries: StepRetries, until_at: float | None = None) -> None:
+        """Retry after the delay of an automatic retry. See `_retry_at`."""
+        retry_at = self.run.now() + retries.delay_s(self._progress().retries)
+        await self._retry_at(retry_at, StepRetry(error, retries.call_options), until_at)
+
+    async def _retry_at(self, retry_at: float, retry: StepRetry, until_at: float | None = None) -> None:
         """Count a failed attempt, and suspend until the retry or `until_at`. An eager run retries at once."""
-        count = self._progress().retries
-        retry_at = self.run.now() + (0.0 if self.run.is_eager else retries.delay_s(count))
-        self._keep_open(retries=count + 1, retry_at=retry_at, raised=None, is_reopened=False)
-        if not self.run.is_eager:
-            await self._wait_for_retry(min(retry_at, until_at or retry_at), StepRetry(error, retries.call_options))
+        run = self.run
+        if run.is_eager:
+            retry_at = run.now()
+            run.run.context.retries += 1  # as the message of the retry would
+        self._keep_open(retries=self._progress().retries + 1, retry_at=retry_at, raised=None, is_reopened=False)
+        if not run.is_eager:
+            await self._wait_for_retry(min(retry_at, until_at or retry_at), retry)
 
     async def _wait_for_retry(self, until_at: float | None, retry: StepRetry | None = None) -> NoReturn:
         await self.run.suspend(self._driver, Suspension("retry", self.key, until_at, retry=retry))
@@ -413,7 +421,7 @@ def is_changed(run: DurableRun, name: str) -> bool:
         text = (
             "only the body itself can ask durable.changed; ask before the step or the branches, and pass the answer on"
         )
-        run.writer.fail(RuntimeError, name, text)
+        refuse(RuntimeError(describe(run.task.name, name, text)))
     return _recorded_answer(run, GUARD_PREFIX, name, lambda: run.replay.key_ahead() is None)
 
 

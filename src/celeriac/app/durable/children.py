@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from celeriac.app.durable.drivers import Driver
 from celeriac.app.durable.options import retries_of, warn_of_unused_retries
-from celeriac.app.durable.run import DurableRun, Suspension
+from celeriac.app.durable.run import DurableRun, Suspension, refuse
 from celeriac.app.durable.waits import WaitCall, When
 from celeriac.canvas import children as workflows
 from celeriac.canvas.sending import apply_node
@@ -59,7 +59,7 @@ class WorkflowCall(WaitCall):
     ) -> None:
         super().__init__(run, driver, name, options, timeout)
         if "soft_time_limit" in options:
-            raise TypeError(self.describe("soft_time_limit cannot stop another task; give timeout= to durable.call"))
+            refuse(TypeError(self.describe("soft_time_limit cannot stop another task; give timeout= to durable.call")))
         if options:
             warn_of_unused_retries(run.task, name, options)
         self._app = run.task.app

@@ -16,6 +16,8 @@ from celeriac.model.errors import NoEffectWarning
 
 _ERROR_OPTIONS = ("autoretry_for", "dont_autoretry_for")
 _DURATION_OPTIONS = ("default_retry_delay", "retry_backoff", "retry_backoff_max", "soft_time_limit")
+_OPTIONS_OF_RETRY = ("default_retry_delay", "max_retries")
+"""The options that also apply to `Task.retry`."""
 _TIMING_KEYS = ("countdown", "eta", "max_retries")
 
 
@@ -164,10 +166,12 @@ def retries_of(task: Any, options: Mapping[str, Any]) -> StepRetries:
     )
 
 
-def warn_of_unused_retries(task: Any, name: str, options: Mapping[str, Any]) -> None:
+def warn_of_unused_retries(task: Any, name: str, options: Mapping[str, Any], *, may_call_retry: bool = False) -> None:
     """Warn if a step has retry options, but no error that they could apply to."""
     if "autoretry_for" in options or task.autoretry_for or options.get("max_retries") == 0:
         return
+    if may_call_retry:
+        options = {option: value for option, value in options.items() if option not in _OPTIONS_OF_RETRY}
     if unused_options := [option for option in options if option != "soft_time_limit"]:
         option = unused_options[0]
         text = f"task {task.name}, step {name!r}: {option} has no effect; name the errors to retry in autoretry_for"

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, NoReturn, cast
 
 from msgspec import Struct
 
-from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use, is_under_asyncio_timeout
+from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use, is_under_asyncio_timeout, running_step
 from celeriac.app.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
 from celeriac.app.durable.drivers import ON_LOOP, Driver
 from celeriac.app.durable.errors import RecordedErrors
@@ -42,9 +42,18 @@ from celeriac.execution.coroutines import run_in_thread
 from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.call import Call, RequestFields
-from celeriac.model.context import Run, amend_fields, await_body, environment_of
-from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoint, Replacing, Revoked, Suspended
-from celeriac.model.errors import CeleriacError, EncodeError, JournalMismatch, Reject, Replaced, Retry
+from celeriac.model.context import Run, amend_fields, await_body, environment_of, get_current_run
+from celeriac.model.durable import (
+    TICKET_HEADER,
+    Cancelled,
+    OnRecord,
+    RecordPoint,
+    Replacing,
+    Revoked,
+    RunningStep,
+    Suspended,
+)
+from celeriac.model.errors import CeleriacError, EncodeError, JournalMismatch, Reject, Replaced, Retry, TaskPredicate
 from celeriac.model.exception_groups import members_of, ungrouped
 from celeriac.model.ids import new_id
 from celeriac.model.result_handle import tuple_if_handle
@@ -56,12 +65,14 @@ _FRESH_S = 0.05
 _STEPS_POLL_S = 0.01
 _STEPS_GRACE_S = 2.0
 """How long the steps in subtasks get to end after a soft time limit, which must also stop a step that hangs."""
+_TIME_LIMIT_SHARE = 0.5
+"""The share of the worker's time limit after which the next step begins in a new run."""
 
 
 class StepRetry(NamedTuple):
     """The cause of a step's retry, and the options of its message."""
 
-    error: BaseException
+    error: BaseException | None
     options: Mapping[str, Any]
 
 
@@ -121,6 +132,8 @@ class DurableRun:
         self._raised_errors: dict[int, tuple[BaseException, BaseException]] = {}
         """Maps the `id` of each error that a call raised to that error and the original that it was rebuilt from."""
         self._suspension: Suspension | None = None
+        self._predicate: TaskPredicate | None = None
+        self._pause_at = task.app._celeriac.times.monotonic() + _TIME_LIMIT_SHARE * self._default_time_limit_s()
         self._has_progress = False
         self._has_returned = False
 
@@ -128,6 +141,15 @@ class DurableRun:
         if self.is_eager:
             return math.inf
         return 0.0 if self._is_in_sandbox() else _FRESH_S
+
+    def _default_time_limit_s(self) -> float:
+        """Return the shorter of the worker's time limits, or infinity if the task or its call has chosen its own."""
+        if self.is_eager:
+            return math.inf
+        if any(source.soft_time_limit_s or source.time_limit_s for source in (self.fields, self.task._celeriac.policy)):
+            return math.inf
+        environment = environment_of(self.run.context)
+        return min(environment.soft_time_limit_s or math.inf, environment.time_limit_s or math.inf)
 
     def _was_only_unfit(self) -> bool:
         """Return whether the earlier runs of this message have all ended before the body, for its arguments."""
@@ -241,17 +263,33 @@ class DurableRun:
 
     # Used by durable calls
 
+    def running_step(self) -> RunningStep | None:
+        """See `DurableControl`."""
+        step: Any = running_step.get()
+        is_running = step is not None and step.run is self and step.key in self.running_keys
+        return step if is_running else None
+
+    def end_with(self, predicate: TaskPredicate) -> None:
+        """See `DurableControl`."""
+        if self._predicate is None and self.writer.may_write:
+            self._predicate = predicate
+
+    @property
+    def has_ending(self) -> bool:
+        """Whether the outcome of the run is decided, whatever the body does next."""
+        return self.writer.ending is not None or self._predicate is not None
+
     @property
     def is_ending(self) -> bool:
         """Whether no further call may begin."""
-        return self.writer.ending is not None or self._has_returned or self.run.ended_by is not None
+        return self.has_ending or self._has_returned or self.run.ended_by is not None
 
     async def stop(self, driver: Driver) -> NoReturn:
         """Raise `Suspended` once no step is running. Raising earlier would make a task group cancel those steps."""
         self.order.give_up()
         if self.run.ended_by is None:
             await self._wait_for_steps(driver)
-        is_closing = isinstance(sys.exc_info()[1], GeneratorExit) and self.writer.ending is not None
+        is_closing = isinstance(sys.exc_info()[1], GeneratorExit) and self.has_ending
         raise GeneratorExit if is_closing else Suspended  # Python logs any other error of a generator that it closes
 
     async def suspend(self, driver: Driver, suspension: Suspension) -> NoReturn:
@@ -269,11 +307,16 @@ class DurableRun:
 
     @property
     def should_pause(self) -> bool:
-        """Whether to continue in a new message, because the worker is stopping or to reset the crash count."""
+        """Whether to continue in a new message: the worker is stopping, or to reset the crash count or the time limits."""
         context = self.run.context
         if self.is_eager or self.running_keys or self.repeats_lost_steps:
             return False
-        return context.is_stopping or (self._has_progress and context.attempt > 1)
+        return context.is_stopping or (self._has_progress and (context.attempt > 1 or self._is_short_of_time()))
+
+    def _is_short_of_time(self) -> bool:
+        if self.run.interrupted_by is not None:  # a replay might not get to the handler of the soft limit
+            return False
+        return self.task.app._celeriac.times.monotonic() >= self._pause_at
 
     def note_progress(self) -> None:
         """Reset the retry count, and allow `should_pause` to reset the crash count."""
@@ -346,9 +389,11 @@ class DurableRun:
         run.in_body = False  # a time limit must not separate this write from the outcome
         self._has_returned = True
         self.check_error_classes()
-        if writer.ending is not None:
+        if writer.ending is not None or not isinstance(self._predicate, Retry):
             run.retry_calls.clear()
-        ending = writer.ending or as_unfit(run, body_error) or self._ending_of_body(body_error)
+        if isinstance(writer.ending, Exception) and isinstance(body_error, Suspended):
+            writer.ending.__traceback__ = body_error.__traceback__  # shows the line of the refused call
+        ending = writer.ending or self._predicate or as_unfit(run, body_error) or self._ending_of_body(body_error)
         try:
             if run.ended_by is not None and ending is not None:  # the node decides how the task ends
                 ending = ending if isinstance(ending, type(run.ended_by)) else run.ended_by
@@ -361,6 +406,7 @@ class DurableRun:
         finally:
             writer.ending = None
             writer.may_write = False
+            self._predicate = None
             self.transactions = None
             self._raised_errors.clear()
             self.errors.forget()
@@ -374,15 +420,13 @@ class DurableRun:
             error = Cancelled() if self.cancelled_calls else error.__cause__
         if error is None and (unawaited_calls := self.unawaited.waiting()):
             call = unawaited_calls[0]
-            self.run.retry_calls.clear()
             call.coroutine.close()  # avoids Python's "never awaited" warning
             return RuntimeError(describe(self.task.name, call.name, call.problem))
         if (mismatch := self._mismatch_at_end(error)) is not None:
             return JournalMismatch(f"task {self.task.name}, {mismatch}")
         if error is None:
-            return Revoked() if self.cancelled_calls and not self.run.retry_calls else None
+            return Revoked() if self.cancelled_calls else None
         if _is_cancellation(error):
-            self.run.retry_calls.clear()
             return Revoked()
         _, original_error = self._raised_errors.get(id(error), (None, error))
         return BaseException.with_traceback(original_error, error.__traceback__)  # includes the body's frames
@@ -391,7 +435,7 @@ class DurableRun:
         """Return why the body must not return or be replaced here, which would start the tasks that follow it."""
         if isinstance(error, Replaced) and (problem := self.replay.problem_of_work()):
             return f"replace(): {problem}"
-        is_success = error is None and not self.run.retry_calls and self.writer.journal.result is None
+        is_success = error is None and self.writer.journal.result is None
         if is_success and (problem := self.replay.skipped_cleanup()):
             return f"at its end: {problem}"
         return None
@@ -479,6 +523,18 @@ class DurableRun:
         writer.add(partial(rules.suspended, wait=wait))
         writer.save()
         return rules.delay_s(writer.journal, wait, self.now())
+
+
+def refuse(error: Exception) -> NoReturn:
+    """Fail the caller's durable task for a wrong call, in a way that its body cannot catch. Elsewhere, raise `error`."""
+    run = get_current_run()
+    while run is not None and run.durable is None and run.context.called_directly:
+        run = run.parent
+    if run is None or not isinstance(run.durable, DurableRun) or not run.durable.is_in_body:
+        raise error from None
+    if not run.durable.has_ending:  # a body that has caught its suspension goes on with wrong values
+        run.durable.writer.ending = error
+    raise Suspended from None
 
 
 def _close_generators(error: BaseException) -> None:

@@ -13,13 +13,15 @@ from celeriac.app.durable.branches import running_step
 from celeriac.app.durable.calls import DurableCall
 from celeriac.app.durable.drivers import END, ON_LOOP, Driver
 from celeriac.app.durable.options import warn_of_unused_retries
-from celeriac.app.durable.run import DurableRun, Suspension
+from celeriac.app.durable.run import DurableRun, StepRetry, Suspension, refuse
 from celeriac.core import durable as rules
 from celeriac.core.durable import Payload, RecordedStep
+from celeriac.core.prepare import start_time_of
 from celeriac.execution.coroutine_interrupts import unwrap_interrupt
 from celeriac.execution.step_limits import limit_step
-from celeriac.model.errors import TaskPredicate
-from celeriac.model.exception_groups import ungrouped
+from celeriac.model.durable import RetryTerms
+from celeriac.model.errors import Reject, Retry, TaskPredicate
+from celeriac.model.exception_groups import soft_limit_in, ungrouped
 from celeriac.wire.codec.codec import Codec
 from celeriac.wire.step_values import codecs_of
 
@@ -31,10 +33,11 @@ def _require_function(name: str, function: object) -> None:
         return
     if inspect.iscoroutine(function):
         function.close()  # avoids Python's "never awaited" warning
-    raise TypeError(
+    text = (
         f"the step {name!r} was given a {type(function).__name__} instead of a function, which was probably called "
         f"outside the step; pass the function and its arguments, as in step({name!r}, charge, order)"
     )
+    refuse(TypeError(text))
 
 
 class _Work(DurableCall):
@@ -58,8 +61,30 @@ class _Work(DurableCall):
         _require_function(name, function)
         self._codecs = codecs_of(function)
         self._has_attempted = False
+        self._requested_retry: tuple[float, StepRetry] | None = None
+        """The time and the details of the retry that the current attempt has asked for."""
         if options:
-            warn_of_unused_retries(run.task, name, options)
+            warn_of_unused_retries(run.task, name, options, may_call_retry=inspect.ismethod(run.task.run))
+
+    def retry_terms(self, max_retries: int | None) -> RetryTerms:
+        """See `RunningStep`."""
+        task: Any = self.run.task
+        if max_retries is not None:  # `autoretry_for` must not retry the error with which `retry` gives up
+            self._options = {**self._options, "max_retries": max_retries}
+        return RetryTerms(
+            retries=self._progress().retries,
+            max_retries=self._options.get("max_retries", task.max_retries),
+            default_delay_s=self._options.get("default_retry_delay", task.default_retry_delay),
+        )
+
+    def request_retry(self, options: Mapping[str, Any], cause: BaseException | None) -> None:
+        """See `RunningStep`."""
+        try:
+            retry_at = start_time_of(self.run.task.app._celeriac.times.placed(options), self.run.now())
+        except (TypeError, ValueError) as error:
+            raise Reject(error, requeue=False) from cause
+        if self._requested_retry is None:
+            self._requested_retry = (retry_at, StepRetry(cause, options))
 
     @abstractmethod
     async def _attempt(self) -> None:
@@ -79,23 +104,32 @@ class _Work(DurableCall):
             await run.suspend(self._driver, Suspension())
         run.running_keys.add(self.key)
         self._has_attempted = True
+        self._requested_retry = None
         try:
             await self._attempt()
         except run.run.propagates as error:
             self._writer.abort(error)
             raise
         except Exception as error:
-            if isinstance(ungrouped(error), TaskPredicate):
-                raise
             if run.run.ended_by is not None or self._outcome() is not None:  # the step itself did not fail
                 raise
-            failure = unwrap_interrupt(error)
+            failure = unwrap_interrupt(soft_limit_in(error) or error)
             run.sessions.steps_that_raised.add(self)
         else:
             return
         finally:
             run.running_keys.discard(self.key)
-        await self._retry_or_record(failure)
+        await self._end_attempt(failure)
+
+    async def _end_attempt(self, error: BaseException) -> None:
+        """Handle what the function has raised. The body gets only errors that are recorded, since a replay needs them."""
+        if self._requested_retry is not None:
+            await self._retry_at(*self._requested_retry)
+        elif isinstance(predicate := ungrouped(error), TaskPredicate):
+            self.run.end_with(predicate)
+            await self.run.stop(self._driver)
+        else:
+            await self._retry_or_record(error)
 
     async def _perform(self, work: Callable[[], Any]) -> Any:
         """Run the user's code, within the step's time limit."""
@@ -106,6 +140,8 @@ class _Work(DurableCall):
         try:
             with nullcontext() if limit_s is None else limit_step(run, limit_s):
                 value = await self._driver.perform(self.run.task, work)
+            if self._requested_retry is not None:  # the function has caught it, or has given ``throw=False``
+                raise Retry
         except Exception:
             # Its subtasks would run beside the next attempt, or beside the refund.
             if run.subtasks is not None and self._driver is ON_LOOP:
@@ -143,7 +179,7 @@ class StepCall(_Work):
         value = await self._perform(partial(self._function, *self._args, **self._kwargs))
         if inspect.iscoroutine(value):
             value.close()
-            raise TypeError(self.describe("its function is a coroutine function; use durable.astep"))
+            refuse(TypeError(self.describe("its function is a coroutine function; use durable.astep")))
         await self._record_value(value)
 
     def _value_of(self, step: RecordedStep) -> Any:

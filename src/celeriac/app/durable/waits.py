@@ -9,7 +9,7 @@ from typing import Any
 
 from celeriac.app.durable.calls import DurableCall
 from celeriac.app.durable.drivers import Driver
-from celeriac.app.durable.run import DurableRun, Suspension
+from celeriac.app.durable.run import DurableRun, Suspension, refuse
 from celeriac.core import durable as rules
 from celeriac.core.durable import Event, OpenStep, RecordedStep
 from celeriac.core.durations import seconds_of
@@ -47,7 +47,7 @@ class WaitCall(DurableCall):
             if (wait_s is None and self.kind == "sleep") or (wait_s or 0) > _WAIT_S_MAX:
                 raise ValueError(f"give seconds, a timedelta or a datetime within 100 years, not {until!r}")
         except (TypeError, ValueError, OverflowError) as error:
-            raise ValueError(self.describe(error)) from None
+            refuse(ValueError(self.describe(error)))
         return None if wait_s is None else self._started_at + wait_s
 
     def _progress(self) -> OpenStep:
