@@ -356,6 +356,22 @@ def test_the_body_cannot_catch_the_refusal_of_a_step(app, service, body, text):
     assert not service.starts
 
 
+def test_a_retry_by_hand_in_a_step_waits_for_its_hold(app, service):
+    @app.task(durable=True, bind=True)
+    def agent(self):
+        def ask():
+            service.note()
+            if len(service.starts) == 1:
+                REQUESTS.hold(100)
+                raise self.retry(countdown=0)
+
+        durable.step(durable.Step("ask", limits=[REQUESTS], max_retries=1), ask)
+
+    result = agent.delay()
+    assert service.run() == [0, 100]
+    assert result.successful()
+
+
 def test_a_limited_task_can_be_a_step_with_its_limit(app, service):
     @app.task(durable=True)
     def agent():

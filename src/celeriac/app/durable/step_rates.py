@@ -38,7 +38,7 @@ def limited_call_of(
 ) -> LimitedCall | None:
     """Return an attempt under a step's limits, if it has any. Raises TypeError or ValueError if they do not fit."""
     task = run.task
-    if isinstance(function, TaskBase):
+    if isinstance(function, TaskBase) and function._celeriac.is_bound:
         _refuse_bypass(cast("TaskLike", function), task, declared)
         function = function.run
     if not declared:
@@ -58,8 +58,6 @@ def _limit_names(task: TaskLike) -> set[str]:
 
 def _refuse_bypass(called: TaskLike, caller: TaskLike, declared: Sequence[Limit]) -> None:
     """Raise ValueError if a task that is a step's function has a limit that neither the step nor its task has."""
-    if not called._celeriac.is_bound:
-        return
     bypassed = _limit_names(called) - _limit_names(caller) - {limit.name for limit in declared}
     if bypassed or "rate_limit" in celery_options(called):
         raise ValueError(
