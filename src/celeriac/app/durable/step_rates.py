@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from celeriac.app.durable.drivers import Driver
 from celeriac.app.durable.run import DurableRun
-from celeriac.app.task import TaskBase
+from celeriac.app.task_internals import TaskInternals
 from celeriac.client.limits import make_step_limits
 from celeriac.client.named_limits import Limit, LimitedCall
 from celeriac.client.own_message import celery_options
@@ -38,9 +38,10 @@ def limited_call_of(
 ) -> LimitedCall | None:
     """Return an attempt under a step's limits, if it has any. Raises TypeError or ValueError if they do not fit."""
     task = run.task
-    if isinstance(function, TaskBase) and function._celeriac.is_bound:
-        _refuse_bypass(cast("TaskLike", function), task, declared)
-        function = function.run
+    internals = getattr(function, "_celeriac", None)  # also finds the task behind the proxy of `shared_task`
+    if isinstance(internals, TaskInternals) and internals.is_bound:
+        _refuse_bypass(cast("TaskLike", internals.task), task, declared)
+        function = internals.task.run
     if not declared:
         return None
     task_limits = _limit_names(task)
