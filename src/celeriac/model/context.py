@@ -6,7 +6,7 @@ coroutines therefore each see their own run, and a task that another task calls 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar, Token
 from datetime import datetime
@@ -19,6 +19,7 @@ from celeriac.model.atomic import AtomicControl
 from celeriac.model.call import Call, RequestFields, RequestLabels, Signature
 from celeriac.model.dumped import DumpResult
 from celeriac.model.durable import DurableControl
+from celeriac.model.exception_groups import soft_limit_in
 from celeriac.model.inspection import LogTail
 from celeriac.model.message import Record
 from celeriac.model.options import HEADER_OPTIONS
@@ -478,6 +479,8 @@ class Run(Struct, eq=False):
     """The lists and dicts that its retry takes over from the request, each with its position or its name."""
     used_threads: frozenset[int] = frozenset()
     """The threads that have made one of its `thread_calls`."""
+    limited_call: Any = None
+    """The `celeriac.client.named_limits.LimitedCall` of a task with named limits."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
@@ -489,6 +492,21 @@ TASK_SCOPED: list[ContextVar[Any]] = []
 A worker resets them after each task: a time limit can interrupt the block before it resets them, and the next task must
 not inherit stale state, such as a batch that will never be sent.
 """
+
+limited_calls: ContextVar[Sequence[Any] | None] = ContextVar("celeriac_limited_calls", default=None)
+"""Like `Run.limited_call`, for the running step or for the items of the running batch."""
+TASK_SCOPED.append(limited_calls)
+
+
+@contextmanager
+def under_limits(calls: Iterable[Any]) -> Generator[None]:
+    """Set `limited_calls` for a block. None stands for a call without named limits."""
+    token = limited_calls.set([call for call in calls if call is not None])
+    try:
+        yield
+    finally:
+        limited_calls.reset(token)
+
 
 peek_run: Callable[[], Run | None] = _current.get
 """A faster `get_current_run` for the path of every message. The run that it returns may be over."""
@@ -533,9 +551,11 @@ async def await_body(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
         value = await coroutine
     except GeneratorExit:  # its loop is gone
         raise
-    except BaseException:
+    except BaseException as error:
         if run.subtasks is not None and not run.is_copy:
             await run.subtasks.cancel(run)
+        if (limit := soft_limit_in(error)) is not None:
+            raise limit from None
         raise
     if run.subtasks is not None and run.interrupted_by is not None:
         await run.subtasks.cancel(run)
