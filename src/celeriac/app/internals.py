@@ -302,6 +302,12 @@ class AppInternals:
         """See `WorkerAppInternals.revoke_maps`."""
         return revoke_maps(self.app, task_ids)
 
+    def without_spent_timers(self, views: Sequence[PeekedMessage]) -> Sequence[PeekedMessage]:
+        """Leave out the timers of those waits of durable tasks that have ended early."""
+        from celeriac.client.journals.messages import without_spent_timers  # few programs need it
+
+        return without_spent_timers(self.app, views)
+
     def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
         """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
         return self.operations.queues.needs_worker(views)

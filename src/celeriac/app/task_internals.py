@@ -62,6 +62,7 @@ from celeriac.model.policy import Batching, TaskPolicy
 from celeriac.model.ports import AtomicKvStore
 from celeriac.model.run import JobResult
 from celeriac.model.states import PENDING
+from celeriac.model.tolerance import refuse_or_warn
 from celeriac.result import AsyncResult as Result
 from celeriac.result.backend import is_task_backend
 from celeriac.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
@@ -214,6 +215,9 @@ class TaskInternals:
             self._body = self.custom_call = CustomCall(self.task)
         elif call is not None and inspect.iscoroutinefunction(body):
             warn_of_awaited_wrapper(self.task)
+        elif call is None and (inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body)):
+            text = f"task {self.task.name}: its function is a generator, which no worker iterates; remove the yield"
+            refuse_or_warn(TypeError(text), "a worker does not run its code")
 
     def bind_on_use(self) -> None:
         """Raise AttributeError for a task that is used without being bound. The compatibility package replaces this."""

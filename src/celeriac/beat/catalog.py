@@ -293,7 +293,14 @@ class Schedules:
 
     def _check(self, name: str, fields: Mapping[str, Any], warns: bool = True) -> None:
         entry = make_entry(name, fields, self._app.tasks, self._app)
-        if warns and entry.task not in self._app.tasks:
+        task = self._app.tasks.get(entry.task)
+        resolved = None if task is None else task._celeriac.resolved()
+        if resolved is not None and resolved.models is not None:
+            try:
+                resolved.models.plain(entry.args, entry.kwargs, resolved.serializer.name)
+            except (EncodeError, TypeError) as error:
+                raise InvalidEntry(f"periodic task {name!r}: {error}") from None
+        if warns and task is None:
             message = f"periodic task {name!r}: the task {entry.task} is not registered here; it is sent by name"
             warnings.warn(message, CeleriacWarning, stacklevel=3)
 

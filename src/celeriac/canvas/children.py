@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from celeriac.canvas.sending import check_node_options, split_start_actions
 from celeriac.client.embedded_calls import dump_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
+from celeriac.client.lanes import as_served
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.workflow.build import concatenate, ends_in_group, flat_members
 from celeriac.core.workflow.start import freeze, options_of, starts
@@ -74,7 +75,7 @@ def add_member(
     Raises the errors of `apply_async`.
     """
     app = task.app
-    node = _with_notification(with_durable_ids(app, dump_workflow(app, node), caller), fields, caller)
+    node = _with_notification(with_durable_ids(app, dump_workflow(app, node), caller), task, fields, caller)
     if has_encrypted_task(app, (node,)):
         node = as_encrypted(node)
     ids = _ids_of_call(caller, f"CALL {caller.member} {caller.attempt}")
@@ -110,15 +111,20 @@ def with_durable_ids(app: AppLike, node: Node, caller: Caller) -> Node:
 
 def relay_messages(task: TaskLike, fields: RequestFields, offer_id: str) -> Sequence[Message]:
     """Encode the task that sends an offered call. Raises the errors of `apply_async`."""
-    return task._celeriac.follow_ups(NOTIFY_TASK, (), {"offer": offer_id}, _options_like(fields))
+    return task._celeriac.follow_ups(NOTIFY_TASK, (), {"offer": offer_id}, _options_like(task, fields))
 
 
-def _options_like(fields: RequestFields) -> dict[str, Any]:
-    return {"queue": fields.queue, "serializer": by_content_type(fields.content_type).name}
+def _options_like(task: TaskLike, fields: RequestFields) -> dict[str, Any]:
+    return {
+        "queue": fields.queue,
+        "serializer": by_content_type(fields.content_type).name,
+        "headers": as_served(task._celeriac.policy, fields).as_headers(),
+    }
 
 
-def _with_notification(node: Node, fields: RequestFields, caller: Caller) -> Node:
-    options = {**_options_like(fields), "headers": {CALLER_HEADER: [*caller]}}
+def _with_notification(node: Node, task: TaskLike, fields: RequestFields, caller: Caller) -> Node:
+    options = _options_like(task, fields)
+    options["headers"][CALLER_HEADER] = [*caller]
     if is_empty(node):
         return Leaf(NOTIFY_TASK, args=([],), options=options)
     on_success = Leaf(NOTIFY_TASK, options=options)

@@ -8,14 +8,16 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac.client.lanes import as_served
 from celeriac.client.map_items import MAP_END_HEADER, register_items
-from celeriac.client.maps import map_options
+from celeriac.client.maps import map_options, mapped_name
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import override_route
 from celeriac.core.prepare import prepare
 from celeriac.execution.chords import chord_life_s, retry_backend_call
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.canvas import Chord, Group, Leaf, Node, apply_partial
+from celeriac.model.internal_tasks import ACCUMULATE_TASK
 from celeriac.model.message import strip_broker_headers
 from celeriac.wire.serialization.serializers import by_content_type
 
@@ -38,14 +40,14 @@ def expand_map(map_task: TaskLike, fields: RequestFields, call: Node, items: Ite
     members = tuple(apply_partial(template, tuple(item)) for item in items)
     if not map_task.request.is_eager:
         members = _make_revocable(map_task.app, fields.id, members)
+    served = replace(as_served(map_task._celeriac.policy, fields), name=mapped_name(fields.kwargs))
     body_options = {
-        "headers": {MAP_END_HEADER: True},
+        "headers": {MAP_END_HEADER: True, **served.as_headers()},
         "queue": fields.queue,  # the default queue may have no worker
-        "priority": fields.priority,
         "serializer": by_content_type(fields.content_type).name,
         "ignore_result": fields.ignore_result,
     }
-    return Chord(Group(members), Leaf("celery.accumulate", (), {"index": 0}, _without_unset(body_options)))
+    return Chord(Group(members), Leaf(ACCUMULATE_TASK, (), {"index": 0}, _without_unset(body_options)))
 
 
 def _make_revocable(app: AppLike, map_id: str, members: tuple[Node, ...]) -> tuple[Node, ...]:

@@ -12,6 +12,7 @@ from celeriac.canvas.shared_chords import share_chords
 from celeriac.canvas.signature import Signature
 from celeriac.client.embedded_calls import dump_workflow
 from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
+from celeriac.client.lanes import as_served
 from celeriac.client.protocols import TaskLike
 from celeriac.client.seeds import read_id_secret
 from celeriac.core.workflow.build import chain_of
@@ -24,6 +25,8 @@ from celeriac.model.context import amend_fields, get_current_run
 from celeriac.model.derived_ids import DerivedIds
 from celeriac.model.durable import Replacing
 from celeriac.model.errors import ImproperlyConfigured, Replaced
+from celeriac.model.internal_tasks import ACCUMULATE_TASK
+from celeriac.model.tolerance import follows_celery
 from celeriac.result import AsyncResult
 from celeriac.wire.serialization.encryption import ENCRYPTED
 from celeriac.wire.signatures import node_of
@@ -37,7 +40,7 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     if fields is None:
         return Signature.of(node, task.app).apply(throw=True).get()
     ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
-    return _end_with(task, replacement(_as_sent(task, node), _describe_replaced_task(fields), ids))
+    return _end_with(task, replacement(_as_sent(task, node), _describe_replaced_task(task, fields), ids))
 
 
 def place_replacement(task: TaskLike, sig: Mapping[str, Any]) -> Signature[Any]:
@@ -46,7 +49,7 @@ def place_replacement(task: TaskLike, sig: Mapping[str, Any]) -> Signature[Any]:
     fields = _fields_of_run(task)
     if fields is not None:
         ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
-        node = in_place_of(node, _describe_replaced_task(fields), ids)
+        node = in_place_of(node, _describe_replaced_task(task, fields), ids)
         if fields.chain:
             node = chain_of((node, *map(as_node, reversed(fields.chain))))
     return Signature.of(node, task.app)
@@ -111,7 +114,7 @@ def _refuse_if_atomic(task: TaskLike, method: str) -> None:
         )
 
 
-def _describe_replaced_task(fields: RequestFields) -> ReplacedTask:
+def _describe_replaced_task(task: TaskLike, fields: RequestFields) -> ReplacedTask:
     position = {"group_id": fields.group, "group_index": fields.group_index, "chord": fields.chord}
     return ReplacedTask(
         task_id=fields.id,
@@ -122,7 +125,18 @@ def _describe_replaced_task(fields: RequestFields) -> ReplacedTask:
         place={name: value for name, value in position.items() if value is not None} if fields.group else {},
         stamps=fields.stamps,
         reply_to=fields.reply_to,
+        collector_options=_collector_options(task, fields),
     )
+
+
+def _collector_options(task: TaskLike, fields: RequestFields) -> dict[str, Any]:
+    """Schedule the collector of a group like the replaced task. In Celery, only its own route counts."""
+    if task.request.is_eager or follows_celery():
+        return {}
+    options: dict[str, Any] = {"headers": as_served(task._celeriac.policy, fields).as_headers()}
+    if not task.app._celeriac.router().singles_out(ACCUMULATE_TASK, task.name):
+        options["queue"] = fields.queue
+    return options
 
 
 def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signature[Any] | AsyncResult[Any]:

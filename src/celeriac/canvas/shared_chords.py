@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from celeriac.adapters.table import broker_row
 from celeriac.client.encrypted_calls import has_encrypted_task
+from celeriac.client.lanes import declared_fair_lane
 from celeriac.client.maps import ROUTE_OPTIONS, routed_as
 from celeriac.client.options import resolve_options_by_name
 from celeriac.client.protocols import AppLike
@@ -15,6 +16,7 @@ from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, coun
 from celeriac.execution.chords import tree_of
 from celeriac.model.canvas import Leaf, Node, parts_of
 from celeriac.model.chords import UNLOCK_TASK, SharedForm
+from celeriac.model.internal_tasks import ServedTask
 from celeriac.settings import Settings
 from celeriac.settings.adapters import broker_url
 from celeriac.wire.signatures import plain
@@ -69,13 +71,16 @@ def _ignores_result(app: AppLike, task: Leaf) -> bool:
 
 
 def _unlock_options(app: AppLike, chord: BeginChord) -> dict[str, object]:
-    """Route the polling task like the body, and encode it like the header, whose messages also contain the body."""
+    """Schedule the polling task like the body, and encode it like the header, whose messages also contain the body."""
     member = next(_tasks_of(chord.members[0]))
     body = next(_tasks_of(chord.body), member)
     own_route = {name: value for name, value in body.options.items() if name in ROUTE_OPTIONS}
     args = body.args if body.immutable else ([], *body.args)
+    lane = declared_fair_lane(resolve_options_by_name(app, body.task).policy, args, body.kwargs)
     return {
         **routed_as(app, body.task, args, body.kwargs, own_route),
+        "headers": ServedTask(body.task, fair_lane=lane).as_headers(),
+        "fair_key": None if lane else body.options.get("fair_key"),
         "serializer": member.options.get("serializer") or resolve_options_by_name(app, member.task).serializer.name,
         "countdown": app.conf["result_chord_retry_interval"],
         "argsrepr": f"({chord.group_id!r}, ...)",  # the body may have hidden arguments

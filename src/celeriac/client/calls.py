@@ -15,7 +15,7 @@ from celeriac.client.embedded_calls import passed_argument, with_models
 from celeriac.client.encrypted_calls import embeds_encrypted, is_encrypted_run
 from celeriac.client.errbacks import check_errbacks
 from celeriac.client.hidden import with_hidden
-from celeriac.client.lanes import with_lane
+from celeriac.client.lanes import scheduled_as_served, with_lane
 from celeriac.client.maps import map_options, routed_as
 from celeriac.client.options import MAP_TASKS, publish_retries_for_call, resolve_options_by_name
 from celeriac.client.other_brokers import BROKER_CHOICES, producer_for
@@ -35,6 +35,7 @@ from celeriac.model.errors import EncodeError
 from celeriac.model.facts import BrokerFacts
 from celeriac.model.hidden import ALL_HIDDEN
 from celeriac.model.ids import new_id
+from celeriac.model.internal_tasks import INTERNAL_TASKS
 from celeriac.model.message import Message
 from celeriac.model.ports import Serializer
 from celeriac.model.shield import shield
@@ -92,6 +93,8 @@ def make_call(
         now = app._celeriac.times.wall() if chosen or defaults.is_timed else 0.0
         placed = app._celeriac.times.placed(chosen) if chosen else chosen
         call = prepare(defaults, args, kwargs, placed, parent, now, new_id)
+        if options and call.task in INTERNAL_TASKS:
+            call = scheduled_as_served(call)
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
             call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))

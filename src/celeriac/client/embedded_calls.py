@@ -18,6 +18,7 @@ from celeriac.model.canvas import NODES, Chord, Group, Leaf, Node, parts_of
 from celeriac.model.dumped import PassedResult
 from celeriac.model.durable import NOTIFY_TASK
 from celeriac.model.errors import EncodeError
+from celeriac.model.internal_tasks import ACCUMULATE_TASK
 from celeriac.wire.arguments import TaskModels
 from celeriac.wire.serialization.models import holds_model
 from celeriac.wire.serialization.serializers import is_pickle, serializer_named
@@ -25,7 +26,7 @@ from celeriac.wire.serialization.unset import without_marks
 
 _ERROR_ARGUMENTS = 3
 """The request, the exception and the traceback, which precede the arguments of an error callback that takes them."""
-_RELAYS = (NOTIFY_TASK, "celery.accumulate")
+_RELAYS = (NOTIFY_TASK, ACCUMULATE_TASK)
 """The built-in tasks that only pass a result on."""
 _ARRAYS = (list, tuple)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -15,8 +15,9 @@ from celeriac.client.protocols import AppLike
 from celeriac.core.lanes import FAIR, LANE_HEADER, ORDER, keyed_lane, lane_of, limit_lane
 from celeriac.core.limits import LIMIT_KEYS_HEADER, joint_digest, limit_keys
 from celeriac.core.options import check_lane_options, require_lanes
-from celeriac.model.call import Call
+from celeriac.model.call import Call, RequestFields
 from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.internal_tasks import ServedTask, served_in
 from celeriac.model.policy import TaskPolicy
 
 _CLOCK_SKEW = timedelta(seconds=1)
@@ -71,6 +72,32 @@ def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
     elif call.eta is not None and call.expires is not None and call.eta - call.expires > _CLOCK_SKEW:
         call = replace(call, eta=call.expires + _CLOCK_SKEW)  # it will not run, and must not hold up its lane
     return _in_lane(call, lane) if lane else call
+
+
+def as_served(policy: TaskPolicy, fields: RequestFields) -> ServedTask:
+    """Describe a running task for the internal messages that work for it."""
+    # A limit may have moved the message out of its lane, and a sender that does not know the task gives it none.
+    lanes = (fields.lane, str(fields.headers.get(LANE_HEADER)))
+    lane = next((lane for lane in lanes if lane.startswith(FAIR)), "")
+    return ServedTask(policy.name, fields.priority, lane or declared_fair_lane(policy, fields.args, fields.kwargs))
+
+
+def declared_fair_lane(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the lane of a call under `fair_by`, or "" if it has none or that cannot be told."""
+    if policy.lane is not None and not policy.lane.is_ordered:
+        with suppress(TypeError, BrokerUnavailable):
+            return lane_of(policy, args, kwargs)
+    return ""
+
+
+def scheduled_as_served(call: Call) -> Call:
+    """Return the call of an internal task with the priority and the lane of the task that it works for."""
+    served = served_in(call.headers)
+    if served is None:
+        return call
+    if served.priority is not None:
+        call = replace(call, priority=served.priority)
+    return _in_lane(call, served.fair_lane) if served.fair_lane else call
 
 
 def without_secret(policy: TaskPolicy) -> TaskPolicy:

@@ -12,6 +12,7 @@ from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.options import ADDRESS, override_route
 from celeriac.model.canvas import Leaf, Node, apply_partial, parts_of
 from celeriac.model.errors import ImproperlyConfigured
+from celeriac.model.internal_tasks import ServedTask
 from celeriac.model.tolerance import follows_celery, warn_no_effect
 from celeriac.wire.signatures import node_of
 
@@ -37,7 +38,7 @@ def check_maps(app: AppLike, workflow: Node) -> None:
             nodes += parts_of(node)
             continue
         nodes += node.links + node.errlinks
-        task = app.tasks.get(_name_in(node.kwargs)) if node.task in MAP_TASKS else None
+        task = app.tasks.get(mapped_name(node.kwargs)) if node.task in MAP_TASKS else None
         if task is not None and (names := native_options(task)):
             raise ImproperlyConfigured(
                 f"{task.name} has {', '.join(names)}, so each item of a map, starmap or chunk becomes a call; set "
@@ -49,7 +50,7 @@ def map_options(
     app: AppLike, map_name: str, kwargs: Mapping[str, Any], options: Mapping[str, Any]
 ) -> Mapping[str, Any]:
     """Return the options of a map with those that it takes from its task, and warn of what does not hold for the items."""
-    name = _name_in(kwargs)
+    name = mapped_name(kwargs)
     if not name:
         return options
     task = app.tasks.get(name)
@@ -62,12 +63,14 @@ def map_options(
     routed = _with_route(app, map_name, kwargs, options, is_expanded=is_expanded)
     if "order_key" in inherited:  # an ordered call ignores the priority of a route, but refuses its own
         routed = {**routed, "priority": options.get("priority")}
+    if is_expanded:  # any other map runs the task's code itself, which needs a slot for plain functions
+        routed = {**routed, "headers": {**(routed.get("headers") or {}), **ServedTask(name).as_headers()}}
     return override_route(inherited, routed)
 
 
 def inherited_options(app: AppLike, kwargs: Mapping[str, Any]) -> dict[str, Any]:
     """Return the options that the map with these arguments takes from its task, apart from its route."""
-    task = app.tasks.get(_name_in(kwargs))
+    task = app.tasks.get(mapped_name(kwargs))
     if task is None:
         return {}
     is_expanded = expands(task)
@@ -83,7 +86,7 @@ def inherited_options(app: AppLike, kwargs: Mapping[str, Any]) -> dict[str, Any]
     return options
 
 
-def _name_in(kwargs: Mapping[str, Any]) -> str:
+def mapped_name(kwargs: Mapping[str, Any]) -> str:
     """Return the name of the task in the arguments of a map, or an empty string if they are malformed."""
     signature = kwargs.get("task")
     name = signature.get("task") if isinstance(signature, Mapping) else None
@@ -104,7 +107,7 @@ def _with_route(
 
     A route for the map itself, such as ``celery.starmap`` or ``celery.*``, comes first, as it does for Celery's chunks.
     """
-    name = _name_in(kwargs)
+    name = mapped_name(kwargs)
     router = resolve_options_by_name(app, map_name).send.router
     if router.singles_out(map_name, name):
         return options

@@ -31,6 +31,9 @@ from celeriac.model.ports.lanes import LaneCount
 LANES_MAX = 200
 """The number of lanes of a queue that are examined. The others are taken to be like the shortest of these."""
 _SHORTEST_LANES = 20
+DELAYED_SAMPLE_SIZE = 200
+"""The number of delayed messages of a queue that are examined for spent timers."""
+_SAMPLE_REUSE_S = 10.0
 _RATE_AHEAD_S = 1.0
 """Under a cluster-wide rate that is not used up, the starts of this much time count as ready."""
 
@@ -44,7 +47,7 @@ class QueueCounts(Struct, frozen=True):
     blocked: int = 0
     """Tasks that are due, and wait for a limit, for an earlier task with their key, or for the end of a pause."""
     delayed: int = 0
-    """Tasks that wait for their ETA or their retry."""
+    """Tasks that wait for their ETA or their retry, and durable tasks that are suspended."""
     running: int = 0
     """Tasks that a worker runs, or has claimed for its next free slot."""
     dead: int = 0
@@ -121,6 +124,7 @@ class QueueCounter:
         store: Returns the open state store, or raises `ImproperlyConfigured` or `BackendError`.
         policies: Returns the policies of the known tasks, by name.
         formats: Returns the formats in which arguments may be decoded, for the keys of limits.
+        without_spent_timers: Leaves out the timers of those waits of durable tasks that have ended early.
         clock: Returns the POSIX time by which limits are kept.
     """
 
@@ -130,13 +134,17 @@ class QueueCounter:
         store: Callable[[], AtomicKvStore],
         policies: Callable[[], Mapping[str, TaskPolicy]],
         formats: Callable[[], Collection[str]],
+        without_spent_timers: Callable[[Sequence[PeekedMessage]], Sequence[PeekedMessage]],
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._broker = broker
         self._store = store
         self._policies = policies
         self._formats = formats
+        self._without_spent_timers = without_spent_timers
         self._clock = clock
+        self._spent_shares: dict[str, tuple[float, float]] = {}
+        """By queue, the monotonic time of the last sample of its delayed messages, and the share of spent timers."""
         self._splits: dict[str, tuple[float, _LaneSplit]] = {}
         """By queue, the last examination of its lanes, and its monotonic time."""
         self._ready: dict[str, int] = {}
@@ -153,7 +161,28 @@ class QueueCounter:
         if workers is None:
             is_idle = self._broker().facts.admin_sees_all and not any(each.ready or each.claimed for each in depths)
             workers = () if is_idle else self._live_workers()
-        return [self._count(depth, workers) for depth in depths]
+        return [self._without_spent(self._count(depth, workers), depth) for depth in depths]
+
+    def _without_spent(self, counts: QueueCounts, depth: Depth) -> QueueCounts:
+        """Subtract the spent timers from the delayed messages. An app without durable tasks makes no request for that."""
+        backlog = self._broker().backlog
+        if backlog is None or not depth.delayed or not any(task.is_durable for task in self._policies().values()):
+            return counts
+        if depth.delayed <= DELAYED_SAMPLE_SIZE:
+            admin = self._broker().admin
+            assert admin is not None
+            spent_count = self._count_spent(admin.peek(depth.queue, depth.delayed, "delayed"))
+            return replace(counts, delayed=max(0, counts.delayed - spent_count))
+        read_at, share = self._spent_shares.get(depth.queue, (-inf, 0.0))
+        if time.monotonic() > read_at + _SAMPLE_REUSE_S:
+            views = backlog.sample(depth.queue, "delayed", DELAYED_SAMPLE_SIZE, depth.delayed)
+            share = self._count_spent(views) / max(1, len(views))
+            self._spent_shares[depth.queue] = (time.monotonic(), share)
+        delayed = max(0, counts.delayed - round(depth.delayed * share))
+        return replace(counts, delayed=delayed, is_estimate=counts.is_estimate or share > 0)
+
+    def _count_spent(self, views: Sequence[PeekedMessage]) -> int:
+        return len(views) - len(self._without_spent_timers(views))
 
     def count_ready(self, queues: Sequence[str], limit: int, workers: Sequence[WorkerRecord]) -> int:
         """Return the number of ready tasks in these queues, or `limit` if there are more."""

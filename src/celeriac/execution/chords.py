@@ -357,10 +357,7 @@ def header_outcome(
 def _decode_results(workflow: ChordWorkflow, group_id: str, completed: CompletedHeader) -> list[Any] | PassedResult:
     if not completed.entries:
         raise ChordError("the header results have expired (result_expires) or were evicted from the result store")
-    written = workflow.env.serializer.name
-    if written == WITHOUT_KEYS.name:  # encrypted values are within JSON
-        written = "json"
-    formats = ResultFormats(written, workflow.env.accept | {written})
+    formats = entry_formats(workflow.env.serializer.name, workflow.env.accept)
     kept = workflow.env.header_values or {}
     may_have_marks = workflow.env.serializer.content_type == WITHOUT_KEYS.content_type
     entries = []
@@ -374,6 +371,12 @@ def _decode_results(workflow: ChordWorkflow, group_id: str, completed: Completed
         entries = [HeaderEntry(entry.task_id, states.SUCCESS, unpack(entry)) for entry in entries]
     results = results_of(entries, decode_saved_group(completed.saved, formats) if completed.saved else None)
     return PassedResult(without_marks(results), dumped_as(results)) if may_have_marks else results
+
+
+def entry_formats(serializer: str, accept: frozenset[str]) -> ResultFormats:
+    """Return the formats of header results, given the result serializer and the accepted formats of messages."""
+    written = "json" if serializer == WITHOUT_KEYS.name else serializer  # encrypted values are within JSON
+    return ResultFormats(written, accept | {written})
 
 
 def _restored(workflow: ChordWorkflow, entry: bytes) -> bytes:

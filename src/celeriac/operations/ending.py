@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from celeriac.client.blobs import make_blobs
+from celeriac.client.journals.messages import DurableMessages, is_durable
 from celeriac.client.unique import forget_calls
 from celeriac.core.durable import called_task_ids
 from celeriac.history.steps import Successors, successors_of
@@ -20,13 +21,7 @@ from celeriac.model.ids import is_derived
 from celeriac.model.message import Message
 from celeriac.model.states import READY_STATES, REVOKED
 from celeriac.operations.connections import Connections
-from celeriac.operations.durable_messages import (
-    DurableMessages,
-    end_task,
-    fail_call,
-    is_durable,
-    stop_task,
-)
+from celeriac.operations.durable_messages import end_task, fail_call, stop_task
 from celeriac.operations.messages import head_of
 from celeriac.operations.tasks import TaskOperations
 from celeriac.result.backend import make_record_head

@@ -16,6 +16,7 @@ from msgspec import Struct, field
 
 from celeriac.client.control import make_control_channel
 from celeriac.client.debounce import is_repeat_superseded
+from celeriac.client.journals.messages import DurableMessages, is_durable
 from celeriac.client.unique import SKIPPED_KEY
 from celeriac.control.client import send_request
 from celeriac.control.limit_table import LimitTable
@@ -31,7 +32,6 @@ from celeriac.model.ports.backlog import Change, ScannedMessage
 from celeriac.model.ports.transfer import SharedBrokerTransfer
 from celeriac.operations.bulk import STEP_SIZE
 from celeriac.operations.connections import Connections
-from celeriac.operations.durable_messages import DurableMessages, is_durable
 from celeriac.operations.messages import LISTED_MAX, request_of
 from celeriac.operations.tasks import TaskOperations
 from celeriac.operations.waiting import DELETING_QUEUE, DeleteMatching, without_lane

@@ -14,6 +14,7 @@ from typing import Literal, get_args
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.client.journals.messages import without_spent_timers
 from celeriac.client.unique import record_purge
 from celeriac.control.counts import QueueCounts, ReadyAge
 from celeriac.control.limit_table import LimitTable, known_pauses
@@ -33,7 +34,7 @@ from celeriac.model.ports.backlog import ScanStep
 from celeriac.model.states import REVOKED
 from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
-from celeriac.operations.durable_messages import may_have_waiting_tasks, without_spent_timers
+from celeriac.operations.durable_messages import may_have_waiting_tasks
 from celeriac.operations.hand_back import HandBack
 from celeriac.operations.lanes import select_lanes
 from celeriac.operations.messages import TaskMessage, describe_message, head_of, listing_limit
@@ -152,8 +153,8 @@ class QueueOperations:
     The actions accept any name, so a queue can be paused before it is first used. `get` shows whether a name is known.
     A queue's alias stands for its name.
 
-    A durable task leaves a spent timer behind when a wait ends early. `list`, `get`, `stats` and `lanes` count messages,
-    and so include those. `peek`, `search`, `count` and the reports of actions leave them out.
+    A durable task leaves a spent timer behind when a wait ends early. Listings and counts leave those out, except for
+    `lanes`. `list`, `get` and `stats` do so if the app has a durable task, and by a sample above 200 delayed messages.
     """
 
     def __init__(self, connections: Connections, tasks: TaskOperations) -> None:

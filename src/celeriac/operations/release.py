@@ -8,33 +8,43 @@ from contextlib import suppress
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac.beat import Schedules
 from celeriac.client.blobs import make_blobs
 from celeriac.client.journals.index import scan_index, unfinished_journals
+from celeriac.client.journals.messages import without_spent_timers
 from celeriac.client.journals.store import StoredJournal
 from celeriac.client.maps import calls_of_map
 from celeriac.client.options import MAP_TASKS
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.core.prepare import ArgumentCheck
+from celeriac.execution.chords import ChordPosition, chord_position, entry_formats, resolve_next_step, skipped_positions
 from celeriac.model.blobs import BLOB
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Chain, Chord, Leaf, Node, apply_partial, parts_of
-from celeriac.model.errors import CeleriacError, DecodeError, ImproperlyConfigured
+from celeriac.model.chords import HeaderResult
+from celeriac.model.errors import CeleriacError, DecodeError, ImproperlyConfigured, SecurityError
 from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.model.message import Depth, Message, WaitingState
+from celeriac.model.ports.transfer import StoredChord
 from celeriac.model.states import REVOKED
 from celeriac.operations.bulk import STEP_SIZE
 from celeriac.operations.connections import Connections
-from celeriac.operations.durable_messages import without_spent_timers
+from celeriac.operations.waiting import DELETING_QUEUE
 from celeriac.runtime.batches import batched
+from celeriac.settings.adapters import result_formats
+from celeriac.wire.chords import OFFLOADED, decode_part, verify_part
 from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serialization.serializers import PickleSerializer
+from celeriac.wire.result_formats import ResultFormats
+from celeriac.wire.serialization.encryption import WITHOUT_KEYS
+from celeriac.wire.serialization.serializers import RUNS_CODE, PickleSerializer
 from celeriac.wire.signatures import node_of
 
-CallState = Literal["waiting", "delayed", "parked", "scheduled", "in workflows"]
+CallState = Literal["waiting", "delayed", "parked", "scheduled", "in workflows", "in chords", "failed"]
 
 _UNKNOWN = "no task has this name"
+_HIDDEN_PROBLEM = f"its arguments do not fit: {ENCRYPTED_TEXT}"
 _BUILT_IN = ("celery.", "celeriac.")
 _RESULT = object()
 """Stands for the result of an earlier step."""
@@ -64,6 +74,10 @@ class ReleaseReport(Struct):
     """The number of waiting, delayed and parked messages that the broker has counted."""
     unread: list[CallState] = []
     """The states of which nothing was read, because this broker does not show them."""
+    failures: list[StrandedCalls] = []
+    """The kept failures and dead letters that the app could not run if they were retried."""
+    unnamed_queues: dict[str, int] = {}
+    """The numbers of waiting and delayed calls in the queues that no setting, task or schedule of the app names."""
 
 
 class _Problem(NamedTuple):
@@ -91,7 +105,8 @@ class ReleaseOperations:
             if not broker.facts.peeks or (broker.facts.lease == "connection" and not may_redeliver):
                 report.unread.append("waiting")
             report.unread.append("delayed")
-        for depth in self._connections.admin().depth():
+        depths = self._connections.admin().depth()
+        for depth in depths:
             counts: dict[CallState, int] = {"waiting": depth.ready, "delayed": depth.delayed, "parked": depth.parked}
             for state, count in counts.items():
                 report.total += count
@@ -101,8 +116,23 @@ class ReleaseOperations:
                     check.add_messages(messages, state)
         with suppress(ImproperlyConfigured):  # there is no state store
             check.add_schedules()
+        check.add_chords()
         report.stranded += check.stranded.values()
+        report.failures += self._check_failures(sample)
+        for depth in depths:
+            may_have_own_calls = depth.queue in check.used_queues or (depth.ready and "waiting" in report.unread)
+            if may_have_own_calls and depth.queue not in check.named_queues:
+                report.unnamed_queues[depth.queue] = depth.ready + depth.delayed
         return report
+
+    def _check_failures(self, sample: int) -> Sequence[StrandedCalls]:
+        check = _Check(self._connections)
+        failures = self._connections.broker().failures
+        if failures is not None:
+            with suppress(ImproperlyConfigured):  # there is no state store to keep them
+                check.add_messages([letter.message for letter in failures.page(limit=sample).letters], "failed")
+        check.add_chords()
+        return [*check.stranded.values()]
 
     def _read(self, depth: Depth, state: CallState, sample: int) -> tuple[Sequence[Message], int]:
         """Return those messages of a sample that a worker would run, and the size of the sample."""
@@ -135,6 +165,7 @@ class _Check:
     """A collector of the calls that the app cannot run."""
 
     def __init__(self, connections: Connections) -> None:
+        self._connections = connections
         self._app = connections.app
         self._accept = connections.message_formats()
         self._tasks = self._app._celeriac.load_tasks()
@@ -144,9 +175,16 @@ class _Check:
         self._steps: set[object] = set()
         """The ids of later steps that were counted. Every member of a chord carries its body."""
         self.stranded: dict[tuple[str, str], StrandedCalls] = {}
+        self._chord_bodies: dict[str, tuple[Leaf, RequestFields]] = {}
+        """By group id, each body whose header results can be checked, and a call that leads to it."""
+        self.named_queues: set[str | None] = {*connections.configured_queues(), DELETING_QUEUE}
+        self.used_queues: set[str] = set()
+        """The queues in which calls of the app's tasks wait."""
 
     def add_messages(self, messages: Sequence[Message], state: CallState) -> None:
         for message in messages:
+            if message.task in self._tasks and state != "parked":
+                self.used_queues.add(message.queue)
             try:
                 self._add_request(self._decode(message), state)
             except DecodeError as error:
@@ -163,6 +201,51 @@ class _Check:
             elif info.next_run_at or info.overdue_since:
                 call = Leaf(entry.task, tuple(entry.args), entry.kwargs, entry.options)
                 self._add(entry.task, self._problem_of(call), "scheduled", entry.name)
+                self.named_queues.add(self._queue_of(call))
+
+    def add_chords(self) -> None:
+        """Check the results that are stored for the chords of the messages so far."""
+        results = self._connections.results()
+        facts = results.facts() if self._chord_bodies else None
+        if facts is None or not facts.is_movable:
+            return
+        for chord in results.backend().transfer().chords():
+            is_flat = not chord.header.saved
+            if is_flat and chord.header.group_id in self._chord_bodies:
+                body, request = self._chord_bodies.pop(chord.header.group_id)
+                self._add(body.task, self._problem_of_chord(chord, body, request), "in chords", request.id)
+
+    def _note_chord(self, position: ChordPosition, request: RequestFields) -> None:
+        body = resolve_next_step(position.following).node
+        while isinstance(body, Chain) and body.steps:
+            body = body.steps[0]
+        if not isinstance(body, Leaf) or body.immutable or body.task not in self._tasks:
+            return
+        models = self._tasks[body.task]._celeriac.models()
+        # Some results are still missing, so nothing can be said of a body that needs a certain number of them.
+        if models is not None and models.takes_models_first and self._problem_of(_with_results(body, [])) is None:
+            self._chord_bodies.setdefault(position.group_id, (body, request))
+
+    def _problem_of_chord(self, chord: StoredChord, body: Leaf, request: RequestFields) -> _Problem | None:
+        serializer = result_formats(self._app.conf).written
+        if serializer in RUNS_CODE:  # pickled results are not rebuilt from annotations
+            return None
+        formats = entry_formats(serializer, self._accept)
+        try:
+            values = [self._header_value(part, formats) for part in chord.results if not part.is_failure]
+        except (DecodeError, SecurityError) as error:
+            return _Problem(f"a stored result of its chord cannot be decoded: {error}")
+        problem = self._problem_of(_with_results(body, values), request)
+        if problem is not None and serializer == WITHOUT_KEYS.name:
+            return problem._replace(text=_HIDDEN_PROBLEM)
+        return problem
+
+    def _header_value(self, part: HeaderResult, formats: ResultFormats) -> object:
+        entry = verify_part(part.group_id, part.entry)
+        if entry.startswith(OFFLOADED):
+            entry = self._app.conf.derived(make_blobs).restore_bytes(entry.removeprefix(OFFLOADED))
+        _, _, value = decode_part(entry, formats)
+        return value
 
     def _decode(self, message: Message) -> RequestFields:
         if message.content_type == BLOB:
@@ -178,6 +261,8 @@ class _Check:
             if problem is not None and key not in self._steps:
                 self._steps.add(key)
                 self._add(step.task, problem, "in workflows", request.id)
+        for position in _chord_positions(request):
+            self._note_chord(position, request)
 
     def _add(self, task: str, problem: _Problem | None, state: CallState, example_id: str) -> None:
         if problem is not None:
@@ -191,7 +276,7 @@ class _Check:
         is_pickled = request is not None and request.content_type == PickleSerializer.content_type
         problem = _problem_of_arguments(task, call, builds_models=not is_pickled)
         if problem is not None and request is not None and hides_all(request):
-            return problem._replace(text=f"its arguments do not fit: {ENCRYPTED_TEXT}")
+            return problem._replace(text=_HIDDEN_PROBLEM)
         return problem
 
     def _queue_of(self, call: Leaf) -> str | None:
@@ -223,6 +308,17 @@ def _problem_of_arguments(task: TaskLike, call: Leaf, *, builds_models: bool) ->
         except Exception as error:  # noqa: BLE001 - validators are user code
             return _Problem(str(error))
     return None
+
+
+def _chord_positions(request: RequestFields) -> Iterator[ChordPosition]:
+    """Yield the places that a call and its later steps have in chords. Raises DecodeError."""
+    if request.chord and request.group:
+        yield chord_position(request.id, request.group, request.group_index, request.chord)
+    yield from skipped_positions(request.chain or (), request.reply_to)
+
+
+def _with_results(body: Leaf, values: list[object]) -> Leaf:
+    return replace(body, args=(values, *body.args))
 
 
 def _later_calls(request: RequestFields, tasks: Mapping[str, TaskLike]) -> Iterator[Leaf]:

@@ -58,6 +58,10 @@ class ServerOperations:
         """Return whether the broker supports the operations on queues and dead letters. Does not connect."""
         return self._connections.make_broker().admin is not None
 
+    def has_transactions(self) -> bool:
+        """Return whether the broker accepts calls with ``transaction=``. Does not connect."""
+        return self._connections.make_broker().transactions is not None
+
     def missing_database(self) -> str | None:
         """Return the path of the broker's SQLite file if it does not exist yet. Any other operation would create it.
 

@@ -12,6 +12,7 @@ from typing import Literal, get_args
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from celeriac.client.journals.messages import is_continuation, without_spent_timers
 from celeriac.client.unique import move_calls
 from celeriac.model.durable import NOTIFY_TASK
 from celeriac.model.errors import InvalidArgument
@@ -28,10 +29,6 @@ from celeriac.operations.bulk import (
     encode_cursor,
 )
 from celeriac.operations.connections import Connections
-from celeriac.operations.durable_messages import (
-    is_continuation,
-    without_spent_timers,
-)
 from celeriac.operations.ending import PICKLED, CallEnder, links_key
 from celeriac.operations.lanes import UNREADABLE, CallMatcher
 from celeriac.operations.tasks import TaskOperations

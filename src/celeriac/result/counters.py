@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
+from functools import partial
 
+from celeriac.client.journals.messages import without_spent_timers
 from celeriac.client.protocols import AppLike
 from celeriac.control.counts import QueueCounter
 from celeriac.model.policy import TaskPolicy
@@ -20,7 +22,7 @@ def make_counter(
         app: The app whose state store is read.
         broker: Returns the open broker.
         formats: Returns the formats in which the app may decode arguments.
-        imports_tasks: Whether to import the app's task modules when a lane may be under a limit.
+        imports_tasks: Whether to import the app's task modules when a lane may be under a limit, or a message is delayed.
     """
 
     def policies() -> Mapping[str, TaskPolicy]:
@@ -34,5 +36,6 @@ def make_counter(
         store=lambda: app._celeriac.state_store.open("the counts of queues"),
         policies=policies,
         formats=lambda: formats(app),
+        without_spent_timers=partial(without_spent_timers, app),
         clock=lambda: app._celeriac.times.wall(),  # noqa: PLW0108 - a sandbox replaces the times
     )

@@ -23,6 +23,7 @@ from celeriac.adapters.memory.store import discard_memory_store, get_memory_stor
 from celeriac.adapters.table import broker_row
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.client.control import make_control_channel
+from celeriac.client.journals.messages import is_continuation
 from celeriac.client.journals.views import read_journal
 from celeriac.client.producer import transaction_refused
 from celeriac.client.state import StateConnection
@@ -118,7 +119,10 @@ class Sandbox:
         self._declared: Mapping[str, Any] = {}
         self.clock = SandboxClock()
         self.sent: list[SentMessage] = []
-        """All messages that the broker received, in order: calls, workflow steps and retries."""
+        """All messages that the broker received, in order: calls, workflow steps and retries.
+
+        It also has those that continue a durable task, which `sent_of` and the assertions leave out.
+        """
         self.ran: list[SandboxRun] = []
         """All runs, in order."""
         self._worker = worker
@@ -383,7 +387,10 @@ class Sandbox:
     def sent_of(self, task: TaskOrName) -> list[SentMessage]:
         """Return the sent messages of one task, given as a task or a name."""
         name = _name_of(task)
-        return [one for one in self.sent if one.task == name]
+        return [one for one in self._calls() if one.task == name]
+
+    def _calls(self) -> list[SentMessage]:
+        return [sent for sent in self.sent if not is_continuation(sent.message)]
 
     def assert_sent(
         self,
@@ -410,14 +417,14 @@ class Sandbox:
             The first matching message.
         """
         wanted = MessageMatcher(_name_of(task), args, kwargs, options, self.app.tasks)
-        found = [one for one in self.sent if not wanted.differences(one)]
+        found = [one for one in self._calls() if not wanted.differences(one)]
         if times is not None and times < 1:
             raise ValueError("times must be at least 1; use assert_not_sent() to expect no message")
         if not found:
-            raise AssertionError(f"{wanted} was not sent. {wanted.describe_sent(self.sent)}")
+            raise AssertionError(f"{wanted} was not sent. {wanted.describe_sent(self._calls())}")
         if times is not None and len(found) != times:
             raise AssertionError(
-                f"{wanted} was sent {len(found)} times, not {times}. {wanted.describe_sent(self.sent)}"
+                f"{wanted} was sent {len(found)} times, not {times}. {wanted.describe_sent(self._calls())}"
             )
         return found[0]
 
@@ -434,7 +441,7 @@ class Sandbox:
             TypeError: The task does not take these arguments, so the assertion would always hold.
         """
         wanted = MessageMatcher(_name_of(task), args, kwargs, options, self.app.tasks)
-        found = [one for one in self.sent if not wanted.differences(one)]
+        found = [one for one in self._calls() if not wanted.differences(one)]
         if found:
             listed = "\n".join(f"  {one!r}" for one in found)
             raise AssertionError(f"{wanted} was sent:\n{listed}")

@@ -160,3 +160,21 @@ def test_doctor_reports_an_option_for_which_a_worker_would_not_start(site, optio
     found = messages(doctor(site.folder, "-A jobs doctor -t 0 --json", 1, **site.environment), "app")
     assert "error: a worker would not start" in found
     assert option.partition("=")[0] in found
+
+
+@pytest.mark.parametrize("site", ["redis"], indirect=True)
+@pytest.mark.parametrize(
+    ("queue", "level"), [("'urgent'", "warning"), ("name, link=echo.s().set(queue='urgent')", "note")]
+)
+def test_doctor_names_a_renamed_queue_and_a_transaction_that_the_broker_refuses(site, queue, level):
+    write(
+        site.folder, views=f"from jobs import echo\ndef view(name, db): echo.apply_async(transaction=db, queue={queue})"
+    )
+    for name in ("celery", "urgent", "ingest", "ingest"):
+        site.send("echo", 1, queue=name)
+    site.app.send_task("billing.charge", queue="billing")
+    findings = doctor(site.folder, "-A jobs doctor -t 0 --json", 0, **site.environment)
+    assert f"{level}: calls wait in queues that this code does not name: ingest (2 calls);" in messages(
+        findings, "release"
+    )
+    assert "this broker refuses transaction=" in messages(findings, "server")

@@ -266,14 +266,21 @@ def test_spent_timers_are_not_listed_or_counted_as_tasks(app, drain):
     done = start(app, drain, expense, events=["manager", "finance"])
     ids = [start(app, drain, expense, events=["manager"]).id, start(app, drain, expense).id]
     queues = app.operations.queues
-    assert queues.get("celery").delayed == 5
+    assert queues.get("celery").delayed == 2
     assert [each.message.id for each in queues.search("celery").tasks] == ids
     assert [each.message.id for each in queues.peek("celery", limit=1)] == ids[:1]
     assert queues.count("celery").counts == {"expense": 2}
     assert queues.deleting("celery", WaitingFilter()).preview().count == 2
     assert queues.moving("celery", WaitingFilter(), to="other").run().count == 2
     assert queues.deleting("other", done.id).run().count == 0
-    assert (done.state, queues.get("other").delayed) == ("SUCCESS", 3)
+    assert (done.state, queues.get("other").delayed) == ("SUCCESS", 2)
+
+
+def test_many_spent_timers_are_estimated(app, drain, monkeypatch):
+    monkeypatch.setattr("celeriac.control.counts.DELAYED_SAMPLE_SIZE", 1)
+    start(app, drain, add_expense(app), events=["manager", "finance"])
+    counts = app.operations.queues.get("celery")
+    assert (counts.delayed, counts.is_estimate) == (0, True)
 
 
 @on_sqlite

@@ -15,6 +15,7 @@ import pytest
 from celeriac import chord, durable
 from celeriac.core.keys import key_of
 from celeriac.exceptions import EncodeError
+from celeriac.schedules.entries import InvalidEntry
 from celeriac.serialization import register, register_type
 from celeriac.testing import Sandbox
 
@@ -299,3 +300,40 @@ def test_a_dumped_argument_is_the_same_key_as_in_the_first_release(app, annotati
     task, _ = echo_task(app, annotation)
     (dumped,), _ = task._celeriac.models().plain([value], {}, "json")
     assert key_of(dumped, b"") == key_of(in_rc1, b"")
+
+
+def test_a_schedule_is_refused_if_its_data_does_not_fit_but_an_old_one_can_be_paused(app):
+    def book(payment: Paid): ...
+
+    with Sandbox(app):
+        with pytest.warns(match="not registered"):
+            app.schedules.add("old", "book", 60, args=[{"euros": 1}])
+        task = app.task(name="book", shared=False)(book)
+        with pytest.raises(InvalidEntry, match=r"'new'.*payment.*cents"):
+            app.schedules.add("new", task, 60, args=[{"euros": 1}])
+        assert not app.schedules.pause("old").entry.enabled
+
+
+def test_a_schedule_with_a_model_can_be_edited(app):
+    @app.task(shared=False)
+    def update(patch: Patch):
+        return sorted(patch.model_fields_set)
+
+    with Sandbox(app):
+        app.schedules.add("update", update.s(PATCH), 60)
+        app.schedules.edit("update", schedule=120)
+        assert app.schedules.trigger("update").get() == ["title"]
+
+
+def tokens():
+    yield "token"
+
+
+async def async_tokens():
+    yield "token"
+
+
+@pytest.mark.parametrize("function", [tokens, async_tokens])
+def test_a_generator_function_is_refused_as_a_task(app, function):
+    with pytest.raises(TypeError, match="tokens: its function is a generator"):
+        app.task(ignore_result=True, shared=False)(function).delay()

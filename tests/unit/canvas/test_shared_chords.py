@@ -7,6 +7,7 @@ from celeriac import Celeriac, chord
 from celeriac.canvas.shared_chords import share_chords
 from celeriac.core.workflow.start import BeginChord, freeze, starts
 from celeriac.model.ids import new_id
+from celeriac.model.internal_tasks import served_by
 
 KEYS = {"encryption_keys": [Fernet.generate_key().decode()]}
 
@@ -43,3 +44,17 @@ def test_the_polling_task_has_the_queue_of_the_body_and_the_serializer_of_the_he
     assert unlock.task == "celery.chord_unlock"
     assert (unlock.options["queue"], unlock.options["serializer"]) == (queue, "pickle")
     assert "secret" not in unlock.options["argsrepr"]
+
+
+@pytest.mark.parametrize(("task_options", "call_options"), [({"fair_by": "tenant"}, {}), ({}, {"fair_key": "ann"})])
+def test_the_polling_task_is_scheduled_like_the_body(monkeypatch, task_options, call_options):
+    monkeypatch.setattr("celeriac.canvas.shared_chords._SHARED_BROKERS", ("memory",))
+    settings = {"result_chord_interop": True, "state_backend": "memory://"}
+    with Celeriac(broker="memory://", backend="db+postgresql://unused/db", set_as_current=False) as app:
+        app.conf.update(settings)
+        task = app.task(name="body", shared=False, priority=3, **task_options)(lambda results, tenant: None)
+        workflow = chord([app.signature("member")], task.s("ann").set(**call_options))
+        action, _ = share_chords(app, starts(freeze(workflow.node, new_id)))
+        (unlock,) = task._celeriac.follow_ups(action.leaf.task, (), {}, dict(action.leaf.options))
+        (body,) = task._celeriac.follow_ups("body", ([], "ann"), {}, call_options)
+    assert (unlock.priority, unlock.lane, served_by(unlock).name) == (3, body.lane, "body")

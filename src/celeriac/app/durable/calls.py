@@ -76,6 +76,9 @@ class DurableCall(ABC):
     def _value_of(self, step: RecordedStep) -> Any:
         """Decode the call's return value from its record."""
 
+    def _check_unread_values(self) -> None:
+        """In a dry run, fail the task if a value is stored for this unfinished call that it could not read."""
+
     async def perform(self) -> Any:
         """Make the call, and return or raise its outcome."""
         run = self.run
@@ -174,6 +177,7 @@ class DurableCall(ABC):
         try:
             while step is None or step is abandoned_step:
                 if self.run.is_dry:
+                    self._check_unread_values()
                     self._writer.ending = self._writer.ending or Suspended()
                     await self.run.stop(self._driver)
                 await self._advance()

@@ -279,6 +279,13 @@ class WorkflowCall(WaitCall):
             return outcomes
         return [outcome if outcome is not None and outcome.at <= until_at else None for outcome in outcomes]
 
+    def _check_unread_values(self) -> None:
+        sent_call = self._progress().sent
+        outcomes = () if sent_call is None else read_outcomes(self._app, sent_call)
+        for node, outcome in zip(self._members, outcomes, strict=False):
+            if outcome is not None and not outcome.is_error:
+                self._writer.decode(self.key, outcome.payload, partial(workflows.result_as_annotated, self._app, node))
+
     def _error_in(self, outcome: MemberOutcome) -> Exception:
         return caught_error_from(self._writer.decode(self.key, outcome.payload))
 

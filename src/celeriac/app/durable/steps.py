@@ -175,6 +175,9 @@ class LoopCall(_Work):
             await self._driver.close(self._iterator)
         await self._record_value(None)
 
+    def _check_unread_values(self) -> None:
+        self._decode(self._progress().cursor, self._codecs.cursor)
+
     def _next_item(self) -> Any:
         # The iterator starts again at the cursor if a framework rolls an item back and repeats it.
         if self._iterator is None or self._is_in_item:

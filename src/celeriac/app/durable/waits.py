@@ -122,6 +122,15 @@ class EventCall(WaitCall):
             self._keep_open()
             await run.suspend(self._driver, Suspension("wait_for", self.key, until_at, tuple(self._converters)))
 
+    def _check_unread_values(self) -> None:
+        for event in rules.events_for(self._writer.journal, self._converters, self._progress().until_at):
+            try:
+                self._writer.try_decode(event.payload, self._converters[event.name])
+            except (DecodeError, SecurityError, ValueError) as error:
+                if not event.refusal:  # otherwise the deployed code has passed it over too
+                    text = f"it would pass over the unread event {event.name!r}: {self._refusal_of(error)}"
+                    self._writer.fail(DecodeError, self.key, text)
+
     def _accepts(self, event: Event) -> bool:
         """Return whether an event's value has the expected type. If not, record and log the reason once."""
         try:

@@ -20,6 +20,7 @@ from celeriac.model.context import is_in_dry_run
 from celeriac.model.durable import NOTIFY_TASK
 from celeriac.model.errors import EncodeError
 from celeriac.model.ids import new_id
+from celeriac.model.internal_tasks import ServedTask
 from celeriac.wire.codec.codec import mark_models
 
 
@@ -78,6 +79,7 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
     app = stored.app
     event_text = base64.b64encode(msgspec.msgpack.encode((recipient, event))).decode("ascii")
     options: dict[str, Any] = {"queue": stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)}
+    options["headers"] = ServedTask(stored.journal.task or recipient.task or "").as_headers()
     if app._celeriac.producer.facts().lanes == "ordered":  # or two children could add a task's events in either order
         options["order_key"] = {"durable_task": recipient.task_id}
     call = make_call(app, resolve_options_by_name(app, NOTIFY_TASK), (), {"event": event_text}, options, None)

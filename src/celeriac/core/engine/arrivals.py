@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
+from msgspec.structs import replace
+
 from celeriac.core.engine.admission import admit, note_claim
 from celeriac.core.engine.blocked_queues import note_streak
 from celeriac.core.engine.deferral import learn_lanes
@@ -23,6 +25,7 @@ from celeriac.core.engine.state import (
 from celeriac.core.engine.unfit import should_try
 from celeriac.core.lanes import is_lane_of
 from celeriac.model.equal_calls import WAITING_BYTES
+from celeriac.model.internal_tasks import INTERNAL_TASKS, served_by
 from celeriac.model.message import Bury, Delivery, Head, history_of
 from celeriac.model.policy import LaneRule, TaskPolicy
 from celeriac.model.states import FAILURE
@@ -123,6 +126,8 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
     if task is None:
         _unknown(state, arrival, head, now, out)
         return None
+    if state.mixed and head.task in INTERNAL_TASKS:
+        task = _in_served_pool(state, task, delivery)
     is_once = task.acks_late is False and not delivery.message.ordered  # an acknowledgement frees the lane
     job = InFlightJob(state.take_seq(), arrival, head, task, once=is_once, release_at=release_at)
     # A task can end a single process before it is reported as running, and would then end every worker in turn.
@@ -132,6 +137,16 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         _fail_at_crash_limit(state, job, now, out)
         return None
     return job
+
+
+def _in_served_pool(state: EngineState, task: TaskPolicy, delivery: Delivery) -> TaskPolicy:
+    """Return the policy of an internal task with the pool of the task that this message works for."""
+    served = served_by(delivery.message)
+    served_task = None if served is None else state.tasks.get(served.name)
+    # The slots of a batch's pool are for its items, and the jobs under one limit share a pool.
+    if served_task is None or served_task.batch is not None or task.limits is not None:
+        return task
+    return replace(task, pool=served_task.pool)
 
 
 def _queue_crashed(state: EngineState, job: InFlightJob, now: Now) -> None:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from celeriac.core.workflow.build import concatenate, ends_in_group
 from celeriac.core.workflow.start import NewId, StartAction, as_part, freeze, starts
 from celeriac.model.canvas import FollowingSteps, Leaf, Node, add_error_link, add_link, is_empty, with_tasks
+from celeriac.model.internal_tasks import ACCUMULATE_TASK
 
 E_EMPTY = "a task cannot be replaced by an empty chain: nothing would give its result; return it instead"
 
@@ -29,6 +30,8 @@ class ReplacedTask(Struct, frozen=True):
     """The task's group id, its index in the group, and the body of its chord."""
     stamps: Mapping[str, Any] = field(default_factory=dict[str, Any])
     reply_to: str = ""
+    collector_options: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    """The options of the task that collects the results of a final group."""
 
 
 def replacement(node: Node, standing: ReplacedTask, new_id: NewId) -> Iterator[StartAction]:
@@ -45,7 +48,7 @@ def in_place_of(node: Node, standing: ReplacedTask, new_id: NewId) -> Node:
         ValueError: The node is an empty chain.
     """
     if ends_in_group(node):
-        node = concatenate(node, Leaf("celery.accumulate", (), {"index": 0}))
+        node = concatenate(node, Leaf(ACCUMULATE_TASK, (), {"index": 0}, standing.collector_options))
     elif is_empty(node):
         raise ValueError(E_EMPTY)
     for callback in standing.callbacks:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -27,6 +27,21 @@ _CANCEL_S_MIN = 60.0
 _OF_PROCESSES = (MOVE_PREFIX, "workers:", "console:", "warnings:")
 """The prefixes of keys that describe a store's processes, which write them anew."""
 _ABOVE_SORTED_KEYS = b"\xff" * 500
+
+KindName = Literal[
+    "state keys",
+    "history and index entries",
+    "blobs",
+    "results",
+    "chords",
+    "failures of other brokers",
+    "pauses",
+    "commits of atomic tasks",
+    "failures and dead letters",
+    "waiting tasks",
+    "revocations",
+]
+"""For a new kind, decide whether `celeriac.operations.release` has to check it against new code. A test asks for that."""
 
 
 class Item(NamedTuple):
@@ -53,7 +68,7 @@ Batch = Mapping[str, Item]
 class Kind(NamedTuple):
     """One kind of thing, between two open stores."""
 
-    noun: str
+    noun: KindName
     receipts: Transfer
     """The part of the destination that notes which items it has received."""
     items: Callable[[], Iterator[Item]]
@@ -255,7 +270,7 @@ def archive_kind(source: Broker, destination: Broker) -> Kind:
 
 
 def _message_kind(
-    noun: str, source: BrokerTransfer, destination: BrokerTransfer, messages: Callable[[], Iterator[StoredMessage]]
+    noun: KindName, source: BrokerTransfer, destination: BrokerTransfer, messages: Callable[[], Iterator[StoredMessage]]
 ) -> Kind:
     def items() -> Iterator[Item]:
         for stored in messages():

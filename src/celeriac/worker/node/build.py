@@ -327,7 +327,9 @@ def _make_counter(worker: WorkController, context: NodeContext, stores: ExitStac
         return context.state.tasks
 
     formats = frozenset(context.config.results.accept) - RUNS_CODE
-    return QueueCounter(lambda: context.broker, open_store, policies, lambda: formats)
+    return QueueCounter(
+        lambda: context.broker, open_store, policies, lambda: formats, worker.app._celeriac.without_spent_timers
+    )
 
 
 def _serve_probes(options: ProbeOptions, tasks: Mapping[str, Runnable]) -> closing[ProbeServer]:

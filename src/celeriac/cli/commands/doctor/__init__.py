@@ -147,7 +147,7 @@ def _check(
         if _can_read_work(loaded, later):
             with cwd_in_path():
                 later += check_start(loaded.app, loaded.tasks)
-                later += check_release(loaded.app, **release)
+                later += check_release(loaded.app, source, **release)
     # A refused name or setting also fails the import or the connection, and is reported once.
     causes = [one for one in found if one.level == "error" and one.place]
     yield from (one for one in later if not any(c.message in one.message or c.place == one.place for c in causes))

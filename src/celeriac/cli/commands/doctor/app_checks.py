@@ -205,6 +205,9 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
         if not operations.servers.broker_facts().shared:
             return
         yield from _warnings(operations.servers.check_broker(), broker_url(app.conf))
+        if not operations.servers.has_transactions():
+            text = "this broker refuses transaction=; use PostgreSQL or MySQL, or send the task after the commit"
+            yield from (Finding("warning", "server", text, place) for place in source.transactions)
         for queue, place in list(queues.items()):
             try:
                 operations.queues.check_name(queue)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing
 
 from celeriac.app.base import Celeriac
 from celeriac.app.durable.dry_run import find_replay_problem
-from celeriac.cli.commands.doctor.source_checks import Finding
+from celeriac.cli.commands.doctor.source_checks import Finding, Source
 from celeriac.cli.output.text import counted, one_line
 from celeriac.model.errors import CeleriacError
 from celeriac.operations.release import StrandedCalls, oldest_journals
@@ -18,13 +18,13 @@ _LINE_CHARS_MAX = 2000
 _REPLAY_S_MAX = 300.0
 
 
-def check_release(app: Celeriac, *, sample: int, peek: bool, replay: bool) -> Iterator[Finding]:
+def check_release(app: Celeriac, source: Source, *, sample: int, peek: bool, replay: bool) -> Iterator[Finding]:
     """Compare a sample of the stored calls, and on request of the open journals, with the app's tasks."""
     with closing(app._celeriac.operations) as operations:
         try:
             if operations.servers.missing_database() or not operations.servers.broker_facts().shared:
                 return
-            yield from _check_calls(app, sample, peek)
+            yield from _check_calls(app, source, sample, peek)
             if replay:
                 yield from _check_journals(app, sample)
             elif any(task._celeriac.is_durable for task in app.tasks.values()):
@@ -33,9 +33,14 @@ def check_release(app: Celeriac, *, sample: int, peek: bool, replay: bool) -> It
             yield Finding("warning", "release", f"stored work was not checked in full: {error}")
 
 
-def _check_calls(app: Celeriac, sample: int, peek: bool) -> Iterator[Finding]:
+def _check_calls(app: Celeriac, source: Source, sample: int, peek: bool) -> Iterator[Finding]:
     report = app._celeriac.operations.release.check(sample=sample, may_redeliver=peek)
     yield from map(_finding_of, report.stranded)
+    for calls in report.failures:
+        text = f"a retry would not help {_subject_of(calls)}: {calls.problem}"
+        if not calls.doubt:
+            yield Finding("note", "release", one_line(text, _LINE_CHARS_MAX))
+    yield from _check_queues(app, source, report.unnamed_queues)
     if report.total:
         read = f"read {min(report.read, report.total):,} of {counted(report.total, 'stored call')}"
         yield Finding("note", "release", f"{read}: a sample of up to {sample:,} for each queue and state (--sample)")
@@ -46,9 +51,23 @@ def _check_calls(app: Celeriac, sample: int, peek: bool) -> Iterator[Finding]:
         yield Finding("note", "release", text)
 
 
+def _check_queues(app: Celeriac, source: Source, unnamed_queues: Mapping[str, int]) -> Iterator[Finding]:
+    router = app._celeriac.router()
+    queues = sorted(unnamed_queues.keys() - map(router.name_of, source.queues))
+    if queues:
+        listing = ", ".join(f"{queue} ({counted(unnamed_queues[queue], 'call')})" for queue in queues)
+        text = (
+            f"calls wait in queues that this code does not name: {one_line(listing, _LINE_CHARS_MAX)}; "
+            "if a queue was renamed, keep a worker for it, or use `celeriac queues move`"
+        )
+        may_be_computed = source.computes_queues or not router.is_static
+        yield Finding("note" if may_be_computed else "warning", "release", text)
+
+
 def _check_journals(app: Celeriac, sample: int) -> Iterator[Finding]:
     deadline = time.monotonic() + _REPLAY_S_MAX
     replayed = 0
+    early_events = 0
     counts = Counter[str]()
     examples: dict[str, str] = {}
     for stored in oldest_journals(app, sample):
@@ -56,19 +75,28 @@ def _check_journals(app: Celeriac, sample: int) -> Iterator[Finding]:
             yield Finding("warning", "release", f"the replay was stopped after {_REPLAY_S_MAX:g} s")
             break
         replayed += stored.journal.wait is not None
+        awaited = () if stored.journal.wait is None else stored.journal.wait.events
+        early_events += sum(event.name not in awaited for event in stored.journal.events)
         if problem := find_replay_problem(stored):
             counts[stored.journal.task] += 1
             examples.setdefault(stored.journal.task, f"(for example {stored.task_id}): {problem}")
     for task, count in counts.items():
         text = f"this code cannot continue {counted(count, 'journal')} of {task} {examples[task]}"
         yield Finding("error", "release", one_line(text, _LINE_CHARS_MAX))
+    if early_events:
+        text = f"did not check {counted(early_events, 'unread event')} for which no task is waiting yet"
+        yield Finding("note", "release", text)
     text = f"replayed {counted(replayed, 'journal')}: a sample of up to {sample:,}, the oldest first (--sample)"
     yield Finding("note", "release", text)
 
 
-def _finding_of(calls: StrandedCalls) -> Finding:
+def _subject_of(calls: StrandedCalls) -> str:
     counts = ", ".join(f"{count:,} {state}" for state, count in calls.counts.items())
-    subject = f"{counted(calls.counts.total(), 'call')} of {calls.task} ({counts}; for example {calls.example_id})"
+    return f"{counted(calls.counts.total(), 'call')} of {calls.task} ({counts}; for example {calls.example_id})"
+
+
+def _finding_of(calls: StrandedCalls) -> Finding:
+    subject = _subject_of(calls)
     if calls.doubt:
         text = f"this code may be unable to run {subject}: {calls.problem}; but {calls.doubt}"
     else:

@@ -83,6 +83,10 @@ class Source:
         self.assignments: list[Assignment] = []
         self.queues: dict[str, Place] = {}
         """The queues that the project's calls name."""
+        self.computes_queues = False
+        """Whether one of those calls has a queue that is no literal."""
+        self.transactions: list[Place] = []
+        """The project's calls with ``transaction=``."""
 
     def place_of(self, setting: str) -> Place | None:
         """Return the last assignment to a setting, in a module that was imported if there is one."""
@@ -262,10 +266,18 @@ class _Reader(ast.NodeVisitor):
                 self._report_pattern(keyword, f"{name} has no effect: {advice}")
             elif name == "queue" and value == "":
                 self._report_pattern(keyword, "queue='' is not a queue; write queue=None")
-            elif name == "queue" and isinstance(value, str) and self._is_own and known is CALL_OPTIONS:
-                self._source.queues.setdefault(value, Place(self._file, keyword.lineno))
             elif name == "countdown" and isinstance(value, (int, float)) and given.get("eta") is not None:
                 self._report_pattern(keyword, "eta and countdown are both given; give one of them")
+            elif self._is_own and known is CALL_OPTIONS:
+                self._note_call_option(name, value, Place(self._file, keyword.lineno))
+
+    def _note_call_option(self, name: str, value: object, place: Place) -> None:
+        if name == "queue" and isinstance(value, str):
+            self._source.queues.setdefault(value, place)
+        elif name == "queue" and value is NOT_LITERAL:
+            self._source.computes_queues = True
+        elif name == "transaction" and value is not None:
+            self._source.transactions.append(place)
 
     def _patterns(self, call: ast.Call, name: str, owner: ast.expr | None) -> Iterator[str]:
         """Describe a call that has another effect than in Celery, with and without the compatibility package."""

@@ -1,0 +1,49 @@
+"""Internal tasks on a worker with several pools."""
+
+from contextlib import closing
+
+from support.doctor import write
+from support.waiting import WAIT_S, eventually
+from support.workers import Site
+
+CODE = """
+    import time
+    from pathlib import Path
+    from celeriac import Celeriac, durable, group
+
+    app = Celeriac("jobs")
+
+    @app.task
+    def occupy():
+        Path("busy").touch()
+        while Path("busy").exists():
+            time.sleep(0.05)
+
+    @app.task(autoretry_for=[OSError])
+    async def invert(number):
+        return 1 / number
+
+    @app.task(bind=True)
+    async def spread(self):
+        return self.replace(group(invert.s(1), invert.s(2)))
+
+    @app.task(durable=True)
+    async def agent():
+        error = await durable.acall("error", invert.s(0), propagate=False)
+        calls = [invert.s(1), invert.map([1, 2]), spread.s()]
+        return [type(error).__name__] + [await durable.acall("value", call) for call in calls]
+
+    @app.task(durable=True, pool="threads")
+    def threaded():
+        return durable.call("agent", agent.s())
+"""
+
+
+def test_internal_tasks_need_no_slot_of_another_pool(tmp_path):
+    write(tmp_path, jobs=CODE)
+    with closing(Site(tmp_path, "jobs", f"sqlite:///{tmp_path}/celeriac.db")) as site:
+        site.start_worker("-c", "1")
+        site.send("occupy")
+        eventually((tmp_path / "busy").exists)
+        assert site.send("threaded").get(timeout=WAIT_S) == ["ZeroDivisionError", 1, [1, 0.5], [1, 0.5]]
+        (tmp_path / "busy").unlink()
