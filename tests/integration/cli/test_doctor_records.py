@@ -9,9 +9,11 @@ import pytest
 from celeriac import Celeriac, chord, durable, group
 from celeriac.cli.commands.doctor.release_checks import check_release
 from celeriac.cli.commands.doctor.source_checks import Source
+from celeriac.model.message import Bury, Settlement
 from celeriac.operations.move.contents import KindName
 from support.deploy import url_of
 from support.memory_app import drain, plain_environment
+from support.waiting import eventually
 
 __all__ = ["drain", "plain_environment"]
 
@@ -21,9 +23,8 @@ PAGE = {"text": "hello"}
 HOUR_S = 3600
 
 
-def release(url, model, queue="celery"):
+def release(url, model):
     app = Celeriac("jobs", broker=url, set_as_current=False)
-    app.conf.update(task_default_queue=queue, task_keep_failures=True)
 
     def task(**options):
         return lambda function: app.task(name=function.__name__, shared=False, **options)(function)
@@ -43,8 +44,7 @@ def release(url, model, queue="celery"):
     def compare(pages: tuple[model, model]): ...
 
     @task()
-    def publish(page: model):
-        raise OSError
+    def publish(page: model): ...
 
     @task(durable=True, autoretry_for=[OSError], default_retry_delay=HOUR_S)
     def agent(kind):
@@ -77,6 +77,9 @@ def store_chords(app):
 
 def store_failure(app):
     app.send_task("publish", [PAGE])
+    broker = app._celeriac.producer.broker()
+    (delivery,) = eventually(lambda: broker.take(["celery"], 1, 0.1))
+    broker.settle([Settlement(delivery.receipt, Bury("the disk is full", error="OSError", failed=True))])
 
 
 CHECKED = [
@@ -99,8 +102,8 @@ UNCHECKED = {
 }
 
 
-def report(app, source=None):
-    findings = check_release(app, source or Source(), sample=100, peek=False, replay=True)
+def report(app):
+    findings = check_release(app, Source(), sample=100, peek=False, replay=True)
     return "\n".join(f"{finding.level}: {finding.message}" for finding in findings)
 
 

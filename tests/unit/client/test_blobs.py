@@ -146,19 +146,33 @@ def names(folder):
     return sorted(path.name for path in folder.iterdir() if path.name != ".lock")
 
 
+LASTING_KEY, OLD_KEY, YOUNG_KEY = (digit * 64 for digit in "abc")
+
+
+def test_only_blobs_are_removed_from_the_folder(tmp_path, clock):
+    (tmp_path / "report.pdf").touch()
+    os.utime(tmp_path / "report.pdf", (clock.now, clock.now))
+    folder = BlobFolder(str(tmp_path), clock)
+    BlobOffloader(lambda: folder, 100, DAY_S, clock).offload_messages([message(100)])
+    assert len(names(tmp_path)) == 2
+    clock.now += 10 * DAY_S
+    folder.get(OLD_KEY)
+    assert names(tmp_path) == ["report.pdf"]
+
+
 def test_the_folder_is_cleared_of_expired_blobs_and_abandoned_temporary_files(tmp_path, clock):
     first = BlobFolder(str(tmp_path), clock)
-    first.put("old", b"1", DAY_S)
-    first.put("ever", b"2", None)
-    left = tmp_path / ".new-left"
+    first.put(OLD_KEY, b"1", DAY_S)
+    first.put(LASTING_KEY, b"2", None)
+    left = tmp_path / ".new-0123456789abcdef"
     left.write_bytes(b"half")
     os.utime(left, (clock.now, clock.now))
     clock.now += 61
-    first.put("young", b"3", 2 * DAY_S)
-    assert names(tmp_path) == [".new-left", "ever", "old", "young"]
+    first.put(YOUNG_KEY, b"3", 2 * DAY_S)
+    assert names(tmp_path) == [left.name, LASTING_KEY, OLD_KEY, YOUNG_KEY]
     clock.now += DAY_S
-    assert first.get("old") is None
-    assert names(tmp_path) == ["ever", "young"]
+    assert first.get(OLD_KEY) is None
+    assert names(tmp_path) == [LASTING_KEY, YOUNG_KEY]
 
 
 @pytest.mark.posix("expects the status of a signal")
@@ -169,19 +183,19 @@ def test_a_writer_that_is_killed_leaves_nothing_for_good(tmp_path):
         "from celeriac.model.clock import SystemClock\n"
         "from celeriac.adapters.base.blob_folder import BlobFolder\n"
         "folder = BlobFolder(sys.argv[1], SystemClock())\n"
-        "folder.put('whole', b'w' * 1000, 60)\n"
+        f"folder.put({OLD_KEY!r}, b'w' * 1000, 60)\n"
         "os.utime = lambda *args: os.kill(os.getpid(), 9)\n"
         "folder.put('half', b'h' * 1000, 60)\n"
     )
     done = subprocess.run([sys.executable, "-c", program, str(tmp_path)], check=False, timeout=60)
     assert done.returncode == -9
     clock = Clock()
-    clock.now = (tmp_path / "whole").stat().st_mtime - 1
+    clock.now = (tmp_path / OLD_KEY).stat().st_mtime - 1
     later = BlobFolder(str(tmp_path), clock)
-    assert later.get("whole") == b"w" * 1000
+    assert later.get(OLD_KEY) == b"w" * 1000
     assert later.get("half") is None
     clock.now += 7200
-    assert later.get("whole") is None
+    assert later.get(OLD_KEY) is None
     assert names(tmp_path) == []
 
 
@@ -197,8 +211,8 @@ def test_a_body_that_is_renewed_while_others_clear_the_folder_stays(tmp_path, cl
     thread.start()
     try:
         for _ in range(300):
-            writer.put("same", b"1", 1.0)
-            if writer.get("same") != b"1":
+            writer.put(OLD_KEY, b"1", 1.0)
+            if writer.get(OLD_KEY) != b"1":
                 missing.append(clock.now)
             clock.now += 1.0  # over, so that the others find it old
     finally:

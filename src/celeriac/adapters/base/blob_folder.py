@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -20,6 +21,8 @@ _UNFINISHED_S = 3600.0
 """Age after which a temporary file is assumed to belong to a killed writer."""
 _LOCK = ".lock"
 _UNFINISHED = ".new-"
+_OWN_FILE = re.compile(rf"[0-9a-f]{{64}}|{re.escape(_UNFINISHED)}[0-9a-f]{{16}}")
+"""A blob, whose key is a digest, or a temporary file. Anyone else's file would look expired."""
 
 
 class BlobFolder:
@@ -71,7 +74,7 @@ class BlobFolder:
             now = self._clock.wall()
             for entry in os.scandir(self._folder):
                 late_s = _UNFINISHED_S if entry.name.startswith(_UNFINISHED) else 0.0
-                if entry.name != _LOCK and entry.is_file() and entry.stat().st_mtime + late_s <= now:
+                if _OWN_FILE.fullmatch(entry.name) and entry.is_file() and entry.stat().st_mtime + late_s <= now:
                     with suppress(FileNotFoundError, PermissionError):  # on Windows, a reader prevents it
                         os.unlink(entry.path)  # noqa: PTH108 - a path from scandir
 
