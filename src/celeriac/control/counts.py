@@ -174,7 +174,7 @@ class QueueCounter:
             spent_count = self._count_spent(admin.peek(depth.queue, depth.delayed, "delayed"))
             return replace(counts, delayed=max(0, counts.delayed - spent_count))
         read_at, share = self._spent_shares.get(depth.queue, (-inf, 0.0))
-        if time.monotonic() > read_at + _SAMPLE_REUSE_S:
+        if time.monotonic() > read_at + max(_SAMPLE_REUSE_S, periodic_reuse_s(depth.delayed)):
             views = backlog.sample(depth.queue, "delayed", DELAYED_SAMPLE_SIZE, depth.delayed)
             share = self._count_spent(views) / max(1, len(views))
             self._spent_shares[depth.queue] = (time.monotonic(), share)

@@ -79,7 +79,7 @@ def store_failure(app):
     app.send_task("publish", [PAGE])
     broker = app._celeriac.producer.broker()
     (delivery,) = eventually(lambda: broker.take(["celery"], 1, 0.1))
-    broker.settle([Settlement(delivery.receipt, Bury("the disk is full", error="OSError", failed=True))])
+    broker.settle([Settlement(delivery.receipt, Bury("the disk is full", failed=True))])
 
 
 CHECKED = [

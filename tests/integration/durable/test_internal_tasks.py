@@ -1,6 +1,11 @@
 """Internal tasks on a worker with several pools."""
 
+import re
 from contextlib import closing
+
+import httpx
+import pytest
+import sqlalchemy as sa
 
 from support.doctor import write
 from support.waiting import WAIT_S, eventually
@@ -33,6 +38,10 @@ CODE = """
         calls = [invert.s(1), invert.map([1, 2]), spread.s()]
         return [type(error).__name__] + [await durable.acall("value", call) for call in calls]
 
+    @app.task(durable=True)
+    async def approval():
+        return await durable.await_for("go")
+
     @app.task(durable=True, pool="threads")
     def threaded():
         return durable.call("agent", agent.s())
@@ -46,4 +55,27 @@ def test_internal_tasks_need_no_slot_of_another_pool(tmp_path):
         site.send("occupy")
         eventually((tmp_path / "busy").exists)
         assert site.send("threaded").get(timeout=WAIT_S) == ["ZeroDivisionError", 1, [1, 0.5], [1, 0.5]]
+        (tmp_path / "busy").unlink()
+
+
+@pytest.mark.proof
+def test_an_event_from_a_transaction_needs_no_other_pool_and_leaves_no_timer_in_the_metrics(tmp_path, postgres_url):
+    write(tmp_path, jobs=CODE)
+    with closing(Site(tmp_path, "jobs", postgres_url)) as site:
+        worker = site.start_worker("-c", "1", "--http-port", "0")
+        address = re.search(r"metrics at (http://[\d.:]+)", worker.output())[1]
+
+        def has_delayed(count):
+            metrics = httpx.get(f"{address}/metrics", trust_env=False, timeout=WAIT_S).text
+            return f'celeriac_queue_messages{{queue="celery",state="delayed"}} {count}.0' in metrics
+
+        site.send("occupy")
+        eventually((tmp_path / "busy").exists)
+        result = site.send("approval")
+        eventually(lambda: has_delayed(1))
+        url = sa.make_url(postgres_url).set(drivername="postgresql+psycopg")
+        with sa.create_engine(url, poolclass=sa.NullPool).begin() as connection:
+            result.notify("go", "yes", transaction=connection)
+        assert result.get(timeout=WAIT_S) == "yes"
+        eventually(lambda: has_delayed(0))
         (tmp_path / "busy").unlink()

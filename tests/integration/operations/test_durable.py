@@ -12,8 +12,9 @@ from cryptography.fernet import Fernet
 from celeriac import Celeriac, chord, durable, group
 from celeriac.cli import main
 from celeriac.client.journals.index import add_to_index, scan_index
-from celeriac.client.journals.store import find_stored
+from celeriac.client.journals.store import find_stored, new_copy
 from celeriac.console import console_app
+from celeriac.control.counts import DELAYED_SAMPLE_SIZE
 from celeriac.exceptions import TaskRevokedError
 from celeriac.exceptions import TimeoutError as ResultTimeout
 from celeriac.operations import InvalidArgument, NotFound, WaitingFilter
@@ -276,9 +277,11 @@ def test_spent_timers_are_not_listed_or_counted_as_tasks(app, drain):
     assert (done.state, queues.get("other").delayed) == ("SUCCESS", 2)
 
 
-def test_many_spent_timers_are_estimated(app, drain, monkeypatch):
-    monkeypatch.setattr("celeriac.control.counts.DELAYED_SAMPLE_SIZE", 1)
+def test_many_spent_timers_are_estimated(app, drain):
     start(app, drain, add_expense(app), events=["manager", "finance"])
+    broker = app._celeriac.producer.broker()
+    (timer,) = broker.admin.peek("celery", 1, "delayed")
+    broker.publish([new_copy(timer.message) for _ in range(DELAYED_SAMPLE_SIZE)])
     counts = app.operations.queues.get("celery")
     assert (counts.delayed, counts.is_estimate) == (0, True)
 

@@ -146,7 +146,7 @@ def names(folder):
     return sorted(path.name for path in folder.iterdir() if path.name != ".lock")
 
 
-LASTING_KEY, OLD_KEY, YOUNG_KEY = (digit * 64 for digit in "abc")
+LASTING_KEY, OLD_KEY, YOUNG_KEY = (digit * 64 + "-60" for digit in "abc")
 
 
 def test_only_blobs_are_removed_from_the_folder(tmp_path, clock):

@@ -21,8 +21,8 @@ _UNFINISHED_S = 3600.0
 """Age after which a temporary file is assumed to belong to a killed writer."""
 _LOCK = ".lock"
 _UNFINISHED = ".new-"
-_OWN_FILE = re.compile(rf"[0-9a-f]{{64}}|{re.escape(_UNFINISHED)}[0-9a-f]{{16}}")
-"""A blob, whose key is a digest, or a temporary file. Anyone else's file would look expired."""
+_OWN_FILE = re.compile(rf"[0-9a-f]{{64}}-\w+|{re.escape(_UNFINISHED)}[0-9a-f]{{16}}")
+"""A blob, whose key is a digest and a lifetime, or a temporary file. Anyone else's file would look expired."""
 
 
 class BlobFolder:
