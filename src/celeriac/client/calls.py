@@ -93,7 +93,7 @@ def make_call(
         now = app._celeriac.times.wall() if chosen or defaults.is_timed else 0.0
         placed = app._celeriac.times.placed(chosen) if chosen else chosen
         call = prepare(defaults, args, kwargs, placed, parent, now, new_id)
-        if options and call.task in INTERNAL_TASKS:
+        if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
