@@ -16,7 +16,7 @@ from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
 from celeriac.app.durable.branches import ShieldedBlock
-from celeriac.app.durable.calls import idempotency_key, is_changed, is_done
+from celeriac.app.durable.calls import current_step, idempotency_key, is_changed, is_done
 from celeriac.app.durable.children import WorkflowCall
 from celeriac.app.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
 from celeriac.app.durable.options import Step
@@ -48,6 +48,7 @@ __all__ = [
     "call",
     "changed",
     "done",
+    "in_body",
     "key",
     "loop",
     "shielded",
@@ -289,6 +290,18 @@ def key(name: str | Step, /) -> str:
     """
     text, _ = _parts_of(name)
     return idempotency_key(_current(text), text)
+
+
+def in_body() -> bool:
+    """Return whether the caller may make steps, for code that is used both inside and outside durable tasks.
+
+    It is True in the body of a durable task and in its concurrent branches. It is False in a step's function, in hooks
+    and signal receivers, in other tasks, and outside tasks.
+    """
+    run = get_current_run()
+    if run is None or not run.task._celeriac.is_durable or not isinstance(run.durable, DurableRun):
+        return False
+    return run.durable.transactions is not None and current_step(run.durable) is None
 
 
 def _parts_of(name: str | Step) -> tuple[str, Mapping[str, Any]]:

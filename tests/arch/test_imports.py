@@ -122,6 +122,7 @@ OPTIONAL = {
     ("django_tasks", "celeriac.contrib.django"),
     ("starlette", "celeriac.web"),
     ("starlette", "celeriac.console"),
+    ("sse_starlette", "celeriac.web.streams"),
     ("uvicorn", "celeriac.web"),
     ("httpx", "celeriac.web"),
     ("alembic", "celeriac.contrib.alembic"),

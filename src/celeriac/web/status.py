@@ -102,7 +102,7 @@ def status_to_dict(status: TaskStatus, *, tracebacks: bool = False) -> dict[str,
         "id": status.id,
         "status": status.state,
         "ready": status.ready,
-        "result": _error_text(value, tracebacks) if isinstance(value, BaseException) else _as_json_value(value),
+        "result": _error_text(value, tracebacks) if isinstance(value, BaseException) else as_json_value(value),
         "progress": None if progress is None else progress.as_meta(),
     }
     if isinstance(value, BaseException):
@@ -118,7 +118,7 @@ def status_to_dict(status: TaskStatus, *, tracebacks: bool = False) -> dict[str,
     return data
 
 
-def _as_json_value(value: Any) -> Any:
+def as_json_value(value: Any) -> Any:
     """Return a value in standard JSON's types: times as ISO 8601, bytes as base64, NaN as null, the rest as text."""
     try:
         return msgspec.json.decode(msgspec.json.encode(value, enc_hook=saferepr))

@@ -5,6 +5,7 @@
 | `python`, with a file name in a first comment | The file is saved, or extended if the comment says "add". |
 | any other `python` | It is pasted into one Python shell. A comment behind a `print` is what that prints. |
 | `console` | Each `$` line runs on a terminal, and prints the lines below it. A server is left running, until the same command starts it again or the store is moved. |
+| any other language, such as `py` for an excerpt | Nothing. |
 | `text`, after `<!-- log -->` | The worker's log has these lines. |
 
 In shown output, `...` stands for any text, and ids, times, durations, host names and the folder may differ. An id that a

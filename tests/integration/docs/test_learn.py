@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import shlex
+import sys
 from importlib import metadata
 from pathlib import Path
 
@@ -13,6 +15,7 @@ from support.paths import ROOT
 from . import reader
 
 PAGES = sorted([*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md")])
+_AGENT = "$HOME/celeriac/examples/agent"
 _REDIS = "redis://queue.internal"
 _DATABASE = "postgresql+asyncpg://localhost/shop"
 
@@ -24,6 +27,11 @@ def test_a_page_works_as_written(path: Path, tmp_path: Path, request: pytest.Fix
         page = page.replace(_DATABASE, request.getfixturevalue("postgres_url").replace("://", "+asyncpg://"))
     if _REDIS in page:
         page = page.replace(_REDIS, request.getfixturevalue("redis_url"))
+    if _AGENT in page:
+        if sys.version_info < (3, 11):
+            pytest.skip("Pydantic AI needs Python 3.11")
+        page = page.replace(_AGENT, shlex.quote(str(ROOT / "examples" / "agent")))
+        request.getfixturevalue("monkeypatch").setenv("AGENT_WORD_S", "0")
     with reader.Reader(tmp_path) as someone:
         someone.follow(page)
     if someone.differences:

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import datetime, timezone
 from pathlib import Path
 
-from celeriac import Celeriac, signals
+from celeriac import Celeriac, emit, signals
 from celeriac.web.webhooks import WebhookTask
 
 app = Celeriac("web_jobs", webhook_allowed_hosts=["127.0.0.1"], webhook_response_bytes_max=1000)
@@ -46,6 +46,18 @@ def hold(self, gate):
     while not Path(gate).exists():
         time.sleep(0.02)
     return "released"
+
+
+@app.task(name="output.dictate", bind=True)
+def dictate(self, attempts, gate="."):
+    """Emit the values of each attempt. The last attempt then waits until the file `gate` exists, and emits a full stop."""
+    for value in attempts[self.request.retries]:
+        emit(value)
+    if self.request.retries + 1 < len(attempts):
+        raise self.retry(countdown=0)
+    while not Path(gate).exists():
+        time.sleep(0.02)
+    emit(".")
 
 
 @app.task(name="private.wipe")

@@ -123,6 +123,18 @@ function logLines(log) {
   return h("div.log", h("div", dropped > 0 && h("p.faint", `${count(dropped, "earlier line")} not kept`), lines));
 }
 
+const GAPS = {
+  outage: "Output was lost while the store was unavailable.",
+  limit: "Further output was dropped, because the stream is full.",
+  unreadable: "The console does not decode this output.",
+  unfinished: "The last output may be missing, because its process has died.",
+};
+
+function output({ parts, is_cut: isCut }) {
+  const lines = parts.map(({ source, text, gap }) => (gap ? h("p.toned.warn", GAPS[gap]) : h("div", source && h("div.faint.clip", source), h("p", text))));
+  return card("Output", h("div.log.output", h("div", isCut && h("p.faint", "Earlier output is not shown."), lines)));
+}
+
 function stackOf({ title, frames }) {
   const lines = frames.map(({ file, line, function: name, source }) => `File "${file}", line ${line}, in ${name}${source && `\n  ${source}`}`);
   return [h("p.note", `${title}, most recent call last:`), h("pre.traceback", lines.join("\n"))];
@@ -182,7 +194,8 @@ export default {
   sources({ params: { id }, data }) {
     // A finished workflow does not change, and a large one takes long to read. The history may be a moment behind.
     const isOver = data.task?.attempts.length && data.workflow?.total > 20 && Object.keys(data.workflow.states).every((state) => state === "SUCCESS");
-    return { task: ["task", { id }], ...(isOver ? {} : { workflow: ["workflow", { id }] }) };
+    const hasAllOutput = data.output?.is_finished && data.output.state === data.task?.state;
+    return { task: ["task", { id }], ...(hasAllOutput ? {} : { output: ["task/output", { id }] }), ...(isOver ? {} : { workflow: ["workflow", { id }] }) };
   },
   onDrawn({ state }) {
     const current = !state.isCentred && (document.querySelector(".node[data-failed]") ?? document.querySelector(".node[aria-current]"));
@@ -194,6 +207,7 @@ export default {
   render(page) {
     const { task, workflow: flow } = page.data;
     const failed = flow?.failed.filter((step) => step.id !== task.id) ?? [];
+    const hasOutput = page.data.output?.parts.length > 0;
     const traceback = !task.attempts.length && task.result?.traceback;
     return [
       card(null, [
@@ -205,6 +219,7 @@ export default {
         facts(task),
       ]),
       reason(task),
+      h("div", { hidden: !hasOutput }, hasOutput && output(page.data.output)),
       h("div", { hidden: !task.journal }, task.journal && timeline(page, task)),
       currentRun(page, task),
       h("div", { hidden: !failed.length }, failed.length > 0 && failedSteps(page, failed)),
