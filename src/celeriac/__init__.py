@@ -7,6 +7,7 @@ from typing import Any
 from celeriac import _state
 from celeriac.app import Celeriac, Celery
 from celeriac.app.decorators import shared_batch_task, shared_task
+from celeriac.app.output import emit
 from celeriac.app.report import bugreport
 from celeriac.app.task import CoroutineTask, Task
 from celeriac.canvas import Signature, chain, chord, chunks, group, maybe_signature, signature, subtask, xmap, xstarmap
@@ -48,6 +49,7 @@ __all__ = [
     "current_app",
     "current_task",
     "detached",
+    "emit",
     "group",
     "maybe_patch_concurrency",
     "maybe_signature",

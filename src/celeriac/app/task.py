@@ -5,7 +5,6 @@ See `celeriac.worker.child.execute` for how each outcome of a run settles the ta
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Coroutine, Iterable, Mapping, Sequence
 from contextvars import Token
@@ -37,17 +36,15 @@ from celeriac.model.context import (
     is_in_dry_run,
     leave_run,
 )
-from celeriac.model.errors import BackendUnavailable, Retry
-from celeriac.model.hidden import hides_all
+from celeriac.model.errors import Retry
 from celeriac.model.ids import as_text
 from celeriac.model.progress import Progress, is_amount
-from celeriac.model.states import READY_STATES
 from celeriac.model.tolerance import convert_or_raise, warn_no_effect
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
-from celeriac.result.backend import is_task_backend, write_state
+from celeriac.result.backend import is_task_backend
 from celeriac.runtime.alchemy import is_asynchronous
-from celeriac.runtime.off_loop import call_with_queries, refuses_queries
+from celeriac.runtime.off_loop import call_with_queries
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -438,6 +435,10 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         The state is overwritten when the task ends. Nothing is stored if results are disabled. During an outage, a
         worker logs that its running task's state is lost, and the task goes on.
 
+        The progress of another task never replaces a final state. The state of a durable task lasts through its waits,
+        and a replay does not store it again. On an event loop, a state that is not final is written in the background,
+        in order and before the outcome.
+
         Args:
             task_id: The task to update. Defaults to the running task.
             state: The state's name, by convention in uppercase. Defaults to ``"PROGRESS"``.
@@ -455,27 +456,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run and on other threads")
         if is_in_dry_run():
             return
-        own = request if target == request.id else None
-        state = state or "PROGRESS"
-        traceback = kwargs.get("traceback")
-        app = self._celeriac.result_app()
+        from celeriac.app.output import states  # imported lazily: senders do not need it
 
-        def store() -> None:
-            if hides_all(request):  # a backend that is written for Celery would store it in the clear
-                write_state(app, target, state, meta, own, traceback)
-            else:
-                app.backend.store_result(target, meta, state, traceback, own)
-
-        try:
-            if refuses_queries() and app._celeriac.result_consumer.user_backend() is not None:
-                call_with_queries(store)
-            else:
-                store()
-        except BackendUnavailable as exc:
-            if own is None or own.is_eager or state in READY_STATES:
-                raise
-            text = "Task %s[%s] goes on without storing its state: %s"
-            logging.getLogger("celeriac.worker").warning(text, self.name, target, exc, extra={"action": "state_lost"})
+        states.update_state(self, states.CustomState(target, state or "PROGRESS", meta, kwargs.get("traceback")))
 
     def progress(self, done: float, total: float | None = None, message: str = "") -> None:
         """Store the state ``PROGRESS``, which the status views and ``celeriac result --follow`` show.

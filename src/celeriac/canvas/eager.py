@@ -36,6 +36,7 @@ from celeriac.model.ports import Serializer
 from celeriac.model.result_handle import tuple_if_handle
 from celeriac.model.run import Outcome, ResultPolicy
 from celeriac.result import EagerResult
+from celeriac.result.eager import EagerOutcomes
 from celeriac.settings.serializers import accepted_content, app_serializer, key_ring_names, result_serializer
 from celeriac.wire.arguments import restore_result
 from celeriac.wire.local import LocalMessage, local_message
@@ -165,7 +166,7 @@ class _EagerSession:
     def __init__(self, app: AppLike, throw: bool | None) -> None:
         self.app = app
         self._propagates = bool(app.conf["task_eager_propagates"]) if throw is None else throw
-        self.metas: dict[str, ResultMeta] = {}
+        self.metas = EagerOutcomes()
         self.error: BaseException | None = None
         """The exception of the first task that failed."""
         conf = app.conf
@@ -265,6 +266,7 @@ class _EagerSession:
         if workflow is None:
             return ()
         for record in workflow.records:
+            self.metas.streams.setdefault(record.id, [])
             self.metas[record.id] = decode_record(
                 record, self.accept | {record.content_type}
             )  # written by this process
@@ -276,6 +278,8 @@ class _EagerSession:
         context = context_of(fields, resolved.policy, self.environment)
         context.update(is_eager=True, delivery_info={**(context.delivery_info or {}), "is_eager": True})
         run = Run(task, context, collects=True, propagates=_ENDS_CALLER)
+        if not task.store_eager_result:
+            run.eager_pages = self.metas.streams.setdefault(fields.id, [])
         if task._celeriac.is_durable:
             run.durable = task._celeriac.open_eager_journal(run, earlier)
         workflow = read_workflow(self, self.tasks, run, fields) if fields.is_linked else None

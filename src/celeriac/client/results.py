@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
 from functools import partial
+from itertools import chain
 from math import inf
 
 from celeriac.client.listener import ResultListener, StallCallback
@@ -29,7 +30,7 @@ from celeriac.model.ports import (
     KvStore,
     ResultWatch,
 )
-from celeriac.model.states import READY_STATES
+from celeriac.model.states import PENDING, READY_STATES
 from celeriac.system.fork import after_fork_each
 
 _PAUSE_S_MIN = 0.002
@@ -118,6 +119,16 @@ _STALL_S = 5.0
 _READ_S_MIN = 1.0
 _STEP_S_MIN = 0.002
 """The shortest interval between calls of `on_interval`."""
+_POLL_S_MIN = 0.05
+_POLL_S_MAX = 1.0
+_POLL_SHARE = 0.01
+"""The pause of `ResultConsumer.poll` as a fraction of the time that it has waited, within the bounds above."""
+
+
+def _poll_pauses(timeout_s: float) -> Iterator[float]:
+    began_at = time.monotonic()
+    while (waited_s := time.monotonic() - began_at) < timeout_s:
+        yield min(max(waited_s * _POLL_SHARE, _POLL_S_MIN), _POLL_S_MAX, timeout_s - waited_s)
 
 
 class ResultConsumer:
@@ -280,6 +291,11 @@ class ResultConsumer:
         backend = self.backend()
         return backend.read((task_id,))[0]
 
+    def read_state(self, task_id: str) -> str:
+        """Return a task's current state, without decoding its value."""
+        record = self.read(task_id)
+        return PENDING if record is None else record.state
+
     def read_many(self, ids: Sequence[str], timeout_s: float | None = None) -> Sequence[Record | None]:
         """Return the current record of each task, as `read` does, with one request."""
         is_short = timeout_s is not None and timeout_s < _WAIT_S_MAX
@@ -387,6 +403,22 @@ class ResultConsumer:
                     quiet_s = self._count_quiet(quiet_s + step_s, left)
                     if on_interval is not None:
                         on_interval()
+
+    def poll(self, is_ready: Callable[[], bool], timeout_s: float) -> None:
+        """Wait for something that no store announces, by calling `is_ready` after pauses for at most `timeout_s`."""
+        for pause_s in _poll_pauses(timeout_s):
+            time.sleep(pause_s)
+            if is_ready():
+                return
+
+    async def apoll(self, is_ready: Callable[[], bool], timeout_s: float) -> None:
+        """Like `poll`, with the calls on another thread and no pause before the first."""
+        import asyncio  # loaded already: this runs on a loop
+
+        for pause_s in chain([0.0], _poll_pauses(timeout_s)):
+            await asyncio.sleep(pause_s)
+            if await asyncio.to_thread(is_ready):
+                return
 
     def _count_quiet(self, quiet_s: float, ids: Iterable[str]) -> float:
         """Return `quiet_s`, or report the stall and return a time that never reaches the limit again."""

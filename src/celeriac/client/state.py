@@ -66,6 +66,11 @@ class StateConnection:
                 self._store = store
             return self._store
 
+    def require(self, needed_by: str) -> None:
+        """Raise ImproperlyConfigured if there is no state store. Does not connect."""
+        if self._store is None:
+            self._make_store(needed_by)
+
     def id_seed(self) -> str:
         """Return the secret from which all workers derive ids. It is read once. Raises as `backend` does."""
         if not self._id_seed:

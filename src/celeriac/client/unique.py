@@ -49,6 +49,7 @@ _EXPIRY_KEY = "unique-expiry:"
 SKIPPED_KEY = "unique-skipped:"
 RUN_KEY = "equal-run:"
 _PURGE_KEY = "unique-purge:"
+_NOT_FREED = "unique_for may still refer to the deleted tasks"
 _PURGE_KEEP_S = 366 * 86400.0
 """Longer than the periods of tasks, which the process that purges may not know."""
 _SURVIVORS_MAX = 1000
@@ -210,14 +211,14 @@ def move_calls(app: AppLike, task_ids: Sequence[str], queue: str) -> None:
     update_state(app, record)
 
 
-def update_state(app: AppLike, change: Callable[[AtomicKvStore], object]) -> None:
+def update_state(app: AppLike, change: Callable[[AtomicKvStore], object], consequence: str = _NOT_FREED) -> None:
     """Change the state store, if there is one. A failure is only logged, because the app may have no unique task."""
     shield.mine.enter()
     try:
         change(app._celeriac.state_store.open("unique tasks"))
     except (OperationalError, BackendError) as exc:
-        text = "The state store was not updated, so unique_for may still refer to the deleted tasks: %s"
-        log.warning(text, exc, extra={"action": "unique_not_freed"})
+        text = "The state store was not updated, so %s: %s"
+        log.warning(text, consequence, exc, extra={"action": "unique_not_freed"})
     except ImproperlyConfigured:
         pass  # without a state store no call was unique
     finally:

@@ -102,6 +102,8 @@ class OpenStep(Struct, frozen=True, omit_defaults=True):
     started_at: float
     until_at: float | None = None
     cursor: Payload | None = None
+    item_count: int = 0
+    """How often the cursor of a loop has moved."""
     sent: SentCall | None = None
     retries: int = 0
     retry_at: float | None = None
@@ -186,6 +188,8 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     """The number of entries when a call last stayed in its run in vain, or 0."""
     wait: Wait | None = None
     has_timers: bool = False
+    has_stream: bool = False
+    """Whether the task has an output stream, whose lifetime it has to look after."""
     end: str = ""
     """The state in which the task has ended, or empty."""
     ended_at: float = 0.0

@@ -97,6 +97,8 @@ def execute(
             outcome = raised_outcome(error, clock.monotonic() - started)
         else:
             outcome = Outcome(states.SUCCESS, value, None, None, None, clock.monotonic() - started)
+        if run.output is not None:
+            run.output.finish(outcome.state)
         if finalize is not None:
             outcome = finalize(outcome)
         if hooks or run.on_outcome is not None:
@@ -146,6 +148,8 @@ async def execute_async(
         outcome = raised_outcome(translate(error), clock.monotonic() - started)
     else:
         outcome = Outcome(states.SUCCESS, value, runtime_s=clock.monotonic() - started)
+    if run.output is not None:
+        await run.output.afinish(outcome.state)
     outcome = finalize(outcome)
     if hooks or run.on_outcome is not None:
         call_hooks(run, outcome, args, kwargs, hook_failed)

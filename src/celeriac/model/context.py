@@ -26,6 +26,7 @@ from celeriac.model.policy import TaskPolicy
 from celeriac.model.ports import Clock, TaskTransaction
 from celeriac.model.run import Outcome, Runnable
 from celeriac.model.shield import Guard
+from celeriac.model.streams import OutputControl
 
 
 class RunEnvironment(Struct, frozen=True):
@@ -478,6 +479,10 @@ class Run(Struct, eq=False):
     """The lists and dicts that its retry takes over from the request, each with its position or its name."""
     used_threads: frozenset[int] = frozenset()
     """The threads that have made one of its `thread_calls`."""
+    output: OutputControl | None = None
+    """None until it stores a custom state or emits a value."""
+    eager_pages: list[bytes] | None = None
+    """The stream of an eager run whose result is not stored."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)

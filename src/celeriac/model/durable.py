@@ -106,6 +106,21 @@ class Duplicate(NamedTuple):
     """
 
 
+class OutputPlace(NamedTuple):
+    """The place in a durable task at which it emits a value or reports a state."""
+
+    key: str
+    """The key of the running step or, outside a step, of the last call that has returned to this branch."""
+    attempt: int = 0
+    """The number of the step's attempt within this run, from 1. It is 0 outside a step."""
+    item: int = 0
+    """How many items a loop has finished."""
+    is_replayed: bool = False
+    """Whether an earlier run got further, at least in another branch."""
+    is_stored: bool = False
+    """Whether the body itself got further, so that the earlier run has certainly stored this output."""
+
+
 class DurableControl(Protocol):
     """The journal of a durable task, as the worker of one run uses it."""
 
@@ -115,6 +130,10 @@ class DurableControl(Protocol):
     """Whether the task has waited for a retry or has failed, so that its stored state is out of date."""
     is_dry: bool
     """Whether it only checks the code against the journal, and must change nothing."""
+    has_lost_state: bool
+    """Whether the start of this run has overwritten the task's custom state."""
+    eager_caller: Caller | None
+    """The member of a call that an eager run is running."""
 
     @property
     def release_after_s(self) -> float:
@@ -132,6 +151,10 @@ class DurableControl(Protocol):
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body like `Runnable.perform`, and record how it has ended."""
+        ...
+
+    def output_place(self) -> OutputPlace | None:
+        """Return the place of the calling code, or None outside the body."""
         ...
 
     async def finish_steps(self) -> None:

@@ -63,6 +63,8 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "paused-tasks": Owner.BROKER,
     SCOPE_PREFIX: Owner.STORE,
     "stats:": Owner.BROKER,
+    "stream:": Owner.ID,
+    "stream-page:": Owner.ID,
     "unique:": Owner.BROKER,
     "unique-call:": Owner.ID,
     "unique-expiry:": Owner.ID,

@@ -176,6 +176,11 @@ class Connections:
         """Return the serializers with which the body of a message may be decoded."""
         return accepted_content(self.app.conf) if self._allow_pickle else data_formats(self.app)
 
+    def result_formats(self) -> frozenset[str]:
+        """Return the serializers with which a result may be decoded."""
+        accepted = result_formats(self.app.conf).accepted
+        return accepted if self._allow_pickle else accepted - RUNS_CODE
+
     def results(self) -> ResultConsumer:
         """Return the consumer of results. Some stores unpickle while they read, so it may not be the app's own."""
         own = self.app._celeriac.result_consumer
@@ -203,7 +208,7 @@ class Connections:
             return self.app._celeriac.decode_result(record)
         if record.content_type == BLOB:
             record = self.app.conf.derived(make_blobs).restore_record(record)
-        return decode_record(record, result_formats(self.app.conf).accepted - RUNS_CODE)
+        return decode_record(record, self.result_formats())
 
     def decode_for_display(self, record: Record) -> ResultMeta:
         """Like `decode`, but an encrypted result is not decrypted: a placeholder takes its place."""

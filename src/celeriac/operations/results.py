@@ -7,12 +7,14 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac.client.streams import StoredPages
 from celeriac.model import states
 from celeriac.model.errors import BackendRejected, DecodeError, InvalidArgument, SecurityError
 from celeriac.model.message import Record
 from celeriac.model.progress import Progress, progress_of
 from celeriac.operations.connections import Connections
 from celeriac.result.base import rebuild_result
+from celeriac.result.streams import StreamReader
 from celeriac.wire.records import SAVED_GROUP
 
 
@@ -86,6 +88,27 @@ class ResultOperations:
         if record is None:
             return await asyncio.to_thread(self.status, task_id)
         return await asyncio.to_thread(self._of_task, task_id, record)  # a large value is read from its store
+
+    def stream(self, task_id: str, after: int = 0, *, decrypts: bool = True) -> StreamReader:
+        """Return a reader of a task's output stream. Does not connect.
+
+        Args:
+            task_id: The id of the task.
+            after: The offset of the last event to leave out.
+            decrypts: If false, a placeholder stands for each encrypted value.
+
+        Raises:
+            ValueError: `after` is not an offset.
+        """
+        connections = self._connections
+        return StreamReader(
+            StoredPages(connections.app, task_id),
+            connections.app._celeriac.result_consumer,
+            lambda: connections.results().read_state(task_id),
+            accept=connections.result_formats(),
+            after=after,
+            decrypts=decrypts,
+        )
 
     def _of_task(self, task_id: str, record: Record) -> TaskStatus:
         try:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 from celeriac.client.protocols import AppLike
+from celeriac.model.streams import StreamEvent
 from celeriac.result.async_result import AsyncResult
 from celeriac.result.base import ResultBase, register_rebuilder
 from celeriac.result.eager import EagerResult
@@ -19,6 +20,7 @@ __all__ = [
     "GroupResult",
     "ResultBase",
     "ResultSet",
+    "StreamEvent",
     "allow_join_result",
     "assert_will_not_block",
     "denied_join_result",

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping
 from contextlib import nullcontext
 from datetime import datetime, timezone
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from uuid import UUID
 from weakref import ref
@@ -14,11 +17,12 @@ from celeriac._state import get_current_app
 from celeriac.client.producer import current_batch
 from celeriac.client.protocols import AppLike
 from celeriac.client.unawaited import logged_unless_awaited
-from celeriac.client.unique import forget_calls
+from celeriac.client.unique import forget_calls, update_state
 from celeriac.core.options import require_text
 from celeriac.model import states
 from celeriac.model.context import peek_run
 from celeriac.model.errors import ChordError, IncompleteStream, TimeoutError  # noqa: A004 - Celery's public name
+from celeriac.model.streams import StreamEvent
 from celeriac.result.base import ResultBase, rebuild_result
 from celeriac.result.callbacks import ResultCallbacks, call_when_ended
 from celeriac.result.chord_errors import watch_header
@@ -27,6 +31,7 @@ from celeriac.result.graph import ResultGraph
 from celeriac.result.in_tasks import assert_will_not_block
 from celeriac.result.outcomes import as_annotated, as_dict, throw
 from celeriac.result.sync_wait import wait_for_end
+from celeriac.settings.adapters import result_formats
 from celeriac.wire.headers import aware, parse_header_datetime
 from celeriac.wire.records import ResultMeta
 
@@ -34,6 +39,7 @@ if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
     from celeriac.result.async_wait import StateChange
     from celeriac.result.backend import ResultStore
+    from celeriac.result.streams import StreamReader
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -270,6 +276,65 @@ class AsyncResult(ResultBase, Generic[R_co]):
         self.check_sent()
         async for change in await_states(self.app, self.id, timeout, self._timeout_error):
             yield change
+
+    def stream(self, after: int = 0, timeout: float | None = None) -> Iterator[StreamEvent]:
+        """Follow what the task emits, until its state is final. A failure is not raised; `get` does that.
+
+        Args:
+            after: The offset of the last event that the caller already has, or 0 for all events.
+            timeout: Seconds to wait in total, or None to wait indefinitely.
+
+        Yields:
+            An event for each value, for each attempt whose values are to be discarded, and for each gap.
+
+        Raises:
+            TimeoutError: The task has not finished within `timeout`.
+            BackendUnavailable: A store cannot be reached. Call the method again with the last offset.
+            ValueError: `after` is not an offset, or the task's result is ignored, so that its end is unknown.
+            RuntimeError: The call would wait inside a task, or the task is in a batch that has not been sent.
+        """
+        reader = self._stream_reader(after)
+        if self.known() is None:
+            assert_will_not_block()
+        clock = self.app._celeriac.times
+        deadline = math.inf if timeout is None else clock.monotonic() + timeout
+        while not reader.is_finished:
+            left_s = deadline - clock.monotonic()
+            yield from reader.wait(left_s)
+            if left_s <= 0 and not reader.is_finished:
+                raise self._timeout_error(timeout, reader.state)
+
+    async def astream(self, after: int = 0, timeout: float | None = None) -> AsyncIterator[StreamEvent]:
+        """Like `stream`, for ``async for``. It does not block the event loop, and is allowed inside a task."""
+        reader = self._stream_reader(after)
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        while not reader.is_finished:
+            left_s = deadline - time.monotonic()
+            for event in await reader.await_events(left_s):
+                yield event
+            if left_s <= 0 and not reader.is_finished:
+                raise self._timeout_error(timeout, reader.state)
+
+    def _stream_reader(self, after: int) -> StreamReader:
+        from celeriac.client.streams import Pages, StoredPages  # imported lazily: most programs read no stream
+        from celeriac.result.streams import StreamReader
+
+        if self._ignored:
+            raise ValueError(
+                "ignore_result: a stream ends with its task's result; send the task with ignore_result=False"
+            )
+        self.check_sent()
+        app = self.app
+        memory = self._eager_pages()
+        pages = StoredPages(app, self.id) if memory is None else Pages(memory)
+        results = app._celeriac.result_consumer
+        # An eager task is over in any state.
+        read_state = partial(results.read_state, self.id) if self.known() is None else lambda: states.SUCCESS
+        return StreamReader(pages, results, read_state, accept=result_formats(app.conf).accepted, after=after)
+
+    def _eager_pages(self) -> list[bytes] | None:
+        """Return the stream if it is in memory."""
+        return None
 
     def then(
         self,
@@ -512,7 +577,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
     # Forgetting and revoking
 
     def forget(self) -> None:
-        """Delete the stored results of this task and its parents. Their state becomes PENDING again."""
+        """Delete the results and streams of this task and its parents. Their state becomes PENDING again."""
+        from celeriac.client.streams import forget_streams  # imported lazily: rarely needed
+
         lineage: list[AsyncResult[Any]] = [self]
         for parent in self.parents():
             if isinstance(parent, AsyncResult):
@@ -524,6 +591,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
         ids = [result.id for result in lineage]
         self.app._celeriac.result_consumer.backend().forget(ids)
         forget_calls(self.app, ids)
+        update_state(
+            self.app, partial(forget_streams, self.app, ids), "the streams of the tasks stay until they expire"
+        )
 
     def revoke(
         self,

@@ -15,7 +15,7 @@ from celeriac.adapters.table import backend_row
 from celeriac.client.encrypted_calls import is_encrypted_run
 from celeriac.client.protocols import AppLike
 from celeriac.model import states
-from celeriac.model.context import Context, get_current_run, queue_of_request
+from celeriac.model.context import Context, Run, get_current_run, queue_of_request
 from celeriac.model.errors import DecodeError, NoEffectWarning, TaskRevokedError
 from celeriac.model.hidden import hides_all
 from celeriac.model.message import Record
@@ -42,23 +42,40 @@ _START_POLL_S = 0.002
 def write_state(
     app: AppLike, task_id: str, state: str, meta: Any, request: Context | None, traceback: str | None = None
 ) -> None:
-    """Write one state record, unless results are disabled.
+    """Write one state record, unless results are disabled."""
+    if not app._celeriac.result_consumer.keeps_results():
+        return
+    record = encode_custom_state(app, task_id, state, meta, request, traceback)
+    run = _run_of(task_id)
+    if run is not None and run.output is not None and state in states.READY_STATES and not run.is_copy:
+        run.output.finish(state)  # nothing that is buffered may follow it
+    write_record(app, record, run)
+
+
+def _run_of(task_id: str) -> Run | None:
+    run = get_current_run()
+    return run if run is not None and run.context.id == task_id else None
+
+
+def encode_custom_state(
+    app: AppLike, task_id: str, state: str, meta: Any, request: Context | None, traceback: str | None
+) -> Record:
+    """Return the record of a state. Raises EncodeError.
 
     An exception in `meta` is stored in Celery's format. In an exception state, other data is wrapped in an Exception,
     because readers cannot decode anything else there.
     """
-    if not app._celeriac.result_consumer.keeps_results():
-        return
-    run = get_current_run()
-    if run is not None and run.context.id != task_id:
-        run = None
+    run = _run_of(task_id)
     head = make_record_head(app, task_id, request if request is not None or run is None else run.context)
     if state in states.EXCEPTION_STATES and meta is not None and not _is_exception(meta):
         meta = Exception(meta)
     if isinstance(meta, BaseException):
-        record = encode_failure(head, meta, traceback, time.time(), state)
-    else:
-        record = encode_state(head, state, meta, time.time(), traceback)
+        return encode_failure(head, meta, traceback, time.time(), state)
+    return encode_state(head, state, meta, time.time(), traceback)
+
+
+def write_record(app: AppLike, record: Record, run: Run | None) -> None:
+    """Write the record of a state, after the STARTED record of `run` if that is the task's own run."""
     backend = app._celeriac.result_consumer.backend()
     if run is not None and run.started is not None:
         if run.started.is_followed or not _is_written(app, backend, run.started.record):

@@ -14,6 +14,15 @@ from celeriac.result.groups import GroupResult
 from celeriac.wire.records import ResultMeta
 
 
+class EagerOutcomes(dict[str, ResultMeta]):
+    """The outcomes of the tasks of one eager run, by id."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.streams: dict[str, list[bytes]] = {}
+        """The pages of their streams, except for those in the state store."""
+
+
 class EagerResult(AsyncResult[R_co]):
     """The result of a task that ran eagerly, so its outcome is already known.
 
@@ -107,6 +116,9 @@ class EagerResult(AsyncResult[R_co]):
 
     def _meta(self) -> ResultMeta:
         return self._meta_known
+
+    def _eager_pages(self) -> list[bytes] | None:
+        return self._metas.streams.get(self.id) if isinstance(self._metas, EagerOutcomes) else []
 
     def exists(self) -> bool:
         """Return True, because an eager result is always known."""

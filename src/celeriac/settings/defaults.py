@@ -232,6 +232,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("result_persistent", "flag?", None, "CELERY_RESULT_PERSISTENT", _USED, "send rpc:// results as persistent messages"),
     Setting("result_require_encryption", "flag", False, "", _USED, "refuse to read results that are not encrypted, also in chords"),
     Setting("result_serializer", "text", "json", "CELERY_RESULT_SERIALIZER", _USED, "serializer for results"),
+    Setting("result_stream_bytes_max", "positive", 16777216, "", _USED, "size in bytes at which the output stream of a task takes no more values"),
     # s3
     Setting("s3_access_key_id", "any?", None, "S3_ACCESS_KEY_ID", _USED, "key id"),
     Setting("s3_base_path", "any?", None, "S3_BASE_PATH", _USED, "prefix"),

@@ -158,7 +158,7 @@ class Sandbox:
         def make_backend(*_args: object) -> SandboxBackend:
             return SandboxBackend(self._url, self)
 
-        self._results = SandboxResultConsumer(make_backend, self.clock)
+        self._results = SandboxResultConsumer(make_backend, self.clock, self)
         producer = SandboxProducer(make_broker, lambda: self._transactions)
         producer.hold = self._hold_in
         connections: dict[str, Any] = {

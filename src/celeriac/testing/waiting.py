@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import threading
+import time
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import closing, contextmanager
 from contextvars import ContextVar
@@ -14,11 +16,12 @@ from weakref import WeakKeyDictionary
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite.backend import SqliteWaits
 from celeriac.adapters.sqlite.store import StoreHandle
+from celeriac.client.blocking import run_in_thread
 from celeriac.client.listener import ResultListener
 from celeriac.client.results import ResultConsumer
 from celeriac.model.context import get_worker_run
 from celeriac.model.message import Record
-from celeriac.model.ports import ResultWatch
+from celeriac.model.ports import Backend, Clock, ResultWatch
 from celeriac.runtime.event_loop import running_loop
 from celeriac.testing.loops import waiting_thread
 
@@ -82,6 +85,27 @@ class SandboxResultConsumer(ResultConsumer):
 
     awaiting_loop: AbstractEventLoop | None = None
     """The loop on which the test has last waited for a result."""
+
+    def __init__(self, make_backend: Callable[[], Backend | None], clock: Clock, driver: SandboxDriver) -> None:
+        super().__init__(make_backend, clock)
+        self._driver = driver
+
+    def poll(self, is_ready: Callable[[], bool], timeout_s: float) -> None:
+        """Run tasks until `is_ready` returns true, for at most `timeout_s` on the sandbox's clock."""
+        self._run_until(is_ready, timeout_s, WaitMode.NO_TIMEOUT if timeout_s == math.inf else WaitMode.TIMEOUT)
+
+    async def apoll(self, is_ready: Callable[[], bool], timeout_s: float) -> None:
+        """Like `poll`, with a timeout in real time, as for other waits of coroutines."""
+        if get_worker_run() is not None:  # only the thread that has started the task may run the node
+            raise RuntimeError("in a sandbox, a task cannot read a stream with astream(); test it with start_worker()")
+        self.awaiting_loop = running_loop()
+        deadline = time.monotonic() + timeout_s
+        while not await run_in_thread(partial(self._run_until, is_ready, timeout_s, WaitMode.SHARED)):
+            if time.monotonic() >= deadline:
+                return
+
+    def _run_until(self, is_ready: Callable[[], bool], timeout_s: float, mode: WaitMode) -> bool:
+        return bool(self._driver.run_until(lambda: [True] if is_ready() else [], timeout_s, mode))
 
     @property
     def listener(self) -> ResultListener:

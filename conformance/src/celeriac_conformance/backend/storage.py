@@ -82,6 +82,16 @@ class BackendStorageTests(BackendTestBase):
             self.write("a", state, b"later")
             assert (self.states("a"), self.payload("a")) == (["SUCCESS"], b"first"), f"replaced by {state}"
 
+    def test_write_unless_ready_replaces_only_unfinished_states(self) -> None:
+        self.needs(not self.facts.addressed, "cannot read the records of other processes")
+        final_states = ["SUCCESS", "FAILURE", "REVOKED"]
+        for state in (*final_states, "RETRY"):
+            self.write(state, state)
+        ids = [*final_states, "RETRY", "absent"]
+        for task_id in ids:
+            self.backend.write_unless_ready(Record(task_id, "WRITING", b"later"))
+        assert self.states(*ids) == [*final_states, "WRITING", "WRITING"]
+
     def test_nothing_replaces_a_success_within_a_batch(self) -> None:
         self.write_all([Record("a", "SUCCESS", b"first"), Record("a", "FAILURE", b"later")])
         assert (self.states("a"), self.payload("a")) == (["SUCCESS"], b"first")

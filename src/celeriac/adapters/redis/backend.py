@@ -103,6 +103,10 @@ class RedisBackend(StateBackend):
             if unsure:
                 self._layout.store_over_compressed(shared, [some[index] for index in unsure])
 
+    def write_unless_ready(self, record: Record) -> None:
+        """Store a record in one atomic step, unless the task has a final state."""
+        self._layout.store_unless(self._connection.shared, record, READY_STATES)
+
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records of `ids` in order, with None for unknown or expired ones."""
         return self._layout.read(self._connection.shared, ids)

@@ -79,6 +79,14 @@ class RedisKv(AtomicKvStore):
                 self._connection.shared.run([set_command(self._key(key), value, *expiry) for key, value in entries])
             )
 
+    def renew_many(self, keys: Sequence[str], ttl_s: float) -> None:
+        """Give keys a new lifetime in one round trip, without writing their values again."""
+        for key in keys:
+            check_ttl(key, ttl_s)
+        commands = [(b"PEXPIRE", self._key(key), milliseconds(ttl_s)) for key in keys]
+        if commands:
+            check_replies(self._connection.shared.run(commands))
+
     def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> list[bool]:
         """Set each key that does not exist, and return whether each one was set."""
         check_entries(entries, ttl_s)

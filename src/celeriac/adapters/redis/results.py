@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import cache, lru_cache
 from itertools import chain
 from typing import Any
@@ -101,18 +101,18 @@ class RecordLayout(Struct, frozen=True):
             StoreUnavailable: The connection failed, or a record kept changing.
         """
         for record in records:
-            key, value, expires_ms = self.args(record)
-            for _ in range(_SWAPS_MAX):
-                old = shared.call(b"GET", key)
-                if old is not None and record_of(record.id, old, self.formats).state == SUCCESS:
-                    break
-                if old is None:  # deleted in the meantime
-                    if not shared.eval(self.script("write_records"), [key], [value, expires_ms]):
-                        break
-                elif shared.eval(self.script("replace_record"), [key], [old, value, expires_ms]):
-                    break
-            else:
-                raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")
+            self.store_unless(shared, record, (SUCCESS,))
+
+    def store_unless(self, shared: SharedRedisConnection, record: Record, kept_states: Collection[str]) -> None:
+        """Store a record unless the present one has one of these states. Raises like `store_over_compressed`."""
+        key, value, expires_ms = self.args(record)
+        for _ in range(_SWAPS_MAX):
+            old = shared.call(b"GET", key)
+            if old is not None and record_of(record.id, old, self.formats).state in kept_states:
+                return
+            if shared.eval(self.script("replace_record"), [key], [old or b"", value, expires_ms]):
+                return
+        raise StoreUnavailable(f"the record of {record.id} changed {_SWAPS_MAX} times while it was written")
 
 
 @cache

@@ -141,6 +141,11 @@ class SqlBackend(StateBackend):
             raise
         self.results.clean_if_due()
 
+    def write_unless_ready(self, record: Record) -> None:
+        """Store a record in one atomic step, unless the task has a final state."""
+        self._tables.notice_upgrade()
+        self.database.write(self.results.write_unless_ready, record)
+
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown or expired ones."""
         return self.database.read(self.results.read, ids, timeout=self.database.fixed_timeout)

@@ -98,10 +98,14 @@ class ResultTable:
 
     Args:
         present: The names of the columns that the table has in the database.
+        kept_states: The states of the rows that a write does not replace.
     """
 
-    def __init__(self, db: Database, table: sa.Table, present: Collection[str]) -> None:
+    def __init__(
+        self, db: Database, table: sa.Table, present: Collection[str], kept_states: Collection[str] = (SUCCESS,)
+    ) -> None:
         self.table = table
+        self.present = present
         key = table.c["task_id" if "task_id" in table.c else "taskset_id"]
         self._key = key
         self._names = [each.name for each in table.c if each.name in present and each.name != "id"]
@@ -110,7 +114,9 @@ class ResultTable:
         self._is_expired: sa.ColumnElement[bool] = sa.false()
         if "expires_at" in present:
             self._is_expired = sa.func.coalesce(table.c.expires_at, NEVER) <= now
-        replaceable = table.c.status.is_distinct_from(SUCCESS) | self._is_expired if "status" in table.c else sa.true()
+        replaceable: sa.ColumnElement[bool] = sa.true()
+        if "status" in table.c:
+            replaceable = sa.and_(*map(table.c.status.is_distinct_from, sorted(kept_states))) | self._is_expired
         named = db.among(key, "ids")
         self._read = sa.select(*(table.c[name] for name in self._names)).where(named, ~self._is_expired)
         self.all_rows = sa.select(table.c.id, *self._read.selected_columns)
@@ -195,6 +201,7 @@ class Results:
 
     tasks: ResultTable
     groups: ResultTable
+    _unfinished_tasks: ResultTable
 
     def __init__(self, db: Database, options: Mapping[str, Any]) -> None:
         self._db = db
@@ -223,6 +230,7 @@ class Results:
         if missing and self._may_create:
             schema.change_schema(db, schema.create_tables, missing)
         self.tasks, self.groups = (db.read(self._inspect, table) for table in self.tables)
+        self._unfinished_tasks = ResultTable(db, self.tasks.table, self.tasks.present, READY_STATES)
 
     def _inspect(self, conn: sa.Connection, table: sa.Table) -> ResultTable:
         columns = schema.column_names(conn, table)  # first, because it reports a missing table
@@ -245,6 +253,11 @@ class Results:
         if groups:
             self.groups.write(conn, groups)
         _notify_senders(conn, records)
+
+    def write_unless_ready(self, conn: sa.Connection, record: Record) -> None:
+        """Store the record of a task unless it has a final state."""
+        self._unfinished_tasks.write(conn, {record.id: _row_of(record, time.time())})
+        _notify_senders(conn, [record])
 
     def record_rejection(self, records: Sequence[Record], error: Exception) -> None:
         """Store a FAILURE in place of final records that the database has refused, so that nobody waits for them."""

@@ -10,7 +10,7 @@ from celeriac.adapters.sqlite.chords import SqliteChords
 from celeriac.adapters.sqlite.kv import SqliteKv
 from celeriac.adapters.sqlite.listener import SqliteWatch
 from celeriac.adapters.sqlite.probe import probe_file
-from celeriac.adapters.sqlite.results import forget_records, read_records, write_records
+from celeriac.adapters.sqlite.results import forget_records, read_records, write_records, write_unless_ready
 from celeriac.adapters.sqlite.sorted_keys import SqliteSortedKeys
 from celeriac.adapters.sqlite.store import StoreHandle, get_sqlite_store
 from celeriac.model.errors import BackendUnavailable
@@ -104,6 +104,12 @@ class SqliteBackend(StateBackend):
         if records:
             all_stored = store.main.write(write_records, records)
             store.notify_waiters(records, all_stored)
+
+    def write_unless_ready(self, record: Record) -> None:
+        """Store a record in one atomic step, unless the task has a final state."""
+        store = self._handle.checked_store()
+        if store.main.write(write_unless_ready, record):
+            store.notify_waiters([record], all_stored=False)  # a final state may overtake the notification
 
     def read(self, ids: Sequence[str]) -> Sequence[Record | None]:
         """Return the records in the order of `ids`, with None for unknown or expired ones."""

@@ -17,6 +17,7 @@ import msgspec
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.model.message import Record
+from celeriac.model.states import READY_STATES
 
 _STEP = 500
 """Rows per transaction, few enough not to keep workers from the writer lock."""
@@ -142,6 +143,12 @@ def write_records(conn: ClockedConnection, records: Sequence[Record]) -> bool:
         earliest_at = now + min(lifetimes)
         conn.execute(LOWER_EARLIEST_EXPIRY, (earliest_at, earliest_at))
     return kept
+
+
+def write_unless_ready(conn: ClockedConnection, record: Record) -> bool:
+    """Store a record unless the task has a final state, and return whether it was stored."""
+    (stored,) = read_records(conn, [record.id])
+    return (stored is None or stored.state not in READY_STATES) and write_records(conn, [record])
 
 
 def read_records(conn: ClockedConnection, ids: Sequence[str]) -> list[Record | None]:

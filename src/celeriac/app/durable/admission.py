@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from celeriac.app.durable.children import revoke_children
 from celeriac.app.durable.run import DurableRun
+from celeriac.app.output.lifetimes import expire_with_result, is_renewal_due, renew_output
 from celeriac.client.journals.call_outcomes import recover_call
 from celeriac.client.journals.index import remove_from_index
 from celeriac.client.journals.store import StoredJournal, UnstoredJournal, new_copy
@@ -67,6 +68,7 @@ class _Claim(Struct):
     is_of_other_task: bool = False
     """Whether the first journal of the id belongs to a task of another name."""
     follows_retry: bool = False
+    renews_output: bool = False
 
     def apply_to_first(self, journal: Journal) -> Journal | None:
         """Like `apply`, for the id's first journal. If another task owns it, add this task to its `others`."""
@@ -81,6 +83,10 @@ class _Claim(Struct):
         final_state = self.job.final_state
         self.follows_retry |= journal.wait is not None and journal.wait.kind == "retry"
         self.follows_retry |= journal.end == states.FAILURE
+        if journal.end:
+            self.renews_output |= journal.has_stream and not journal.is_over
+        elif journal.owner is not None:
+            self.renews_output |= is_renewal_due(journal.started_at, journal.claimed_at, self.now)
         if self.job.is_cancelled:
             journal = rules.revoked(journal, "cancel") or journal
         self.admission = rules.admit(journal, claimant, self.now)
@@ -131,7 +137,10 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
         return _REVOKE if job.is_cancelled and job.final_state is None else _failing_run(task, run, stored, job, loss)
     if job.final_state is not None:
         _clean_up(stored, fields)
+        expire_with_result(task, stored)
         return None
+    if claim.renews_output:
+        renew_output(task, stored)
     if claim.admission is not Admission.RUN:
         return _keep_waiting(stored, claim)
     if stored.journal.owner is None:  # it has never begun

@@ -87,6 +87,8 @@ class Use(Struct, eq=False):
 _branch: ContextVar[Branch | None] = ContextVar("celeriac_branch", default=None)
 _shielded_run: ContextVar[object] = ContextVar("celeriac_shielded_run", default=None)
 TASK_SCOPED.extend((_branch, _shielded_run))
+_last_call: ContextVar[tuple[object, str]] = ContextVar("celeriac_last_call", default=(None, ""))
+"""The id of a run, and the key of its last call that has ended in the current context."""
 running_step: ContextVar[object] = ContextVar("celeriac_step", default=None)
 """The step whose function is running in the current context."""
 
@@ -184,6 +186,12 @@ class Branches:
         """Note that a call has returned or raised."""
         use.end_moment = next(self._moments)
         self._open_uses.discard(use)
+        _last_call.set((self._id, use.key))
+
+    def last_key(self) -> str:
+        """Return the key of the last call that has ended in the caller's branch or before its start, or ""."""
+        run_id, key = _last_call.get()
+        return key if run_id is self._id else ""
 
     def place_of(self, use: Use) -> Place:
         """Return the place of a call that has not returned."""

@@ -258,12 +258,15 @@ class WorkflowCall(WaitCall):
     def _apply(self, node: Node, caller: Caller) -> MemberOutcome:
         writer = self._writer
         node = workflows.with_durable_ids(self._app, node, caller)
+        self.run.eager_caller = caller
         try:
             result: Any = apply_node(node, self._app, (), {}, {"throw": False})
             with allow_join_result():
                 value = [] if result is None else result.get()
         except Exception as error:  # noqa: BLE001 - the outcome of the member
             return MemberOutcome(self.run.now(), caller.attempt, writer.encode_error(self.key, error), is_error=True)
+        finally:
+            self.run.eager_caller = None
         payload = writer.encode(self.key, tuple_if_handle(value), partial(workflows.dump_result, self._app, node))
         return MemberOutcome(self.run.now(), caller.attempt, payload, is_error=False)
 

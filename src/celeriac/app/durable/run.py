@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, NoReturn, cast
 
 from msgspec import Struct
 
-from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use, is_under_asyncio_timeout
+from celeriac.app.durable.branches import Branch, Branches, EndOrder, Use, is_under_asyncio_timeout, running_step
 from celeriac.app.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
 from celeriac.app.durable.drivers import ON_LOOP, Driver
 from celeriac.app.durable.errors import RecordedErrors
@@ -29,6 +29,7 @@ from celeriac.app.durable.stays import Stays
 from celeriac.app.durable.unawaited import UnawaitedCalls
 from celeriac.app.durable.writer import JournalWriter, describe
 from celeriac.app.open_transactions import TransactionCheck
+from celeriac.app.output.lifetimes import expire_with_result
 from celeriac.app.retry import collect_retry
 from celeriac.canvas.children import Children
 from celeriac.client.journals.index import add_to_index, remove_from_index
@@ -43,7 +44,17 @@ from celeriac.logs import tasks as log_tasks
 from celeriac.model import states
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.context import Run, amend_fields, await_body, environment_of
-from celeriac.model.durable import TICKET_HEADER, Cancelled, OnRecord, RecordPoint, Replacing, Revoked, Suspended
+from celeriac.model.durable import (
+    TICKET_HEADER,
+    Caller,
+    Cancelled,
+    OnRecord,
+    OutputPlace,
+    RecordPoint,
+    Replacing,
+    Revoked,
+    Suspended,
+)
 from celeriac.model.errors import CeleriacError, EncodeError, JournalMismatch, Reject, Replaced, Retry
 from celeriac.model.exception_groups import members_of, ungrouped
 from celeriac.model.ids import new_id
@@ -93,8 +104,10 @@ class DurableRun:
         self.is_eager = isinstance(stored, UnstoredJournal)
         """Whether it runs in its sender's process, where it cannot be suspended."""
         self.follows_retry = False
+        self.has_lost_state = False
+        self.eager_caller: Caller | None = None
         self.is_dry = isinstance(stored, JournalCopy)
-        self.writer = JournalWriter(stored, task.name, self._fresh_s())
+        self.writer = JournalWriter(stored, task.name, self._fresh_s(), run)
         self.errors = RecordedErrors(self.writer)
         self.branches = Branches()
         self.replay = Replay(self.writer, self.branches)
@@ -161,6 +174,25 @@ class DurableRun:
         """Log a warning that follows the task's name and id. A plain call has no id, and logs nothing."""
         if self.run.context.fields is not None:
             log_tasks.durable_note(self.fields, text)
+
+    def output_place(self) -> OutputPlace | None:
+        """See `DurableControl`."""
+        step: Any = running_step.get()
+        if step is not None and step.run is self:
+            progress = self.writer.open_step(step.key)
+            return OutputPlace(step.key, step.attempt_count, 0 if progress is None else progress.item_count)
+        if not self.is_in_body:
+            return None
+        return OutputPlace(
+            self.branches.last_key(),
+            is_replayed=self.replay.key_ahead() is not None,
+            is_stored=self.replay.key_ahead("branch") is not None,
+        )
+
+    def restore_states(self) -> None:
+        """Show the custom state again, because the task is about to work or wait."""
+        if self.run.output is not None:
+            self.run.output.restore_states()
 
     # The body
 
@@ -427,6 +459,7 @@ class DurableRun:
         writer.add(partial(rules.ended, state=state, copy=writer.journal.owner or "", now=time.time(), result=result))
         writer.save()
         remove_from_index(writer.stored)
+        expire_with_result(self.task, writer.stored)
 
     def _warn_of_missed_steps(self) -> None:
         keys = (key for key in self.writer.stored.steps if not key.startswith(CHECK_PREFIX))
@@ -442,6 +475,7 @@ class DurableRun:
             retry = Retry(exc=error, when=round(self._write_retry(suspension), 3))
             retry.__cause__ = error
             return retry
+        self.restore_states()
         children = suspension.children or Children()
         self.writer.use_store(partial(children.register_chords, task.app))
         call = as_continuation(next_run_of(task, amend_fields(self.fields, self.run.context)), new_id())

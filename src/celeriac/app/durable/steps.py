@@ -57,7 +57,7 @@ class _Work(DurableCall):
         self._arguments = (args, kwargs)
         _require_function(name, function)
         self._codecs = codecs_of(function)
-        self._has_attempted = False
+        self.attempt_count = 0
         if options:
             warn_of_unused_retries(run.task, name, options)
 
@@ -68,7 +68,7 @@ class _Work(DurableCall):
     async def _advance(self) -> None:
         run = self.run
         if await self._is_cancelled():
-            if self._has_attempted or not run.repeats_lost_steps:
+            if self.attempt_count or not run.repeats_lost_steps:
                 await self._record("cancelled")
                 return
             run.signals -= 1  # treat the revocation as unseen, so that it ends any wait for a retry
@@ -78,7 +78,8 @@ class _Work(DurableCall):
         if run.should_pause:
             await run.suspend(self._driver, Suspension())
         run.running_keys.add(self.key)
-        self._has_attempted = True
+        self.attempt_count += 1
+        run.restore_states()
         try:
             await self._attempt()
         except run.run.propagates as error:
@@ -185,8 +186,9 @@ class LoopCall(_Work):
 
     def _note_cursor(self, cursor: Any) -> None:
         payload = self._encode(cursor, self._codecs.cursor)
-        if payload != self._progress().cursor:
-            self._keep_open(cursor=payload, retries=0, retry_at=None)
+        progress = self._progress()
+        if payload != progress.cursor:
+            self._keep_open(cursor=payload, item_count=progress.item_count + 1, retries=0, retry_at=None)
             self.run.note_progress()
 
     async def _must_stop(self) -> bool:

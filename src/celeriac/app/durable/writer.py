@@ -14,6 +14,7 @@ from celeriac.client.journals.store import StoredJournal
 from celeriac.core import durable as rules
 from celeriac.core.durable import Journal, OpenStep, Payload, RecordedStep
 from celeriac.execution.chords import retry_backend_call
+from celeriac.model.context import Run
 from celeriac.model.durable import Suspended
 from celeriac.model.errors import (
     BackendRejected,
@@ -53,9 +54,11 @@ class JournalWriter:
         stored: The journal, which this run has claimed.
         task: The task's name.
         fresh_s: How long the journal counts as current after a read or a write.
+        run: The run, whose output is stored before each write.
     """
 
-    def __init__(self, stored: StoredJournal, task: str, fresh_s: float) -> None:
+    def __init__(self, stored: StoredJournal, task: str, fresh_s: float, run: Run) -> None:
+        self._run = run
         self.stored = stored
         self.ending: BaseException | None = None
         """The exception that ends this run, whatever the body does next."""
@@ -136,6 +139,8 @@ class JournalWriter:
             transitions = [*self._transitions]
             if self.may_write and not (open_steps or steps or transitions):
                 return
+            if self.may_write and self._run.output is not None:  # a replay does not repeat it
+                self.use_store(self._run.output.flush)
 
             def apply(journal: Journal) -> Journal:
                 self._check_token()

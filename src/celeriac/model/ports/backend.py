@@ -13,6 +13,7 @@ from celeriac.model.ports.broker import Broker
 from celeriac.model.ports.chords import ChordStore
 from celeriac.model.ports.stores import AtomicKvStore, KvStore, SortedStore
 from celeriac.model.ports.transfer import BackendTransfer
+from celeriac.model.states import READY_STATES
 
 PROBE_KEY = "warnings-probe"
 PROBE_KEEP_S = 60.0
@@ -67,6 +68,12 @@ class Backend(StoreAdapter):
         Raises:
             BackendUnavailable: The backend cannot be reached.
         """
+
+    def write_unless_ready(self, record: Record) -> None:
+        """Like `write`, but replace no final state. A store overrides this to check and write in one atomic step."""
+        (stored,) = [None] if self.facts.addressed else self.read([record.id])
+        if stored is None or stored.state not in READY_STATES:
+            self.write([record])
 
     def cleanup(self) -> None:
         """Delete expired records, unless the store does that itself. The task ``celery.backend_cleanup`` calls this."""

@@ -337,6 +337,8 @@ class OutcomeBuilder(Struct, eq=False):
         on_started = self.env.on_started
         if on_started is not None and not self.ignored:
             self.has_reported_start = True
+            if self.run.durable is not None:
+                self.run.durable.has_lost_state = True
             meta = {"pid": os.getpid(), "hostname": self.env.run_environment.hostname}
             record = encode_state(self._head(), state, meta if state == states.STARTED else None)
             if self.env.results.written_by_task or self.policy.has_own_backend:

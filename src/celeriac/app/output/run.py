@@ -1,0 +1,187 @@
+"""The output of one run: where each value and state comes from, and when it is written."""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Any, cast
+
+from celeriac.app.output.writers import TOKEN_BYTES, BufferedWriter, StateWriter, StreamWriter
+from celeriac.client.encrypted_calls import is_encrypted_run
+from celeriac.client.protocols import TaskLike
+from celeriac.client.streams import NEEDED_BY, Pages, StoredPages
+from celeriac.core.streams import Attempt, Origin
+from celeriac.execution.coroutines import run_in_thread
+from celeriac.history.steps import successors_of
+from celeriac.model import states
+from celeriac.model.context import Run, environment_of
+from celeriac.model.durable import Caller
+from celeriac.model.errors import CeleriacError, DecodeError, EncodeError
+from celeriac.model.hidden import hides_all
+from celeriac.model.ports import Serializer
+from celeriac.model.shield import shielded
+from celeriac.settings.serializers import result_serializer
+
+_creation_lock = threading.Lock()
+
+
+@shielded
+def output_of(run: Run) -> RunOutput:
+    """Return the output of a run, which is created on first use."""
+    if run.output is None:
+        with _creation_lock:
+            run.output = run.output or RunOutput(run)
+    return cast("RunOutput", run.output)
+
+
+def run_with_id(run: Run | None, task_id: str) -> Run | None:
+    """Return `run`, or the run that has called it in this process, if it has this id."""
+    while run is not None and (run.context.id != task_id or run.context.called_directly):
+        run = run.parent
+    return run
+
+
+class RunOutput:
+    """The writers of one run. See `OutputControl` for the methods that the engine calls."""
+
+    def __init__(self, run: Run) -> None:
+        self.states = StateWriter(run)
+        self.skipped_state: Callable[[], None] | None = None
+        """Writes the latest own state that a replay has skipped."""
+        self.durable_targets: dict[str, bool] = {}
+        """Whether each other task whose state this run has written is durable."""
+        is_from_worker = run.context.fields is not None and not run.context.is_eager
+        self.may_buffer = is_from_worker and environment_of(run.context).virtual_clock is None
+        """False in tests, which must not depend on the timing of a thread."""
+        self._run = run
+        self._app = cast("TaskLike", run.task).app
+        self._token = os.urandom(TOKEN_BYTES)
+        self._streams: dict[str, StreamWriter] = {}
+        self._positions: dict[str, Iterator[int]] = {}
+        self._state = ""
+
+    @cached_property
+    def caller(self) -> Caller | None:
+        """The durable call that waits for this run, if there is one."""
+        fields = self._run.context.fields
+        parent = self._run.parent
+        if self._run.context.is_eager and parent is not None and parent.durable is not None:
+            return parent.durable.eager_caller
+        with suppress(DecodeError):  # a malformed step is reported when its turn comes
+            return None if fields is None else next(iter(successors_of(fields).callers), None)
+        return None
+
+    @cached_property
+    def _serializer(self) -> Serializer:
+        return result_serializer(self._app.conf, hides_all(self._run.context) or is_encrypted_run(self._run))
+
+    def emit(self, task_id: str, value: Any) -> None:
+        """Implement `celeriac.emit`."""
+        data = self._serializer.dumps([value])  # a custom serializer may accept only containers
+        if len(data) > self._app.conf["result_stream_bytes_max"]:
+            raise EncodeError(f"the emitted value has {len(data):,} bytes, more than result_stream_bytes_max allows")
+        origin = self._origin(task_id)
+        if origin is not None:
+            writer = self._streams.get(task_id) or self._streams.setdefault(task_id, self._new_writer(task_id))
+            writer.add(origin, data)
+            self.schedule(writer)
+
+    def _new_writer(self, task_id: str) -> StreamWriter:
+        owner = run_with_id(self._run, task_id)
+        if owner is not None and owner.eager_pages is not None:
+            pages = Pages(owner.eager_pages)
+        else:
+            self._app._celeriac.state_store.require(NEEDED_BY)
+            pages = StoredPages(self._app, task_id)
+        return StreamWriter(self._run, task_id, pages, self._serializer.content_type)
+
+    def _origin(self, task_id: str) -> Origin | None:
+        """Return the origin of a value that is being emitted, or None if an earlier run has stored it."""
+        run = self._run
+        label = "" if task_id == run.context.id else self._label
+        if run.durable is None:
+            return Origin(label, self._plain_attempts)
+        place = run.durable.output_place()
+        if place is None:
+            return Origin(label, ())
+        if place.attempt:
+            attempt = Attempt(self._scope("step", place.key), _digest(self._token, place.attempt), place.item)
+            return Origin(f"{label}/{place.key}" if label else place.key, (attempt,))
+        position = next(self._positions.setdefault(place.key, itertools.count()))
+        if place.is_stored:
+            return None
+        return Origin(label, (Attempt(self._scope("after", place.key), b"", position),))
+
+    @cached_property
+    def _label(self) -> str:
+        """Names this task in the stream of another, without revealing its id."""
+        if self.caller is not None:
+            return f"{self.caller.key}[{self.caller.member}]"
+        return f"{self._run.task.name}[{self._scope().hex()}]"
+
+    @cached_property
+    def _plain_attempts(self) -> tuple[Attempt, ...]:
+        if self._run.run_coroutine is None and not self._run.is_on_loop:  # only the hooks of a lost run are called
+            return ()
+        own_attempt = Attempt(self._scope(), self._token)
+        caller = self.caller
+        if caller is None:
+            return (own_attempt,)
+        # The retry of a call sends its tasks with new ids.
+        member_scope = _digest(caller.task_id, caller.key, caller.member)
+        return (own_attempt, Attempt(member_scope, _digest(caller.call_id, caller.attempt)))
+
+    def _scope(self, *names: str) -> bytes:
+        context = self._run.context
+        return _digest(context.id, context.replaced_task_nesting, *names)
+
+    def schedule(self, writer: BufferedWriter) -> None:
+        """See to it that what was added to a writer is stored before the run's outcome."""
+        run = self._run
+        if run.in_body and self.may_buffer:
+            writer.flush_soon()
+        elif run.in_body:
+            with suppress(CeleriacError):  # the end of the run tries again
+                writer.flush()
+        elif run.is_on_loop and run.hooks is not None:
+            run.hooks.defer("output", partial(self.afinish, self._state))
+        else:
+            self.finish(self._state)
+
+    def flush(self) -> None:
+        """See `OutputControl`."""
+        for writer in [*self._streams.values()]:
+            writer.flush()
+        with suppress(CeleriacError):  # the result store may be down on its own
+            self.states.flush()
+
+    def restore_states(self) -> None:
+        """See `OutputControl`."""
+        write = self.skipped_state
+        self.skipped_state = None
+        if write is not None:
+            self.states.add(str(self._run.context.id), write)
+            if self._run.in_body:
+                self.schedule(self.states)
+
+    def finish(self, state: str) -> None:
+        """See `OutputControl`."""
+        if self._run.is_copy:
+            return
+        self._state = state
+        for writer in [*self._streams.values()]:
+            writer.finish(is_final=state in states.READY_STATES)
+        self.states.finish()
+
+    async def afinish(self, state: str) -> None:
+        """See `OutputControl`."""
+        await run_in_thread(self.finish, state)
+
+
+def _digest(*parts: object) -> bytes:
+    return hashlib.blake2b(ascii(parts).encode(), digest_size=8).digest()
