@@ -27,11 +27,11 @@ def sandbox(tmp_path, monkeypatch):
 def request_times(sandbox, monkeypatch):
     """The simulated seconds at which the model was asked. It refuses a first question that says "refuse"."""
     times = []
-    started_at = sandbox.clock.now()
+    started_at = sandbox.clock.wall()
     reply_to = offline.reply_to
 
     def reply(message):
-        times.append((sandbox.clock.now() - started_at).total_seconds())
+        times.append(sandbox.clock.wall() - started_at)
         if len(times) == 1 and message.parts[-1].content == "refuse":
             raise ModelHTTPError(429, "offline", headers={"retry-after": "40"})
         return reply_to(message)
