@@ -131,7 +131,8 @@ const GAPS = {
 };
 
 function output({ parts, is_cut: isCut }) {
-  const lines = parts.map(({ source, text, gap }) => (gap ? h("p.toned.warn", GAPS[gap]) : h("div", source && h("div.faint.clip", source), h("p", text))));
+  const hasSteps = parts.some(({ source }) => source);
+  const lines = parts.map(({ source, text, gap }) => (gap ? h("p.toned.warn", GAPS[gap]) : h("div", hasSteps && h("div.faint.clip", source || "Outside steps"), h("p", text))));
   return card("Output", h("div.log.output", h("div", isCut && h("p.faint", "Earlier output is not shown."), lines)));
 }
 
