@@ -31,7 +31,7 @@ def request_times(sandbox, monkeypatch):
     reply_to = offline.reply_to
 
     def reply(message):
-        times.append(sandbox.clock.wall() - started_at)
+        times.append(round(sandbox.clock.wall() - started_at, 2))
         if len(times) == 1 and message.parts[-1].content == "refuse":
             raise ModelHTTPError(429, "offline", headers={"retry-after": "40"})
         return reply_to(message)
