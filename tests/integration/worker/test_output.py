@@ -24,12 +24,11 @@ def values_of(events):
 @pytest.mark.parametrize(
     ("store", "pool"),
     [
-        ("postgres", "threads"),
+        ("sqlite", "threads"),
         ("redis", "gevent"),
-        ("sqlite", "prefork"),
         *(
             pytest.param(*row, marks=pytest.mark.proof)
-            for row in [("sqlite", "solo"), ("redis", "eventlet"), ("mariadb", "asyncio")]
+            for row in [("postgres", "prefork"), ("sqlite", "solo"), ("redis", "eventlet"), ("mariadb", "asyncio")]
         ),
     ],
 )

@@ -319,6 +319,7 @@ def test_a_retry_by_hand_continues_the_stream_and_takes_progress_again(app, sand
     def tool(self, run_id):
         emit(len(did), task_id=run_id)
         self.update_state(run_id, "WRITING")
+        did(app.AsyncResult(run_id).state)
         fail_once(did)
 
     @app.task(bind=True, durable=True)
@@ -331,6 +332,6 @@ def test_a_retry_by_hand_continues_the_stream_and_takes_progress_again(app, sand
     assert isinstance(result.get(propagate=False), KeyError)
     app.operations.failures.retry(result.id)
     sandbox.advance("3 days")
-    assert result.state == "WRITING"
+    assert did == ["WRITING", "failure", "WRITING"]
     result.notify("approval", "yes")
-    assert shown(result.stream()) == (["start", 1], [0])
+    assert shown(result.stream()) == (["start", 2], [0])
