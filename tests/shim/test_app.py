@@ -607,6 +607,30 @@ def test_a_kombu_connection_of_the_app_does_not_reach_the_broker_during_a_sandbo
     """)
 
 
+def test_the_progress_of_a_plain_task_replaces_a_failure_unless_a_durable_task_has_called_it(run):
+    run("""
+        from celery import Celery
+        from celeriac import durable
+        from celeriac.testing import Sandbox
+
+        app = Celery(broker="memory://", backend="memory://")
+
+        @app.task(bind=True)
+        def report(self):
+            self.update_state("job", "WRITING")
+            return app.AsyncResult("job").state
+
+        @app.task(durable=True)
+        def agent():
+            return durable.call("report", report.s())
+
+        with Sandbox(app):
+            app.backend.mark_as_failure("job", KeyError())
+            assert agent.delay().get() == "FAILURE"
+            assert report.delay().get() == "WRITING"
+    """)
+
+
 def test_a_backend_that_is_written_for_celery_gets_only_encrypted_results(run):
     run("""
         from celery import Celery

@@ -16,7 +16,7 @@ from celeriac.model.errors import DecodeError, SecurityError
 from celeriac.model.streams import StreamEvent
 
 
-class Attempt(Struct, frozen=True, array_like=True):
+class ScopeAttempt(Struct, frozen=True, array_like=True):
     """One execution of a *scope*: a task, a step, a member of a call, or a durable body after one of its calls."""
 
     scope: bytes
@@ -26,17 +26,17 @@ class Attempt(Struct, frozen=True, array_like=True):
     """The number of a loop's item, or of a durable body's value. A new attempt keeps what lies before its position."""
 
 
-class Origin(Struct, frozen=True, array_like=True):
+class ValueOrigin(Struct, frozen=True, array_like=True):
     """Where a value was emitted."""
 
     source: str
-    attempts: tuple[Attempt, ...]
+    attempts: tuple[ScopeAttempt, ...]
 
 
 class Section(Struct, frozen=True, array_like=True):
     """Consecutive values of one origin, each encoded by itself."""
 
-    origin: Origin
+    origin: ValueOrigin
     values: list[bytes]
 
 
@@ -65,13 +65,13 @@ class _Scope(Struct):
     """The offsets of its values, by position."""
     fingerprints: dict[int, object] = {}
 
-    def ignores(self, attempt: Attempt, fingerprint: object) -> bool:
+    def ignores(self, attempt: ScopeAttempt, fingerprint: object) -> bool:
         """Return whether a value comes from an attempt that was replaced, or from a replay."""
         if attempt.token:
             return attempt.token in self.old_tokens
         return attempt.position in self.offsets and self.fingerprints[attempt.position] == fingerprint
 
-    def enter(self, attempt: Attempt, fingerprint: object) -> list[int]:
+    def enter(self, attempt: ScopeAttempt, fingerprint: object) -> list[int]:
         """Make `attempt` the current one, and return the offsets of the values that it replaces."""
         is_repeated = attempt.token != self.token if attempt.token else attempt.position in self.offsets
         self.fingerprints[attempt.position] = fingerprint
@@ -116,7 +116,7 @@ class EventBuilder:
             return []
         return [StreamEvent(self._offset, "gap", "unfinished")]  # after a retry, the next offset is another event's
 
-    def _events_of_value(self, origin: Origin, data: bytes, content_type: str) -> Iterator[StreamEvent]:
+    def _events_of_value(self, origin: ValueOrigin, data: bytes, content_type: str) -> Iterator[StreamEvent]:
         is_readable = True
         try:
             value, fingerprint = self._decode(data, content_type)

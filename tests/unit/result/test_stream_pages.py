@@ -1,11 +1,11 @@
 """Rare orders of the writes to a stream."""
 
 from celeriac.client.streams import Pages
-from celeriac.core.streams import Attempt, EventBuilder, Origin, Page, Section
+from celeriac.core.streams import EventBuilder, Page, ScopeAttempt, Section, ValueOrigin
 
 
 def page_of(token, value):
-    return Page(token, "", [Section(Origin("", (Attempt(b"task", token),)), [value])])
+    return Page(token, "", [Section(ValueOrigin("", (ScopeAttempt(b"task", token),)), [value])])
 
 
 def test_a_write_whose_reply_was_lost_is_not_added_again():

@@ -15,7 +15,7 @@ from celeriac.app.output.writers import TOKEN_BYTES, BufferedWriter, StateWriter
 from celeriac.client.encrypted_calls import is_encrypted_run
 from celeriac.client.protocols import TaskLike
 from celeriac.client.streams import NEEDED_BY, Pages, StoredPages
-from celeriac.core.streams import Attempt, Origin
+from celeriac.core.streams import ScopeAttempt, ValueOrigin
 from celeriac.execution.coroutines import run_in_thread
 from celeriac.history.steps import successors_of
 from celeriac.model import states
@@ -35,7 +35,8 @@ def output_of(run: Run) -> RunOutput:
     """Return the output of a run, which is created on first use."""
     if run.output is None:
         with _creation_lock:
-            run.output = run.output or RunOutput(run)
+            if run.output is None:
+                run.output = RunOutput(run)
     return cast("RunOutput", run.output)
 
 
@@ -100,22 +101,22 @@ class RunOutput:
             pages = StoredPages(self._app, task_id)
         return StreamWriter(self._run, task_id, pages, self._serializer.content_type)
 
-    def _origin(self, task_id: str) -> Origin | None:
+    def _origin(self, task_id: str) -> ValueOrigin | None:
         """Return the origin of a value that is being emitted, or None if an earlier run has stored it."""
         run = self._run
         label = "" if task_id == run.context.id else self._label
         if run.durable is None:
-            return Origin(label, self._plain_attempts)
+            return ValueOrigin(label, self._plain_attempts)
         place = run.durable.output_place()
         if place is None:
-            return Origin(label, ())
+            return ValueOrigin(label, ())
         if place.attempt:
-            attempt = Attempt(self._scope("step", place.key), _digest(self._token, place.attempt), place.item)
-            return Origin(f"{label}/{place.key}" if label else place.key, (attempt,))
+            attempt = ScopeAttempt(self._scope("step", place.key), _digest(self._token, place.attempt), place.item)
+            return ValueOrigin(f"{label}/{place.key}" if label else place.key, (attempt,))
         position = next(self._positions.setdefault(place.key, itertools.count()))
         if place.is_stored:
             return None
-        return Origin(label, (Attempt(self._scope("after", place.key), b"", position),))
+        return ValueOrigin(label, (ScopeAttempt(self._scope("after", place.key), b"", position),))
 
     @cached_property
     def _label(self) -> str:
@@ -125,16 +126,16 @@ class RunOutput:
         return f"{self._run.task.name}[{self._scope().hex()}]"
 
     @cached_property
-    def _plain_attempts(self) -> tuple[Attempt, ...]:
+    def _plain_attempts(self) -> tuple[ScopeAttempt, ...]:
         if self._run.run_coroutine is None and not self._run.is_on_loop:  # only the hooks of a lost run are called
             return ()
-        own_attempt = Attempt(self._scope(), self._token)
+        own_attempt = ScopeAttempt(self._scope(), self._token)
         caller = self.caller
         if caller is None:
             return (own_attempt,)
         # The retry of a call sends its tasks with new ids.
         member_scope = _digest(caller.task_id, caller.key, caller.member)
-        return (own_attempt, Attempt(member_scope, _digest(caller.call_id, caller.attempt)))
+        return (own_attempt, ScopeAttempt(member_scope, _digest(caller.call_id, caller.attempt)))
 
     def _scope(self, *names: str) -> bytes:
         context = self._run.context

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from celeriac.app.output.lifetimes import RUN_S, final_lifetime_s, open_lifetime_s, unfinished_journal
 from celeriac.client.protocols import TaskLike
 from celeriac.client.streams import Pages, StoredPages
-from celeriac.core.streams import Origin, Page, Section
+from celeriac.core.streams import Page, Section, ValueOrigin
 from celeriac.model.context import Run
 from celeriac.model.errors import BackendRejected, BackendUnavailable, CeleriacError
 from celeriac.model.shield import shielded
@@ -165,7 +165,7 @@ class StreamWriter(BufferedWriter):
         self._renews_at = -math.inf
 
     @shielded
-    def add(self, origin: Origin, data: bytes) -> None:
+    def add(self, origin: ValueOrigin, data: bytes) -> None:
         """Queue an encoded value, unless this run alone has filled the stream."""
         with self._buffer_lock:
             if self._emitted_bytes > self._bytes_max:
