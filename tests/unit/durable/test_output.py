@@ -194,8 +194,14 @@ def test_mistakes_are_refused_at_once(app, sandbox, say):
             emit(1, task_id="")
         say("as a function")
 
+    @app.batch_task(size=1, wait=1)
+    def batch(items):
+        emit(items)
+
     assert shown(careless.delay().stream()) == (["as a function"], [])
     say("nowhere")
+    with pytest.raises(RuntimeError, match="batch task"):
+        batch.delay(1).get()
     with pytest.raises(RuntimeError, match="needs a running task"):
         emit(1)
     with pytest.raises(ValueError, match="after"):

@@ -22,17 +22,20 @@ def emit(value: Any, *, task_id: str | None = None) -> None:
     Raises:
         EncodeError: The value cannot be serialized, or is larger than ``result_stream_bytes_max``.
         ImproperlyConfigured: The app has no state store.
-        RuntimeError: No task is running in this thread or process.
+        RuntimeError: No task is running in this thread or process, or it is a batch task.
         ValueError: `task_id` is not the id of a task.
     """
     from celeriac.app.output.run import output_of  # imported lazily: most programs do not emit
 
     run = get_worker_run()
-    if get_current_run() is None or (run is not None and run.is_copy):
+    innermost_run = get_current_run()
+    if innermost_run is None or (run is not None and run.is_copy):
         raise RuntimeError(
             "emit() needs a running task; call it in the task's own process, and start a thread with "
             "asyncio.to_thread or contextvars.copy_context().run"
         )
+    if innermost_run.task._celeriac.policy.batch is not None:
+        raise RuntimeError("emit() cannot tell the calls of a batch task apart; return the values, or use a plain task")
     if run is None or is_in_dry_run():
         return
     target = run.context.id if task_id is None else as_text(task_id)
