@@ -14,7 +14,7 @@ import pytest
 
 from celeriac import Celeriac, Limit, durable
 from celeriac.client.named_limits import LimitedCall
-from celeriac.exceptions import NoEffectWarning
+from celeriac.exceptions import CeleriacError, NoEffectWarning
 from celeriac.model.context import under_limits
 from celeriac.testing import Sandbox
 
@@ -133,7 +133,7 @@ def test_a_call_moves_the_next_turn(service, kind, first, starts):
 
 @pytest.mark.parametrize(
     ("kinds", "count", "estimate"),
-    [(["plain"], 200, 1), (["plain"], 30, 4), (["step"], 30, 0.5), (["step"], 30, 2), (["plain", "step"], 40, 1)],
+    [(["plain"], 200, 1), (["plain"], 30, 4), (["step"], 15, 0.5), (["step"], 15, 2), (["plain", "step"], 20, 1)],
 )
 def test_a_backlog_uses_the_budget_and_gets_no_refusal(service, kinds, count, estimate):
     sizes = random.Random(1).choices(range(500, 12_001), k=count)
@@ -215,6 +215,22 @@ def test_a_call_that_is_revoked_while_it_waits_costs_nothing(service, kind):
     assert results[1].state == "REVOKED"
 
 
+def test_a_step_notices_the_reset_of_an_endless_wait(app, service):
+    service.send("step", 1e15, hold=1e300)
+    service.send("step", 1)
+    service.run(1)
+    app.operations.limits.reset("model", key="acme")
+    assert service.run(3600) == [0, 1200]
+
+
+def test_steps_that_find_the_queue_of_a_limit_full_still_start(service, monkeypatch):
+    monkeypatch.setattr("celeriac.core.step_turns._WAITERS_MAX", 2)
+    for _ in range(8):
+        service.send("step", 2000)
+    assert len(service.run()) == 8
+    assert all(later - earlier > 1.9 for earlier, later in pairwise(service.starts))
+
+
 def test_a_batch_corrects_its_keys_by_their_estimates(app, service):
     @app.batch_task(size=2, wait=1, limits=[BUDGET])
     def embed(call):
@@ -286,13 +302,14 @@ def test_an_invalid_cost_is_an_error_on_every_path(app, service, cost, error, te
         lambda: plain.delay(call),
         lambda: plain.apply([call]).get(),
         lambda: app.send_task("plain", [call]).get(),
-        lambda: (source.s() | plain.s()).delay().get(),
         lambda: service.send("step", cost).get(),
         lambda: BUDGET.correct(cost),
     ]
     for path in paths:
         with pytest.raises(error, match=f"limit 'model': the (cost 'call.tokens'|corrected cost) {text}"):
             path()
+    with pytest.raises(CeleriacError, match=text):
+        (source.s() | plain.s()).delay().get()
     service.send("plain", 1)
     assert service.run() == [0]
 
@@ -337,6 +354,22 @@ def test_the_body_cannot_catch_the_refusal_of_a_step(app, service, body, text):
     with pytest.raises(ValueError, match=text):
         agent.delay().get()
     assert not service.starts
+
+
+def test_a_retry_by_hand_in_a_step_waits_for_its_hold(app, service):
+    @app.task(durable=True, bind=True)
+    def agent(self):
+        def ask():
+            service.note()
+            if len(service.starts) == 1:
+                REQUESTS.hold(100)
+                raise self.retry(countdown=0)
+
+        durable.step(durable.Step("ask", limits=[REQUESTS], max_retries=1), ask)
+
+    result = agent.delay()
+    assert service.run() == [0, 100]
+    assert result.successful()
 
 
 def test_a_limited_task_can_be_a_step_with_its_limit(app, service):

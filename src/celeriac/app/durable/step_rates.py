@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from celeriac.app.durable.drivers import Driver
 from celeriac.app.durable.run import DurableRun
-from celeriac.app.task import TaskBase
+from celeriac.app.task_internals import TaskInternals
 from celeriac.client.limits import make_step_limits
 from celeriac.client.named_limits import Limit, LimitedCall
 from celeriac.client.own_message import celery_options
@@ -38,9 +38,10 @@ def limited_call_of(
 ) -> LimitedCall | None:
     """Return an attempt under a step's limits, if it has any. Raises TypeError or ValueError if they do not fit."""
     task = run.task
-    if isinstance(function, TaskBase):
-        _refuse_bypass(cast("TaskLike", function), task, declared)
-        function = function.run
+    internals = getattr(function, "_celeriac", None)  # also finds the task behind the proxy of `shared_task`
+    if isinstance(internals, TaskInternals) and internals.is_bound:
+        _refuse_bypass(cast("TaskLike", internals.task), task, declared)
+        function = internals.task.run
     if not declared:
         return None
     task_limits = _limit_names(task)
@@ -58,8 +59,6 @@ def _limit_names(task: TaskLike) -> set[str]:
 
 def _refuse_bypass(called: TaskLike, caller: TaskLike, declared: Sequence[Limit]) -> None:
     """Raise ValueError if a task that is a step's function has a limit that neither the step nor its task has."""
-    if not called._celeriac.is_bound:
-        return
     bypassed = _limit_names(called) - _limit_names(caller) - {limit.name for limit in declared}
     if bypassed or "rate_limit" in celery_options(called):
         raise ValueError(
@@ -68,10 +67,10 @@ def _refuse_bypass(called: TaskLike, caller: TaskLike, declared: Sequence[Limit]
         )
 
 
-async def take_turn(run: DurableRun, driver: Driver, key: str, call: LimitedCall, since_at: float) -> float | None:
+async def take_turn(run: DurableRun, driver: Driver, call: LimitedCall, since_at: float) -> float | None:
     """Charge a step to its limits and return None, or return the POSIX time at which it should ask again."""
     stays_until = time.monotonic() + (_STAY_S if run.stays.is_allowed else 0.0)
-    request = partial(run.writer.use_store, partial(_request, run, key, call, since_at))
+    request = partial(run.writer.use_store, partial(_request, run, call, since_at))
     while True:
         retry_at: float | None = await driver.do_io(request)
         if retry_at is None:
@@ -84,9 +83,10 @@ async def take_turn(run: DurableRun, driver: Driver, key: str, call: LimitedCall
             return retry_at
 
 
-def _request(run: DurableRun, key: str, call: LimitedCall, since_at: float) -> float | None:
+def _request(run: DurableRun, call: LimitedCall, since_at: float) -> float | None:
     table = call.table()
-    waiter = hashlib.sha256(f"{run.fields.id}:{key}".encode()).hexdigest()[:12]
+    # The branches of a task share one position, because they have one timer.
+    waiter = hashlib.sha256(run.fields.id.encode()).hexdigest()[:12]
     wanted = [(limit, call.key(name).digest) for name, limit in call.limits.items()]
     costs = {name: [cost] for name, cost in call.costs.items()}
     for _ in range(_SWAPS_MAX):
