@@ -13,12 +13,12 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
-from types import MethodType
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
 from celeriac.logs import tasks as log_tasks
 from celeriac.model.context import Run, owner_of_subtasks
+from celeriac.runtime.asyncio_internals import done_callbacks, patch_create_task
 
 _UNWIND_S = 2.0
 """How long cancelled subtasks get to end."""
@@ -112,8 +112,7 @@ class Subtasks:
     def _serves_another_run(self, task: asyncio.Task[Any] | None, run: Run) -> bool:
         """Return whether another run awaits a subtask or its creator, such as the shared refresh of a token."""
         while task is not None and task in self.origins:
-            callbacks = getattr(task, "_callbacks", None) or ()  # asyncio has no public list of who waits
-            waiters = (context.copy().run(owner_of_subtasks) for _, context in callbacks)
+            waiters = (context.copy().run(owner_of_subtasks) for _, context in done_callbacks(task))
             if any(waiter is not None and waiter is not run and waiter.in_body for waiter in waiters):
                 return True
             task = self._parent_of(task)
@@ -122,8 +121,7 @@ class Subtasks:
 
 def track_subtasks(loop: asyncio.AbstractEventLoop) -> None:
     """Record in each run the tasks that it creates on this loop. The task factory is left to user code. Idempotent."""
-    with suppress(TypeError):  # a loop whose class is written in C
-        vars(loop)["create_task"] = MethodType(_create_task, loop)
+    patch_create_task(loop, _create_task)
 
 
 def _create_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:

@@ -11,14 +11,13 @@ import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import suppress
-from types import MethodType
 from typing import Any
 
 from celeriac.execution.coroutine_interrupts import as_cancelled
 from celeriac.execution.thread_interrupts import ThreadGuard
 from celeriac.model.context import Run, get_worker_run
 from celeriac.model.shield import shield
+from celeriac.runtime.asyncio_internals import patch_run_in_executor, patch_run_in_executor_of_all_loops
 from celeriac.runtime.django_threads import close_broken_connections, uses_django
 
 _UNWIND_S = 0.5
@@ -99,14 +98,12 @@ class ThreadCall(asyncio.Future[Any]):
 
 def track_thread_calls(loop: asyncio.AbstractEventLoop) -> None:
     """Record in each run the calls that it passes to the loop's `run_in_executor`. Idempotent."""
-    with suppress(TypeError):  # a loop whose class is written in C
-        vars(loop)["run_in_executor"] = MethodType(_tracking(type(loop).run_in_executor), loop)
+    patch_run_in_executor(loop, _tracking(type(loop).run_in_executor))
 
 
 def track_thread_calls_of_all_loops() -> None:
     """Do the same for the loops that tasks create, as with `asyncio.run`. They share the thread of ``sync_to_async``."""
-    loop_class: Any = asyncio.BaseEventLoop
-    loop_class.run_in_executor = _tracking(loop_class.run_in_executor)
+    patch_run_in_executor_of_all_loops(_tracking)
 
 
 def _tracking(submit: Callable[..., asyncio.Future[Any]]) -> Callable[..., asyncio.Future[Any]]:

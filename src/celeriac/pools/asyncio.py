@@ -29,6 +29,7 @@ from celeriac.pools.channel import NodeChannel
 from celeriac.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor
 from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets, error_of, pack_done, remove_jobs
 from celeriac.pools.slots import SlotRange, SlotRegistry
+from celeriac.runtime.asyncio_internals import drop_ready_callbacks
 from celeriac.runtime.event_loop import process_loop
 from celeriac.system.channels import add_reader
 from celeriac.system.fork import after_fork
@@ -427,9 +428,7 @@ class AsyncioHost:
         """In a process forked by a task, arrange to exit if control returns to the loop."""
         self._is_copy = True
         if threading.get_ident() == self._thread:
-            ready = getattr(self._loop, "_ready", None)
-            if ready is not None:
-                ready.clear()
+            drop_ready_callbacks(self._loop)
             self._loop.call_soon(os._exit, 0)
 
 

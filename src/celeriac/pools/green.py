@@ -29,8 +29,8 @@ from celeriac.pools.executor import MakeRunner, perform_elsewhere
 from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Performer, Sockets, error_of
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.threads import ThreadsHost
+from celeriac.runtime.asyncio_internals import hide_running_loop, keep_running_loop_in
 from celeriac.system.channels import RECEIVE_NOW
-from celeriac.system.interpreter import keep_running_loop_in
 from celeriac.system.signals import set_handler
 from celeriac.wire.ipc import FrameReader, InterruptFrame, JobFrame
 
@@ -122,7 +122,7 @@ class _LoopSwitcher:
     def __init__(self, pool: str) -> None:
         hub = _hub_of(pool)
         self._hub = hub if pool == "gevent" else hub.greenlet
-        self._loop_module = keep_running_loop_in(_native_local_of(pool))
+        keep_running_loop_in(_native_local_of(pool))
         self._previous_tracer = settrace(self.trace)
 
     def reinstall(self) -> None:
@@ -132,11 +132,10 @@ class _LoopSwitcher:
 
     def trace(self, event: Literal["switch", "throw"], greenlets: tuple[Any, Any]) -> None:
         """Save the loop of the greenlet that is left, and restore that of the one that resumes."""
-        asyncio = sys.modules.get(self._loop_module)
-        if asyncio is not None and self._hub in greenlets:
+        if self._hub in greenlets:
             origin, target = greenlets
-            if (loop := asyncio._get_running_loop()) is not None:  # noqa: SLF001 - meant for custom loops
-                origin.celeriac_restore_loop = _hide_loop(loop)
+            if (restore_loop := hide_running_loop()) is not None:
+                origin.celeriac_restore_loop = restore_loop
             if (restore_loop := target.__dict__.pop("celeriac_restore_loop", None)) is not None:
                 restore_loop()
         if self._previous_tracer is not None:
@@ -147,25 +146,6 @@ def _is_switching(frame: FrameType | None) -> bool:
     while frame is not None and frame.f_code is not _LoopSwitcher.trace.__code__:
         frame = frame.f_back
     return frame is not None
-
-
-def _hide_loop(loop: object) -> Callable[[], None]:
-    """Clear what the thread knows of its running loop, and return the function that restores it."""
-    asyncio = sys.modules["asyncio"]
-    generator_hooks = sys.get_asyncgen_hooks()
-    task = asyncio.current_task()  # kept for each thread from Python 3.14 on
-    if task is not None:
-        asyncio._leave_task(loop, task)  # noqa: SLF001 - documented
-    asyncio._set_running_loop(None)  # noqa: SLF001 - meant for custom loops
-    sys.set_asyncgen_hooks(None, None)
-
-    def restore() -> None:
-        sys.set_asyncgen_hooks(*generator_hooks)
-        asyncio._set_running_loop(loop)  # noqa: SLF001 - as above
-        if task is not None:
-            asyncio._enter_task(loop, task)  # noqa: SLF001 - as above
-
-    return restore
 
 
 class GreenHost(ThreadsHost):

@@ -58,16 +58,6 @@ def allocate(base: type[BaseException], cls: type[BaseException], *args: object)
     return base.__new__(cls, *args)
 
 
-def keep_running_loop_in(native_local: type) -> str:
-    """Make asyncio keep its running loop for each real thread despite a monkey patch. Return the module that has it."""
-    if not IS_PYPY:
-        return "_asyncio"  # compiled, so no patch reaches it
-    import asyncio
-
-    asyncio.events.__dict__["_running_loop"] = type("RunningLoop", (native_local,), {"loop_pid": (None, None)})()
-    return "asyncio"
-
-
 def never_free(value: object) -> None:
     """Keep an object from being finalized, even when the interpreter exits."""
     if IS_PYPY:  # it finalizes nothing at exit

@@ -5,7 +5,6 @@ Both have their own connections. Django's connection is used only inside its tra
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -40,6 +39,7 @@ from celeriac.model.message import Message
 from celeriac.model.ports import TaskTransaction
 from celeriac.model.state_keys import SCOPE_PREFIX
 from celeriac.runtime.django_tests import is_testing
+from celeriac.runtime.event_loop import running_loop
 
 T = TypeVar("T")
 
@@ -414,7 +414,7 @@ def _check_allowed_in_test(alias: str) -> None:
 def _in_test_thread(call: Callable[..., T], *args: Any) -> T:
     """Return ``call(*args)``. In a test, a coroutine's call runs on the waiting thread that has the test's transaction."""
     waiting_thread = getattr(AsyncToSync.executors, "current", None) if is_testing() else None
-    if waiting_thread is None or asyncio._get_running_loop() is None:  # noqa: SLF001 - public despite its name
+    if waiting_thread is None or running_loop() is None:
         return call(*args)
     result: T = waiting_thread.submit(call, *args).result(STALL_S)
     return result

@@ -22,6 +22,7 @@ from celeriac.model.context import TASK_SCOPED
 from celeriac.model.durable import Cancelled
 from celeriac.model.errors import WaitTimeout
 from celeriac.model.exception_groups import members_of
+from celeriac.runtime.asyncio_internals import has_visible_timers, is_in_task_group, is_under_timeout
 from celeriac.runtime.event_loop import running_loop
 
 GRACE_S = 2.0
@@ -53,8 +54,7 @@ class Branch(Struct, eq=False):
 
     def note_task_group(self) -> None:
         """Note whether a task group will raise this branch's error. That shows only while the branch runs."""
-        callbacks = getattr(self.caller, "_callbacks", None) or ()  # asyncio has no public list of who waits
-        self.is_in_task_group = any("TaskGroup" in getattr(callback, "__qualname__", "") for callback, _ in callbacks)
+        self.is_in_task_group = is_in_task_group(self.caller)
 
     def has_dropped_cancellation(self) -> bool:
         """Return whether its asyncio task has ended with a `Cancelled` that nothing has raised again.
@@ -266,15 +266,12 @@ def current_caller() -> Any:
 
 def is_under_asyncio_timeout() -> bool:
     """Return whether the caller is in a timeout block of asyncio or AnyIO. Only asyncio's own loop shows its timers."""
-    caller = current_caller()
-    callbacks = (getattr(timer, "_callback", None) for timer in getattr(running_loop(), "_scheduled", ()))
-    scopes = (getattr(callback, "__self__", None) for callback in callbacks)
-    return any(getattr(scope, name, None) is caller for scope in scopes for name in ("_task", "_host_task"))
+    return is_under_timeout(running_loop(), current_caller())
 
 
 def may_be_under_asyncio_timeout() -> bool:
     """Like `is_under_asyncio_timeout`, for a caller on an event loop, but also true if the loop hides its timers."""
-    return not hasattr(running_loop(), "_scheduled") or is_under_asyncio_timeout()
+    return not has_visible_timers(running_loop()) or is_under_asyncio_timeout()
 
 
 class EndOrder:

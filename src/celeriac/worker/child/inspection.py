@@ -16,6 +16,7 @@ from celeriac.model.inspection import Stack, StackFrame, TaskStack
 from celeriac.pools.hosts import Sockets
 from celeriac.pools.inspection import Inspector
 from celeriac.pools.prefork import SlotRef
+from celeriac.runtime.asyncio_internals import awaited_tasks
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.stacks import STACKS_MAX, make_stack
 
@@ -120,12 +121,8 @@ def _coroutine_stacks(title: str, task: Any, threads: list[list[FrameType]]) -> 
     if not frames:
         return
     yield _stack(f"{title} (waiting)", frames)
-    future = getattr(task, "_fut_waiter", None)  # asyncio has no public way to the awaited future before 3.14
-    # Before Python 3.12, `wait_for` awaits a future of its own.
-    inner = frames[-1].f_locals.get("fut") if frames[-1].f_code.co_name == "wait_for" else None
-    for each in tuple(getattr(future, "_children", None) or [inner or future]):
-        if hasattr(each, "get_coro"):
-            yield from _coroutine_stacks("An asyncio task that it awaits", each, threads)
+    for awaited_task in awaited_tasks(task, frames[-1]):
+        yield from _coroutine_stacks("An asyncio task that it awaits", awaited_task, threads)
 
 
 def _attribute(awaitable: object, name: str) -> Any:
