@@ -14,6 +14,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from arch.foreign_names import FOREIGN_NAMES
 from support.paths import ROOT
 
 SHIM = ROOT / "shim" / "src" / "celery"
@@ -42,15 +43,9 @@ INTERNALS = {
 }
 """By class: the undocumented attributes that the package overrides, or uses on an instance."""
 
-FOREIGN = {
-    "_decoders",
-    "_encoders",
-    "_exit",
-    "_getframe",
-    "_replace",
-    "_establish_connection",
-    "_reraise_as_library_errors",
-}
+FOREIGN = {"_exit", "_replace"}.union(
+    *(use.names.split() for file, uses in FOREIGN_NAMES.items() if file.startswith("celery/") for use in uses)
+)
 """The private names of kombu and the standard library that the package uses."""
 
 

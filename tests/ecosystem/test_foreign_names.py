@@ -1,0 +1,13 @@
+"""The libraries that the other environments lack have the names in `tests/arch/foreign_names.py`."""
+
+import subprocess
+
+from arch import foreign_names
+from ecosystem.conftest import install_python
+
+
+def test_the_newest_versions_have_the_names_that_are_private_or_patched(tmp_path):
+    libraries = ["pg8000", "sphinx", "wrapt"]
+    web2py = ["web2py-gluon", "pydal", "legacy-cgi; python_version >= '3.13'"]
+    python = install_python("foreign-names", *libraries, *web2py)
+    subprocess.run([python, foreign_names.__file__, *libraries, "gluon"], cwd=tmp_path, check=True)
