@@ -533,6 +533,26 @@ def test_the_objects_of_kombu_choose_the_broker_and_its_replaced_classes_are_rep
     run(KOMBU_OBJECTS, redis_url.rpartition("/")[0])
 
 
+LOGIN_WITH_DELIMITERS = """
+    import sys, kombu, redis
+    from celery import Celery
+    user, password = "shop/eu@1", "a/b@c:d?e#f%41;g"
+    server = redis.Redis.from_url(sys.argv[1])
+    server.execute_command("ACL", "SETUSER", user, "on", f">{password}", "~*", "&*", "+@all")
+    try:
+        connection = kombu.Connection(sys.argv[1], userid=user, password=password)
+        assert (connection.userid, connection.password) == (user, password)
+        Celery(broker="memory://").send_task("t", connection=connection)
+    finally:
+        server.acl_deluser(user)
+    assert server.llen("celery") == 1
+"""
+
+
+def test_the_login_of_a_kombu_connection_may_contain_the_delimiters_of_a_url(run, redis_url):
+    run(LOGIN_WITH_DELIMITERS, redis_url)
+
+
 CHANGED_VIRTUAL_HOST = """
     import sys, kombu
     from celery import Celery, group

@@ -327,6 +327,17 @@ def test_an_app_with_another_name_sees_the_scheduler_that_sends_its_entries(worl
     assert other.schedules.has_scheduler() == is_seen
 
 
+def test_the_pause_of_an_entry_follows_its_renaming_and_does_not_reach_a_similar_entry_of_another_app(world):
+    shop = world.app(world.store)
+    billing = world.app(world.store, "billing")
+    entry = shop.conf.beat_schedule["invoice"]
+    billing.conf.beat_schedule = {"reminder": entry}
+    shop.schedules.pause("invoice")
+    assert [run["periodic_task_name"] for run in world.run(1, billing)] == ["reminder"]
+    shop.conf.beat_schedule = {"renamed": entry}
+    assert not world.run(1, shop)
+
+
 def test_an_app_catches_up_on_its_own_runs_although_another_has_sent_theirs(world):
     shop = world.app(world.store)
     billing = world.app(world.store, "billing")

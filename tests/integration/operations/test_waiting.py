@@ -405,6 +405,16 @@ def test_the_count_of_a_long_queue_is_reused_and_marked_but_hides_no_other_chang
     assert counts()[0] == (1, 0, False)
 
 
+@on_sqlite
+def test_a_long_queue_is_counted_again_after_a_part_of_it_is_deleted(app, monkeypatch):
+    for name, value in {"LONG_FROM": 5, "_CHECKED_MAX": 2, "_PERIODIC_ROWS_PER_S": 1e-3}.items():
+        monkeypatch.setattr(depths, name, value)
+    flood(app, ["acme"] * 2 + ["other"] * 6)
+    assert [queue.ready for queue in app.operations.queues.list(periodic=True)] == [8]
+    assert app.operations.queues.deleting("celery", ACME).run().count == 2
+    assert [queue.ready for queue in app.operations.queues.list(periodic=True)] == [6]
+
+
 @pytest.mark.parametrize("options", [{}, {"fair_by": "tenant"}], ids=str)
 def test_why_finds_the_tasks_of_a_large_batch(app, monkeypatch, options):
     monkeypatch.setattr("celeriac.adapters.sqlite.backlog._NEAR_MAX", 20)
