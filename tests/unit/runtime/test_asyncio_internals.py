@@ -61,6 +61,7 @@ def test_the_groups_and_timeouts_of_anyio_are_recognized():
     async def member():
         assert internals.is_in_task_group(asyncio.current_task())
         with anyio.fail_after(LONG_S):
+            await asyncio.sleep(0)
             assert internals.is_under_timeout(asyncio.get_running_loop(), asyncio.current_task())
 
     async def main():
