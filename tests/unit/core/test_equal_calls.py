@@ -1,0 +1,83 @@
+"""Which of equal calls runs. A mistake in one direction drops a call, and in the other repeats one."""
+
+import pytest
+from msgspec.structs import replace
+
+from celeriac.core.equal_calls import Burst, ComparedCall, KeyHistory, owners_for, with_debounced, with_owner
+from celeriac.model.equal_calls import SendStamp
+from celeriac.model.policy import Debounce, Uniqueness
+
+DEBOUNCE = Debounce(wait_s=10, max_s=25)
+UNIQUE = Uniqueness(for_s=10)
+
+
+def call_at(sent_at, **stamp):
+    return ComparedCall(f"id{sent_at}", SendStamp(f"token{sent_at}", sent_at, **stamp))
+
+
+@pytest.mark.parametrize(
+    ("sent_at", "last_of_each_burst"),
+    [
+        ([100, 109], [109]),
+        ([109, 100], [109]),
+        ([100, 110], [100, 110]),
+        ([110, 100], [110, 100]),
+        ([100, 109, 118, 124, 125], [124, 125]),
+        ([100, 200, 300, 101], [101, 200, 300]),
+    ],
+    ids=str,
+)
+def test_close_calls_form_a_burst_in_any_order_of_arrival(sent_at, last_of_each_burst):
+    history = KeyHistory()
+    for call in map(call_at, sent_at):
+        history, burst = with_debounced(history, call, DEBOUNCE)
+        assert call in (burst.last, *burst.fallbacks)
+    assert [burst.last.stamp.sent_at for burst in history.bursts] == last_of_each_burst
+
+
+@pytest.mark.parametrize(("arrived_at", "due_at"), [(None, 110), (100, 110), (500, 501)])
+def test_an_overdue_call_waits_for_later_calls_in_the_same_backlog(arrived_at, due_at):
+    assert Burst(100, call_at(100, arrived_at=arrived_at)).due_at(DEBOUNCE) == due_at
+
+
+def test_a_start_replaces_only_lost_owners_and_an_earlier_start_of_the_same_call():
+    lost, redelivered, other = map(call_at, (1, 2, 3))
+    history = with_owner(KeyHistory((lost, redelivered, other)), redelivered, [lost], now=50)
+    assert history.owners == (other, replace(redelivered, started_at=50))
+
+
+@pytest.mark.parametrize(
+    ("sent_at", "fields", "is_duplicate"),
+    [
+        (109, {}, True),
+        (91, {}, True),
+        (110, {}, False),
+        (90, {}, False),
+        (101, {"periodic_entry": "nightly"}, False),
+        (101, {"periodic_entry": "weekly"}, True),
+        (101, {"root_id": "root", "nesting": 1}, False),
+        (101, {"root_id": "root"}, True),
+        (101, {"root_id": "other", "nesting": 1}, True),
+    ],
+    ids=str,
+)
+def test_a_call_in_the_period_is_a_duplicate_unless_it_is_the_next_tick_or_a_replacement(sent_at, fields, is_duplicate):
+    owner = replace(call_at(100), periodic_entry="nightly", root_id="root")
+    call = replace(call_at(sent_at), **fields)
+    assert bool(owners_for(KeyHistory((owner,)), call, UNIQUE)) == is_duplicate
+
+
+@pytest.mark.parametrize(
+    ("call", "is_superseded"),
+    [
+        pytest.param(call_at(99), True, id="earlier"),
+        pytest.param(call_at(101), False, id="later"),
+        pytest.param(call_at(99, arrived_at=111), True, id="slow to arrive"),
+        pytest.param(call_at(99, is_transactional=True, arrived_at=110), True, id="committed by the start"),
+        pytest.param(call_at(99, is_transactional=True, arrived_at=111), False, id="committed after the start"),
+        pytest.param(call_at(99, is_debounced_by_sender=True), False, id="decided by the senders"),
+    ],
+)
+def test_a_debounced_call_gives_way_only_to_a_later_one_that_saw_its_changes(call, is_superseded):
+    owner = replace(call_at(100, is_debounced_by_sender=True), started_at=110)
+    assert bool(owners_for(KeyHistory((owner,)), call, DEBOUNCE)) == is_superseded
