@@ -33,8 +33,8 @@ def annotate(task: TaskLike, annotations: Any) -> None:
         UnknownOption: An option name is misspelled.
     """
     _undo_annotations(task)
-    for wanted in _matching_annotations(task, annotations):
-        for name, value in wanted.items():
+    for annotation in _matching_annotations(task, annotations):
+        for name, value in annotation.items():
             if name.startswith(DECORATOR_PREFIX):
                 plain = name[len(DECORATOR_PREFIX) :]
                 _set_attribute(task, plain, _decorated(task, plain, value))
@@ -93,19 +93,19 @@ def _matching_annotations(task: TaskLike, annotations: Any) -> Iterator[Mapping[
         source = resolve(item)
         source = source() if isinstance(source, type) else source
         if isinstance(source, Mapping):
-            found = (source.get(ALL_TASKS), source.get(task.name))
+            matches = (source.get(ALL_TASKS), source.get(task.name))
         elif hasattr(source, "annotate") or hasattr(source, "annotate_any"):
-            found = (_call_if_defined(source, "annotate_any"), _call_if_defined(source, "annotate", task))
+            matches = (_call_if_defined(source, "annotate_any"), _call_if_defined(source, "annotate", task))
         else:
             raise ImproperlyConfigured(
                 f"setting task_annotations: {item!r} is neither a mapping of task names nor an object with annotate()"
             )
-        for each in found:
-            if each:
-                yield each
+        for annotation in matches:
+            if annotation:
+                yield annotation
 
 
 def _call_if_defined(source: Any, method: str, *args: Any) -> Mapping[str, Any] | None:
-    ask = getattr(source, method, None)
-    found: Mapping[str, Any] | None = None if ask is None else ask(*args)
-    return found
+    annotator = getattr(source, method, None)
+    annotation: Mapping[str, Any] | None = None if annotator is None else annotator(*args)
+    return annotation

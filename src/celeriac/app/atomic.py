@@ -246,6 +246,8 @@ def _perform_simulated(app: AppLike, run: Run, control: AtomicControl, body: Cal
     """Run the body in a sandbox, whose memory holds the completion records."""
     if (completion := find_completion(app, control.call)) is not None:
         return restore_result(run, control.replay(completion))
-    value, completion = _perform_unrecorded(app, run, lambda: (made := body(), control.encode(made, run.dump_result)))
+    value, completion = _perform_unrecorded(
+        app, run, lambda: (result := body(), control.encode(result, run.dump_result))
+    )
     app._celeriac.state_store.open("atomic tasks").set(_key_of(control.call), msgspec.msgpack.encode(completion), None)
     return value

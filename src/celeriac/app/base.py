@@ -172,15 +172,22 @@ class Celeriac(MissingAttributeHints):
         self.finalized = False
         self.namespace = namespace
         self._config_source = config_source
-        given = {"broker_url": None if broker is _NOT_GIVEN else broker, "result_backend": backend, "include": include}
-        given = {name: value for name, value in given.items() if value is not None}
+        argument_settings = {
+            "broker_url": None if broker is _NOT_GIVEN else broker,
+            "result_backend": backend,
+            "include": include,
+        }
+        argument_settings = {name: value for name, value in argument_settings.items() if value is not None}
         if not hasattr(type(self), "on_configure"):  # a subclass may define a method instead
             self.on_configure = Signal(name="app.on_configure")
         self.on_after_configure = StartupSignal(name="app.on_after_configure", providing_args=["source"])
         self.on_after_finalize = StartupSignal(name="app.on_after_finalize")
         self.on_after_fork = Signal(name="app.on_after_fork")
         self.conf = Settings(
-            {**(changes or {}), **settings, **given}, self.__load_configuration, self.__after_configure, self
+            {**(changes or {}), **settings, **argument_settings},
+            self.__load_configuration,
+            self.__after_configure,
+            self,
         )
         self._celeriac = self._internals_cls(self, is_broker_none=broker is None)
         """Everything that only the engine uses, so that all other names are free for subclasses."""
@@ -703,9 +710,9 @@ class Celeriac(MissingAttributeHints):
     @property
     def backend(self) -> ResultStore:
         """The result store, for reading and writing results directly by task id."""
-        own = self._celeriac.result_consumer.user_backend()
-        if own is not None:
-            return cast("ResultStore", own)  # a class written for Celery has the same methods
+        user_backend = self._celeriac.result_consumer.user_backend()
+        if user_backend is not None:
+            return cast("ResultStore", user_backend)  # a class written for Celery has the same methods
         kind = store_class(self)
         if type(self._backend) is not kind:
             self._backend = kind(self)
@@ -803,8 +810,8 @@ class Celeriac(MissingAttributeHints):
         if connection is not None:
             yield connection
         else:
-            with self.connection_for_write() as made:
-                yield made
+            with self.connection_for_write() as new_connection:
+                yield new_connection
 
     @contextmanager
     def producer_or_acquire(self, producer: Any = None) -> Iterator[Any]:
@@ -927,9 +934,9 @@ def _on_django_change(settings: object, keys: set[str]) -> None:
 
 def _default_app() -> Celeriac:
     """Create the fallback app, configured by the module in ``CELERY_CONFIG_MODULE`` or by ``celeryconfig``, if any."""
-    named = os.environ.get("CELERY_CONFIG_MODULE")
-    app = Celeriac("default", config_source=named, set_as_current=False)
-    if not named:
+    config_module = os.environ.get("CELERY_CONFIG_MODULE")
+    app = Celeriac("default", config_source=config_module, set_as_current=False)
+    if not config_module:
         app.conf.reload(read_default_module)
     app._celeriac.is_fallback = True
     return app

@@ -122,16 +122,16 @@ class _ItemCalls:
 def _element_of(hint: Any) -> Any:
     """Return the type of the values in a list of this type, without exceptions."""
     elements: list[Any] = []
-    for one in _alternatives(hint):
-        origin = get_origin(one)
-        inner = get_args(one)
+    for alternative in _alternatives(hint):
+        origin = get_origin(alternative)
+        inner = get_args(alternative)
         if origin is Annotated:
             elements.append(_element_of(inner[0]))
         elif isinstance(origin, type) and issubclass(origin, Iterable) and inner:
             elements += _alternatives(inner[0])
         else:
-            elements.append(one if one is type(None) else Any)
-    values = [one for one in elements if not (type(one) is type and issubclass(one, BaseException))]
+            elements.append(alternative if alternative is type(None) else Any)
+    values = [element for element in elements if not (type(element) is type and issubclass(element, BaseException))]
     return reduce(operator.or_, values) if values else type(None)
 
 

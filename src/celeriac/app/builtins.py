@@ -80,7 +80,7 @@ def _retry_if_paused(self: Task[Any, Any], name: str) -> None:
         raise retry
 
 
-def _each(self: Task[Any, Any], mapping: Mapping[str, Any], it: Iterable[Iterable[Any]]) -> Any:
+def _each(self: Task[Any, Any], mapping: Mapping[str, Any], argument_lists: Iterable[Iterable[Any]]) -> Any:
     """Call a task with each item in turn and return the results. For an async task, return a coroutine that does so.
 
     If the task needs a message for each call, replace the map by those calls instead.
@@ -89,15 +89,15 @@ def _each(self: Task[Any, Any], mapping: Mapping[str, Any], it: Iterable[Iterabl
     task = sig.type
     fields = self.request.fields
     if fields is not None and not self.request.called_directly and expands(task):
-        return self.replace(Signature.of(expand_map(self, fields, sig.node, it), self.app))
+        return self.replace(Signature.of(expand_map(self, fields, sig.node, argument_lists), self.app))
     _retry_if_paused(self, task.name)
     task._celeriac.ensure_preloaded()
     models = task._celeriac.models()
     if models is not None and models.result is not None and (run := _own_run(self)) is not None:
         run.dump_result = lambda values, serializer: [models.dump_result(value, serializer) for value in values]
     if task._celeriac.runs_on_loop:
-        return _each_awaited(sig, it)
-    return [_call(sig, items) for items in it]
+        return _each_awaited(sig, argument_lists)
+    return [_call(sig, items) for items in argument_lists]
 
 
 def _call(sig: Signature[Any], items: Iterable[Any]) -> Any:
@@ -109,8 +109,8 @@ def _call(sig: Signature[Any], items: Iterable[Any]) -> Any:
     return (task._celeriac.custom_call or task)(*args, **kwargs)
 
 
-async def _each_awaited(sig: Signature[Any], it: Iterable[Iterable[Any]]) -> list[Any]:
-    return [await _call(sig, items) for items in it]
+async def _each_awaited(sig: Signature[Any], argument_lists: Iterable[Iterable[Any]]) -> list[Any]:
+    return [await _call(sig, items) for items in argument_lists]
 
 
 def _chunks(self: Task[Any, Any], task: Mapping[str, Any], it: Iterable[Any], n: int) -> Any:
@@ -159,7 +159,7 @@ def _chord_unlock(self: Task[Any, Any], /, group_id: str, callback: Mapping[str,
 def _header_values(result: ResultBase) -> Any:
     """Return the value of a result, or a list for a group. Raises ChordError unless all tasks have succeeded."""
     if isinstance(result, ResultSet):
-        return [_header_values(each) for each in result.results]
+        return [_header_values(member) for member in result.results]
     assert isinstance(result, AsyncResult)
     state = retry_backend_call(lambda: result.state)
     if state != SUCCESS:

@@ -88,11 +88,11 @@ class Connection(MissingAttributeHints):
         """
         pause_s = interval_start
         end = None if timeout is None else time.monotonic() + timeout
-        for left in range(_RETRIES_MAX if max_retries is None else max_retries, -1, -1):
+        for retries_left in range(_RETRIES_MAX if max_retries is None else max_retries, -1, -1):
             try:
                 return self.connect()
             except BrokerUnavailable as exc:
-                if not left or (end is not None and time.monotonic() + pause_s > end):
+                if not retries_left or (end is not None and time.monotonic() + pause_s > end):
                     raise
                 if errback is not None:
                     errback(exc, pause_s)

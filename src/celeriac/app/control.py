@@ -124,12 +124,12 @@ class Control:
             NotImplementedError: The broker does not support broadcast.
             ValueError: `destination` or `matcher` is invalid.
         """
-        given = {**(arguments or {}), **extra}
+        command_arguments = {**(arguments or {}), **extra}
         connection = connection or channel
         if reply:
             answers = self.ask(
                 command,
-                arguments=given,
+                arguments=command_arguments,
                 destination=destination,
                 timeout=timeout,
                 limit=limit,
@@ -138,8 +138,8 @@ class Control:
                 matcher=matcher,
                 connection=connection,
             )
-            return [_as_dict(one) for one in answers.replies]
-        request = self._request(command, given, destination, pattern, matcher, connection)
+            return [_as_dict(node_reply) for node_reply in answers.replies]
+        request = self._request(command, command_arguments, destination, pattern, matcher, connection)
         listener_count = send_request(self._channel(connection), request)
         if listener_count == 0 and command not in _NEEDS_NO_WORKER:
             _log_unheard(command)
@@ -225,10 +225,10 @@ class Control:
         Returns:
             The replies with ``reply=True``, otherwise None.
         """
-        given = {"headers": dict(headers), "terminate": terminate, "signal": str(signal)}
+        arguments = {"headers": dict(headers), "terminate": terminate, "signal": str(signal)}
         connection = options.get("connection") or options.get("channel")
         pattern, matcher, callback = (options.get(name) for name in ("pattern", "matcher", "callback"))
-        request = self._request("revoke_by_stamped_headers", given, destination, pattern, matcher, connection)
+        request = self._request("revoke_by_stamped_headers", arguments, destination, pattern, matcher, connection)
         on_reply = None if callback is None else (lambda reply: callback(_as_dict(reply)))
         timeout_s = options.get("timeout", TIMEOUT_S)
         answers = request_replies(
@@ -241,7 +241,7 @@ class Control:
         )
         if not answers.replies:
             _log_unheard(request.command)
-        return [_as_dict(one) for one in answers.replies] if options.get("reply") else None
+        return [_as_dict(node_reply) for node_reply in answers.replies] if options.get("reply") else None
 
     def time_limit(
         self,
@@ -286,8 +286,8 @@ class Control:
         **others: Any,
     ) -> list[dict[str, Any]] | None:
         """Make nodes consume from another queue. They refuse an exchange if the broker has no exchanges."""
-        given = {"queue": queue, "exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
-        return self.broadcast("add_consumer", {**given, **(options or {})}, destination, **others)
+        arguments = {"queue": queue, "exchange": exchange, "exchange_type": exchange_type, "routing_key": routing_key}
+        return self.broadcast("add_consumer", {**arguments, **(options or {})}, destination, **others)
 
     def cancel_consumer(
         self, queue: str, destination: str | Sequence[str] | None = None, **options: Any
@@ -328,8 +328,8 @@ class Control:
         **options: Any,
     ) -> Any:
         """Restart workers as ``SIGHUP`` does. They need the setting `worker_pool_restarts`."""
-        given = {"modules": modules, "reload": reload, "reloader": reloader}
-        return self.broadcast("pool_restart", given, destination, **options)
+        arguments = {"modules": modules, "reload": reload, "reloader": reloader}
+        return self.broadcast("pool_restart", arguments, destination, **options)
 
     def election(self, id: str, topic: str, action: Any = None, connection: Any = None) -> None:  # noqa: A002 - Celery's names
         """Start an election among Celery workers. Celeriac workers do not take part."""
@@ -454,8 +454,8 @@ class Inspect:
         )
         if not answers.replies:
             return None
-        found = {reply.node: reply.answer for reply in answers.replies}
-        return found.get(self.destination) if isinstance(self.destination, str) else found
+        answers_by_node = {reply.node: reply.answer for reply in answers.replies}
+        return answers_by_node.get(self.destination) if isinstance(self.destination, str) else answers_by_node
 
     def ping(self, destination: str | Sequence[str] | None = None) -> Any:
         """Return ``{"ok": "pong"}``."""

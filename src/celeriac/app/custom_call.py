@@ -96,7 +96,9 @@ def _skips_body(task: TaskLike, value: Any, bodies: list[Any]) -> bool:
         return True
     # An `async def __call__` of a further base class stands for the body.
     inner = [inspect.unwrap(task.run), *(vars(cls).get("__call__") for cls in type(task).__mro__)]
-    return type(value) is CoroutineType and any(value.cr_code is getattr(each, "__code__", None) for each in inner)
+    return type(value) is CoroutineType and any(
+        value.cr_code is getattr(function, "__code__", None) for function in inner
+    )
 
 
 def _is_unstarted(body: Any) -> bool:
@@ -117,11 +119,11 @@ class _BlockingRun(partial):  # type: ignore[type-arg]
     def of(cls, task: TaskLike, *, is_bridge: bool) -> _BlockingRun:
         """Return the replacement for the task's `run`."""
         body = task.run
-        made = cls(body.__func__, body.__self__) if inspect.ismethod(body) else cls(body)
-        update_wrapper(made, body)
-        made.task = task
-        made.is_bridge = is_bridge
-        return made
+        instance = cls(body.__func__, body.__self__) if inspect.ismethod(body) else cls(body)
+        update_wrapper(instance, body)
+        instance.task = task
+        instance.is_bridge = is_bridge
+        return instance
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         value = super().__call__(*args, **kwargs)
@@ -161,18 +163,23 @@ def _runs_coroutines(function: Any, task: TaskLike, depth: int) -> bool:
         return True
     if not depth:
         return False
-    return any(_runs_coroutines(each, task, depth - 1) for each in _referred_to(function, names, task))
+    return any(_runs_coroutines(referent, task, depth - 1) for referent in _referred_to(function, names, task))
 
 
 def _referred_to(function: FunctionType, names: set[str], task: TaskLike) -> list[Any]:
     """Return the objects that a function may reach with these names: globals, closure cells and their attributes."""
-    found = [task, *(function.__globals__.get(name, sys.modules.get(name)) for name in names)]
+    referents = [task, *(function.__globals__.get(name, sys.modules.get(name)) for name in names)]
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # not assigned yet
-            found.append(cell.cell_contents)
+            referents.append(cell.cell_contents)
     for _ in range(2):  # for `self.runner.run`
-        found += [inspect.getattr_static(each, name, None) for each in found if each is not None for name in names]
-    return list({id(each): each for each in found}.values())
+        referents += [
+            inspect.getattr_static(referent, name, None)
+            for referent in referents
+            if referent is not None
+            for name in names
+        ]
+    return list({id(referent): referent for referent in referents}.values())
 
 
 def _is_ours(function: Any, task: TaskLike) -> bool:

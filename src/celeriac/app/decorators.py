@@ -116,10 +116,12 @@ def warn_if_duplicate(task: Task[Any, Any], function: Callable[..., Any], option
 
     Importing a module twice causes no warning, although the values of its options may then be other objects.
     """
-    own = getattr(task, "__wrapped__", task.run)
+    registered_function = getattr(task, "__wrapped__", task.run)
     declared = getattr(task, "__task_options__", options)
-    is_same = getattr(own, "__func__", own) is function  # a shared task gets here on every use
-    if not is_same and _source_location(own) != _source_location(function):
+    is_same = (
+        getattr(registered_function, "__func__", registered_function) is function
+    )  # a shared task gets here on every use
+    if not is_same and _source_location(registered_function) != _source_location(function):
         ignored = f"the function at {_source_location(function)}"
     elif not (options.items() <= declared.items() if is_same else options.keys() <= declared.keys()):
         ignored = f"its second declaration, with {', '.join(options)},"

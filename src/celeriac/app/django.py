@@ -88,21 +88,21 @@ def _close_outside_transactions() -> None:
                 connection.close()
 
 
-async def with_connections(own: Sequence[Any], body: Awaitable[Any]) -> Any:
+async def with_connections(task_connections: Sequence[Any], body: Awaitable[Any]) -> Any:
     """Await `body`, whose queries use the connections of the calling thread, with their transactions and schemas."""
 
     def use_own() -> None:
-        for connection in own:
+        for connection in task_connections:
             connections[connection.alias] = connection
 
-    for connection in own:
+    for connection in task_connections:
         connection.inc_thread_sharing()
     try:
         async with ThreadSensitiveContext():  # a thread for this body's queries alone
             await sync_to_async(use_own)()
             return await body
     finally:
-        for connection in own:
+        for connection in task_connections:
             connection.dec_thread_sharing()
 
 

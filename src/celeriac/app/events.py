@@ -126,7 +126,7 @@ class Events:
         on_send_buffered: Callable[[], object] | None = None,
     ) -> _Dispatcher:
         """Return a dispatcher that sends events. See `celeriac.events.dispatcher.Dispatcher`."""
-        made = Dispatcher(
+        dispatcher = Dispatcher(
             self.through(connection or channel),
             hostname,
             enabled=enabled,
@@ -135,8 +135,8 @@ class Events:
             buffer_group=buffer_group,
             buffer_limit=buffer_limit,
         )
-        made.on_send_buffered = on_send_buffered
-        return made
+        dispatcher.on_send_buffered = on_send_buffered
+        return dispatcher
 
     @contextmanager
     def default_dispatcher(self, hostname: str | None = None, enabled: bool = True) -> Iterator[_Dispatcher]:

@@ -66,18 +66,18 @@ def _django_apps() -> list[str]:
 
 
 def _import_related(package: str, related_name: str | None) -> None:
-    named = resolve(package)
-    if isinstance(named, type):  # a Django app may be named by its AppConfig class
-        package = named.name  # type: ignore[attr-defined]
+    target = resolve(package)
+    if isinstance(target, type):  # a Django app may be named by its AppConfig class
+        package = target.name  # type: ignore[attr-defined]
         importlib.import_module(package)
     if related_name is None:
         return
     name = f"{package}.{related_name}"
     try:
-        found = name in sys.modules or importlib.util.find_spec(name) is not None
+        exists = name in sys.modules or importlib.util.find_spec(name) is not None
     except ModuleNotFoundError:  # `package` is a plain module
-        found = False
-    if found:
+        exists = False
+    if exists:
         importlib.import_module(name)
 
 

@@ -50,8 +50,8 @@ class Logging:
             ImproperlyConfigured: A level is unknown or the file cannot be opened.
         """
         if not is_set_up():
-            more = {"redirect_stdouts": redirect_stdouts, "redirect_stdouts_level": redirect_level}
-            setup_logs(self._options(loglevel, logfile, colorize, hostname=hostname, **more))
+            redirect_options = {"redirect_stdouts": redirect_stdouts, "redirect_stdouts_level": redirect_level}
+            setup_logs(self._options(loglevel, logfile, colorize, hostname=hostname, **redirect_options))
 
     def setup_logging_subsystem(
         self,
@@ -114,6 +114,6 @@ class Logging:
         """Return the logger with that name, by default Celeriac's own."""
         return logging.getLogger(name)
 
-    def _options(self, level: str | int | None, file: str | None, color: bool | None, **given: Any) -> LogOptions:
-        given.setdefault("redirect_stdouts", False)
-        return log_options(self._conf, level=level or None, file=file, color=color, **given)
+    def _options(self, level: str | int | None, file: str | None, color: bool | None, **overrides: Any) -> LogOptions:
+        overrides.setdefault("redirect_stdouts", False)
+        return log_options(self._conf, level=level or None, file=file, color=color, **overrides)

@@ -157,14 +157,14 @@ def start_filter(
     state = MigrationState() if state is None else state
     broker = conn.broker
     names = _source_queues(app, consume_from or queues)
-    wanted = _names(tasks)
+    task_names = _names(tasks)
     accepted = key_ring_names(app.conf).union(app.conf["accept_content"] if accept is None else accept)
     if broker.admin is not None:
         state.total_apx = sum(depth.ready + depth.delayed for depth in broker.admin.depth(names))
     with _Claims(broker, names) as claims, suppress(StopFiltering):
         for receipt, message in _claim_each(claims, state, limit=limit, timeout_s=timeout or 0.0, forever=forever):
             body = _body_of(message, accepted)
-            if wanted and body["task"] not in wanted:
+            if task_names and body["task"] not in task_names:
                 continue
             queued = QueuedMessage(message, broker.facts.name)
             state.count += 1
@@ -199,9 +199,9 @@ class _Claims:
             self.renew()
             deliveries = self._broker.take(self._queues, limit, max(0.0, min(_RENEW_S, deadline - time.monotonic())))
             self._held.update(dict.fromkeys(delivery.receipt for delivery in deliveries))
-            found = [(delivery.receipt, delivery.message) for delivery in deliveries if not delivery.cancelled]
-            if found or (not deliveries and time.monotonic() >= deadline):
-                return found
+            claims = [(delivery.receipt, delivery.message) for delivery in deliveries if not delivery.cancelled]
+            if claims or (not deliveries and time.monotonic() >= deadline):
+                return claims
 
     def renew(self) -> None:
         """Renew the lease if that is due."""
@@ -306,14 +306,14 @@ def migrate_tasks(
             copy(body, message)
 
         state = start_filter(app, reader, copy_once, queues=names, **kwargs)
-        wanted = _names(kwargs.get("tasks"))
+        task_names = _names(kwargs.get("tasks"))
         accept = kwargs.get("accept") or accepted_content(app.conf)
         limit = kwargs.get("limit")
         callback = kwargs.get("callback")
         for message in unseen.values():
             body = _body_of(message, accept)
             queued = QueuedMessage(message, broker.facts.name)
-            if (not wanted or body["task"] in wanted) and (not limit or state.count < limit):
+            if (not task_names or body["task"] in task_names) and (not limit or state.count < limit):
                 state.count += 1
                 copy(body, queued)
                 if callback is not None:
@@ -325,14 +325,16 @@ def _unclaimable_messages(broker: Broker, queues: Sequence[str]) -> dict[tuple[s
     """Return the messages that a scan may not see: the delayed ones, and then those of ordered lanes."""
     if broker.admin is None:
         return {}
-    found: list[PeekedMessage] = []
+    peeked_messages: list[PeekedMessage] = []
     for depth in broker.admin.depth(queues):
         count = depth.delayed + depth.ready
         if depth.delayed:
-            found += broker.admin.peek(depth.queue, count, "delayed")
+            peeked_messages += broker.admin.peek(depth.queue, count, "delayed")
         if broker.lanes is not None:
-            found += [waiting for waiting in broker.admin.peek(depth.queue, count, "ready") if waiting.message.ordered]
-    return {(waiting.message.queue, waiting.message.id): waiting.message for waiting in found}
+            peeked_messages += [
+                waiting for waiting in broker.admin.peek(depth.queue, count, "ready") if waiting.message.ordered
+            ]
+    return {(waiting.message.queue, waiting.message.id): waiting.message for waiting in peeked_messages}
 
 
 def move(
@@ -368,11 +370,11 @@ def move(
     app = app or get_current_app()
     router = app._celeriac.router()
     state = MigrationState()
-    arrived: set[tuple[str, str]] = set()
+    arrivals: set[tuple[str, str]] = set()
 
     def move_one(body: Body, message: QueuedMessage) -> None:
         # The destination may be one of the queues that are being read.
-        if (message.message.queue, body["id"]) in arrived:
+        if (message.message.queue, body["id"]) in arrivals:
             return
         target = predicate(body, message)
         if not target:
@@ -384,7 +386,7 @@ def move(
         else:
             address = router.address_of({"queue": target})
         republish(conn, message, address.exchange, address.routing_key if address.exchange else address.queue)
-        arrived.update((queue, body["id"]) for queue in (queues if address.exchange else [address.queue]))
+        arrivals.update((queue, body["id"]) for queue in (queues if address.exchange else [address.queue]))
         message.ack()
         state.filtered += 1
 
@@ -447,12 +449,12 @@ def filter_status(state: MigrationState, body: Body, message: QueuedMessage) -> 
 
 
 @contextmanager
-def _connected(app: Celeriac, given: Connection | str | None) -> Generator[Connection]:
-    if given is None or isinstance(given, str):
-        with app.connection_for_write(given) as made:
-            yield made
+def _connected(app: Celeriac, connection_or_url: Connection | str | None) -> Generator[Connection]:
+    if connection_or_url is None or isinstance(connection_or_url, str):
+        with app.connection_for_write(connection_or_url) as connection:
+            yield connection
     else:
-        yield given
+        yield connection_or_url
 
 
 def _body_of(message: Message, accept: Collection[str]) -> Body:

@@ -130,9 +130,13 @@ def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:
 
     The first one counts, because it may already be encoded when a hook asks for another.
     """
-    for earlier, kept in zip(run.retry_calls, run.retry_options, strict=False):
+    for earlier, earlier_options in zip(run.retry_calls, run.retry_options, strict=False):
         if _is_equal((tuple(earlier.args), earlier.kwargs), (tuple(call.args), call.kwargs)):
-            if names := sorted(name for name in {*kept, *options} if not _is_equal(kept.get(name), options.get(name))):
+            if names := sorted(
+                name
+                for name in {*earlier_options, *options}
+                if not _is_equal(earlier_options.get(name), options.get(name))
+            ):
                 text = "Task %s[%s] called retry() again with equal arguments. Only the first call counts; this one differs in %s"
                 log.warning(text, call.task, call.id, ", ".join(names), extra={"action": "retry_dropped"})
             return
@@ -181,20 +185,20 @@ def _without_repeats(
     if (args is None) == (kwargs is None):
         return args, kwargs
     positional = fields.args if args is None else args
-    named = fields.kwargs if kwargs is None else kwargs
+    retry_kwargs = fields.kwargs if kwargs is None else kwargs
     parameters = list(signature_of(task.run).parameters.values())[: len(positional)]
     repeated = {
         parameter.name: index
         for index, parameter in enumerate(parameters)
-        if parameter.kind is parameter.POSITIONAL_OR_KEYWORD and parameter.name in named
+        if parameter.kind is parameter.POSITIONAL_OR_KEYWORD and parameter.name in retry_kwargs
     }
     if not repeated:
         return args, kwargs
     values = list(positional)
     if args is None:
         for name, index in repeated.items():
-            values[index] = named[name]
-    return tuple(values), {name: value for name, value in named.items() if name not in repeated}
+            values[index] = retry_kwargs[name]
+    return tuple(values), {name: value for name, value in retry_kwargs.items() if name not in repeated}
 
 
 def _redacted_reprs(
@@ -232,20 +236,20 @@ def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException |
             BaseException.with_traceback(exc, trace)  # the items share it, and each clears its traceback when it ends
         return raise_original(exc, None) if task.request.called_directly else retry(exc=exc)
 
-    again = RetryOfItems(exc=exc)
+    retry_error = RetryOfItems(exc=exc)
     trace = None if exc is None else exc.__traceback__
-    again.retry_item = retry_item
+    retry_error.retry_item = retry_item
     if throw:
-        raise again
-    return again
+        raise retry_error
+    return retry_error
 
 
 def raise_original(exc: BaseException | None, current: BaseException | None) -> NoReturn:
     """Raise `exc`, else the exception being handled, else Retry. Used when a directly called task cannot be retried."""
     if exc is None and current is None:
-        again = Retry("Task can be retried", None)
-        again._has_no_run = True  # noqa: SLF001 - not part of the public exception
-        raise again
+        retry_error = Retry("Task can be retried", None)
+        retry_error._has_no_run = True  # noqa: SLF001 - not part of the public exception
+        raise retry_error
     if exc is None or exc is current:
         assert current is not None
         raise current

@@ -64,16 +64,16 @@ def review_app(app: _ReviewedApp, tasks: Mapping[str, Any]) -> Iterator[Remark]:
     yield from _review_task_names("warning_run_time_s", timed, tasks)
     routed = sorted(app._celeriac.router().queues)
     for name in (name for table in _mappings_in(app.conf["warning_queue_age_s"]) for name in table):
-        if name not in routed and "*" not in name and (meant := nearest(name, routed)):
-            text = f"warning_queue_age_s has an entry for the queue {name!r}; did you mean {meant!r}?"
+        if name not in routed and "*" not in name and (suggestion := nearest(name, routed)):
+            text = f"warning_queue_age_s has an entry for the queue {name!r}; did you mean {suggestion!r}?"
             yield Remark(text, setting="warning_queue_age_s")
 
 
 def _review_task_names(setting: str, names: Collection[str], tasks: Mapping[str, Any]) -> Iterator[Remark]:
     unnamed = sorted(tasks.keys() - names)
     for name in names:
-        if name not in tasks and (meant := _similar_task(str(name), unnamed)):
-            text = f"{setting} has an entry for {name!r}, which is not a task of this app; did you mean {meant!r}?"
+        if name not in tasks and (suggestion := _similar_task(str(name), unnamed)):
+            text = f"{setting} has an entry for {name!r}, which is not a task of this app; did you mean {suggestion!r}?"
             yield Remark(text, setting=setting)
 
 
@@ -84,8 +84,8 @@ def _review_settings(conf: Settings) -> Iterator[Remark]:
         text = f"task_soft_time_limit ({soft_s:g} s) is above task_time_limit ({hard_s:g} s); lower it"
         yield Remark(text, setting="task_soft_time_limit")
     for name in conf["accept_content"]:
-        if find_serializer(name) is None and (meant := nearest(name, SERIALIZERS)):
-            text = f"accept_content has {name!r}, which is not a serializer; did you mean {meant!r}?"
+        if find_serializer(name) is None and (suggestion := nearest(name, SERIALIZERS)):
+            text = f"accept_content has {name!r}, which is not a serializer; did you mean {suggestion!r}?"
             yield Remark(text, setting="accept_content")
     yield from (Remark(text, setting="task_routes") for text in _review_route_options(conf["task_routes"]))
     for name, entry in (conf["beat_schedule"] or {}).items():
@@ -110,10 +110,10 @@ def _mappings_in(setting: object) -> list[Mapping[Any, Any]]:
     return [table for table in tables if isinstance(table, Mapping)]
 
 
-def _review_call_options(names: Iterable[str], known: frozenset[str] = CALL_OPTIONS) -> Iterator[str]:
+def _review_call_options(names: Iterable[str], known_names: frozenset[str] = CALL_OPTIONS) -> Iterator[str]:
     for name in names:
-        meant = None if name in known else nearest(name, known)
-        advice = f"did you mean {meant!r}?" if meant else advice_on_name(name, known)
+        suggestion = None if name in known_names else nearest(name, known_names)
+        advice = f"did you mean {suggestion!r}?" if suggestion else advice_on_name(name, known_names)
         if advice:
             yield f"{name!r} has no effect: {advice}"
 
@@ -142,4 +142,6 @@ def _review_task(app: AppLike, task: Any) -> Iterator[str]:
 def _similar_task(name: str, tasks: Sequence[str]) -> str | None:
     """Return the task that a route probably means. Any other name may be that of a task in another program."""
     short_name = name.rpartition(".")[2]
-    return nearest(name, tasks) or next((each for each in tasks if each.rpartition(".")[2] == short_name), None)
+    return nearest(name, tasks) or next(
+        (task_name for task_name in tasks if task_name.rpartition(".")[2] == short_name), None
+    )

@@ -399,17 +399,17 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             Reject: The options or arguments are invalid.
         """
         request = self.request
-        current = sys.exc_info()[1]
+        current_error = sys.exc_info()[1]
         durable_run = durable_run_of(request)
         has_new_arguments = args is not None or kwargs is not None
         step = None if durable_run is None or has_new_arguments else durable_run.running_step()
         if request.called_directly and step is None:
             if self._celeriac.batching is None:
-                self._celeriac.end_direct_call(exc, current)
+                self._celeriac.end_direct_call(exc, current_error)
             if has_new_arguments:
                 raise TypeError(f"{self.name}: retry() in a batch takes no args or kwargs; each call keeps its item")
             retry = partial(TaskBase.retry, self, eta=eta, countdown=countdown, max_retries=max_retries, **options)
-            return retry_in_batch(self, retry, current if exc is None else exc, throw=throw)
+            return retry_in_batch(self, retry, current_error if exc is None else exc, throw=throw)
         terms = retry_terms_of(self, max_retries) if step is None else step.retry_terms(max_retries)
         attempt = Attempt(
             name=self.name,
@@ -418,23 +418,25 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             max_retries=terms.max_retries,
             task_args=request.args,
             task_kwargs=request.kwargs,
-            current=current,
+            current=current_error,
             reprs=shown_arguments(request, self._celeriac.policy.hidden),
         )
         decision = decide_retry(attempt, exc, countdown_s=countdown, eta=eta, default_delay_s=terms.default_delay_s)
         if isinstance(decision, GiveUp):
             raise decision.error from decision.cause
         when = {"eta": decision.eta} if decision.eta is not None else {"countdown": decision.delay_s}
-        again = Retry(exc=exc if exc is not None else current, when=decision.when, is_eager=request.is_eager)
+        retry_error = Retry(
+            exc=exc if exc is not None else current_error, when=decision.when, is_eager=request.is_eager
+        )
         if step is not None:
-            step.request_retry({**options, **when}, exc or current)
+            step.request_retry({**options, **when}, exc or current_error)
         else:
-            collect_retry(self, args, kwargs, {**options, **when}, exc or current)
+            collect_retry(self, args, kwargs, {**options, **when}, exc or current_error)
             if durable_run is not None:
-                durable_run.end_with(again)
+                durable_run.end_with(retry_error)
         if throw:
-            raise again
-        return again
+            raise retry_error
+        return retry_error
 
     def update_state(
         self, task_id: str | None = None, state: str | None = None, meta: Any = None, **kwargs: Any

@@ -252,14 +252,14 @@ class TaskInternals:
         self.is_atomic = explicit_option(self.task, "atomic") is True
 
     def _find_preload(self) -> None:
-        given = getattr(self.task, "preload", None) if hasattr(self.task, "_has_preload_option") else None
-        self.preload_function = checked_preload(self.task.name, given)
+        preload = getattr(self.task, "preload", None) if hasattr(self.task, "_has_preload_option") else None
+        self.preload_function = checked_preload(self.task.name, preload)
 
     def _find_hooks(self) -> None:
-        own = {
+        own_hooks = {
             name for name in HOOKS if getattr(getattr(self.task, name), "__func__", None) is not vars(TaskOptions)[name]
         }
-        self.own_hooks = frozenset(own)
+        self.own_hooks = frozenset(own_hooks)
 
     def annotate(self) -> None:
         """See `Task.annotate`."""
@@ -267,16 +267,16 @@ class TaskInternals:
             self.bind_on_use()
         if self._has_unread_options:
             self.read_options()
-        given = self.task.app.conf["task_annotations"]
-        if given is self._annotations:
+        annotations_setting = self.task.app.conf["task_annotations"]
+        if annotations_setting is self._annotations:
             return
         earlier = self._annotations
-        self._annotations = given
-        if given or earlier:
+        self._annotations = annotations_setting
+        if annotations_setting or earlier:
             from celeriac.app.annotations import annotate  # imported lazily: rarely needed
 
             try:
-                annotate(self.task, given or ())
+                annotate(self.task, annotations_setting or ())
                 self.read_options()
             except Exception:
                 self._annotations = object()  # so that the next use raises too, or undoes them
@@ -321,9 +321,9 @@ class TaskInternals:
         backend.
         """
         version = self.task.app.conf.version
-        known = self._policy
-        if known is not None:
-            known_version, policy = known
+        cached_policy = self._policy
+        if cached_policy is not None:
+            known_version, policy = cached_policy
             if known_version == version:
                 return policy
         self.annotate()
@@ -420,8 +420,8 @@ class TaskInternals:
         """Return the codecs of the task's annotations, or None if there are none."""
         read = self._read_models
         if read is not None:
-            found = read()
-            self._models = found if found.has_parameters or found.result is not None else None
+            models = read()
+            self._models = models if models.has_parameters or models.result is not None else None
             self._read_models = None
         return self._models
 
@@ -497,10 +497,10 @@ class TaskInternals:
             run = get_current_run()
             if run is not None and run.atomic is not None and run.atomic.release_after_s:
                 raise  # it may have committed, so it must not use up its retries and fail
-            again = self.retry_automatically(exc)
-            if again is exc:
+            retry_error = self.retry_automatically(exc)
+            if retry_error is exc:
                 raise
-            raise again from exc
+            raise retry_error from exc
         return self._awaited(value) if type(value) is CoroutineType else value
 
     def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -522,10 +522,10 @@ class TaskInternals:
                 value = self._enclosed(partial(self.task.run, *args, **kwargs))
             return value
         except self.retried_errors as exc:
-            again = self.retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
-            if again is exc:
+            retry_error = self.retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
+            if retry_error is exc:
                 raise
-            raise again from exc
+            raise retry_error from exc
         finally:
             run.is_over = True
             leave_run(token)
@@ -557,10 +557,10 @@ class TaskInternals:
             return await coroutine
         except BaseException as error:
             exc = soft_limit_in(error) or error
-            again = self.retry_automatically(exc)
-            if again is exc:
+            retry_error = self.retry_automatically(exc)
+            if retry_error is exc:
                 raise
-            raise again from exc
+            raise retry_error from exc
 
     def retry_automatically(self, error: BaseException) -> BaseException:
         """Return the Retry to raise for `error`, or `error` itself. Raises like `retry` when no retries are left."""
@@ -582,9 +582,9 @@ class TaskInternals:
             options["countdown"] = backoff_s(
                 float(self.task.retry_backoff), request.retries, self.task.retry_backoff_max, chance
             )
-        asked = request.get("_max_retries")
-        if asked is not None:
-            options["max_retries"] = asked
+        requested_max_retries = request.get("_max_retries")
+        if requested_max_retries is not None:
+            options["max_retries"] = requested_max_retries
         try:
             return self.task.retry(exc=error, **options)  # an override or a mock expects only these arguments
         except Retry as again:

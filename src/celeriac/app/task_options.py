@@ -132,7 +132,7 @@ def find_ineffective_task_options(
             yield name, advice
     for name, value in options.items():
         advice = advice_on_name(name, TASK_OPTIONS)
-        has_meant_option = any(meant != name and meant in options for meant in meanings_of(name))
+        has_meant_option = any(meaning != name and meaning in options for meaning in meanings_of(name))
         is_own = name in read or hasattr(base, name) or has_meant_option
         if advice and (would_hide_method(base, name, value) or not is_own):
             yield name, advice

@@ -80,8 +80,10 @@ class AppWorker(WorkController):
             self.beat = EmbeddedBeat(app, filename, scheduler)
         elif filename or scheduler:
             warn_no_effect("--schedule and --scheduler have no effect without -B; add it to send periodic tasks")
-        own = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
-        self.config = app._celeriac.worker_config(**{name: value for name, value in options.items() if name not in own})
+        user_option_names = {option.name for command in ("worker", "preload") for option in app.user_options[command]}
+        self.config = app._celeriac.worker_config(
+            **{name: value for name, value in options.items() if name not in user_option_names}
+        )
         try:
             _ = app.timezone
         except ImproperlyConfigured as exc:

@@ -76,9 +76,9 @@ def worker_config(
     start = _start_method(conf, start, others.pop("pool_start_method", None))
     # A single process starts no others, so it runs the tasks wherever it is.
     in_children = spawns_all(start) and not single_process
-    chosen = PoolSelection(conf, pool, concurrency, async_slots, autoscale, in_children=in_children)
+    pool_selection = PoolSelection(conf, pool, concurrency, async_slots, autoscale, in_children=in_children)
     policy = EnginePolicy(
-        pools=chosen.pools,
+        pools=pool_selection.pools,
         time_limit_s=_first(time_limit, conf.seconds("task_time_limit")) or None,
         soft_time_limit_s=_first(soft_time_limit, conf.seconds("task_soft_time_limit")) or None,
         prefetch_multiplier=_first(prefetch_multiplier, conf["worker_prefetch_multiplier"]),
@@ -94,7 +94,7 @@ def worker_config(
         "queues": _queues(router, queues, exclude_queues) + ((name + DIRECT,) if conf["worker_direct"] else ()),
         "policy": policy,
         "results": result_policy(conf),
-        **_pool_fields(conf, chosen),
+        **_pool_fields(conf, pool_selection),
         "start": start,
         "spawns_all": spawns_all(start),
         "workdir": conf.resolve_path(),
@@ -158,10 +158,10 @@ def queues_of(router: Router, tasks: Iterable[Runnable]) -> list[str]:
     for (
         task
     ) in tasks:  # not from its resolved options, which would load the result store's driver into the main process
-        own = {key: value for key in ("queue", "exchange", "routing_key") if (value := getattr(task, key, None))}
+        task_route = {key: value for key in ("queue", "exchange", "routing_key") if (value := getattr(task, key, None))}
         with suppress(CeleriacError, NotImplementedError, TypeError, ValueError):  # a call reports a wrong route
-            if own or router.is_static:
-                queues.add(router.queue_of(own or router.route(task.name)))
+            if task_route or router.is_static:
+                queues.add(router.queue_of(task_route or router.route(task.name)))
     return sorted(queues)
 
 
@@ -187,13 +187,13 @@ def _start_method(conf: Settings, start: str | None, pool_start_method: str | No
     return "exec" if method == "spawn" else "fork"
 
 
-def _pool_fields(conf: Settings, chosen: PoolSelection) -> dict[str, Any]:
+def _pool_fields(conf: Settings, pool_selection: PoolSelection) -> dict[str, Any]:
     return {
-        "adds_pools": chosen.adds,
-        "added_threads": chosen.slots,
-        "added_async_slots": chosen.async_slots,
+        "adds_pools": pool_selection.adds,
+        "added_threads": pool_selection.slots,
+        "added_async_slots": pool_selection.async_slots,
         "pool_restarts": bool(conf["worker_pool_restarts"]),
-        "autoscaler": "" if chosen.pools[0].size_min is None else _autoscaler_path(conf),
+        "autoscaler": "" if pool_selection.pools[0].size_min is None else _autoscaler_path(conf),
     }
 
 
@@ -206,17 +206,17 @@ def _autoscaler_path(conf: Settings) -> str:
     return path
 
 
-def _event_options(conf: Settings, others: dict[str, Any]) -> EventOptions:
+def _event_options(conf: Settings, other_options: dict[str, Any]) -> EventOptions:
     """Pop the options for events, heartbeats, gossip and mingle from `others` and combine them."""
-    silent = others.pop("without_heartbeat", None)
-    heartbeat_s = others.pop("heartbeat_interval", None)
-    without_mingle = others.pop("without_mingle", None)
+    silent = other_options.pop("without_heartbeat", None)
+    heartbeat_s = other_options.pop("heartbeat_interval", None)
+    without_mingle = other_options.pop("without_mingle", None)
     return EventOptions(
-        task_events=bool(_first(others.pop("task_events", None), conf["worker_send_task_events"])),
+        task_events=bool(_first(other_options.pop("task_events", None), conf["worker_send_task_events"])),
         heartbeat_s=None if silent else heartbeat_s or EventOptions().heartbeat_s,
         exchange=conf["event_exchange"] or EventOptions().exchange,
-        gossip=bool(others.pop("gossip", None)),
-        mingle=bool(others.pop("mingle", None)) and not without_mingle,
+        gossip=bool(other_options.pop("gossip", None)),
+        mingle=bool(other_options.pop("mingle", None)) and not without_mingle,
         version=sys.modules["celeriac"].__version__,  # the package imports this module
     )
 
@@ -237,10 +237,10 @@ def _hostname(name: str) -> str:
     return name
 
 
-def _probe_options(conf: Settings, others: dict[str, Any]) -> ProbeOptions | None:
+def _probe_options(conf: Settings, other_options: dict[str, Any]) -> ProbeOptions | None:
     """Pop http_host and http_port from `others` and combine them with the settings."""
-    host = _first(others.pop("http_host", None), conf["worker_http_host"])
-    port = _first(others.pop("http_port", None), conf["worker_http_port"])
+    host = _first(other_options.pop("http_host", None), conf["worker_http_host"])
+    port = _first(other_options.pop("http_port", None), conf["worker_http_port"])
     return None if port is None else ProbeOptions(host or "", port, conf.seconds("worker_http_stall_s") or 30.0)
 
 
@@ -261,8 +261,8 @@ def _retries_last_s(retries: float | None) -> float | None:
     """Return how long Celery takes for this many connection retries: it pauses 2, 4, ... and at most 30 seconds."""
     if not retries:
         return None
-    growing = min(retries, _RETRY_PAUSE_MAX_S / 2)
-    return growing * (growing + 1) + (retries - growing) * _RETRY_PAUSE_MAX_S
+    growing_pauses = min(retries, _RETRY_PAUSE_MAX_S / 2)
+    return growing_pauses * (growing_pauses + 1) + (retries - growing_pauses) * _RETRY_PAUSE_MAX_S
 
 
 def _log_fields(conf: Settings, as_json: bool | None) -> dict[str, Any]:
@@ -312,22 +312,22 @@ def _compression(method: str | None) -> str | None:
     return method or None
 
 
-def _grace_s(conf: Settings, given: float | None) -> float | None:
-    if given is not None:
-        return given
+def _grace_s(conf: Settings, option_s: float | None) -> float | None:
+    if option_s is not None:
+        return option_s
     value = conf["worker_shutdown_grace_s"]
     # 0 is meaningful here: requeue everything immediately.
     return 0.0 if value == 0 else conf.seconds("worker_shutdown_grace_s")
 
 
 def _queues(
-    router: Router, chosen: Iterable[str] | str | None, excluded: Iterable[str] | str | None
+    router: Router, included: Iterable[str] | str | None, excluded: Iterable[str] | str | None
 ) -> tuple[str, ...]:
-    wanted = [router.name_of(name) for name in _names(chosen)] or list(router.queues)
+    queue_names = [router.name_of(name) for name in _names(included)] or list(router.queues)
     without = {router.name_of(name) for name in _names(excluded)}
-    for name in sorted(without.difference(wanted)):
-        warn_no_effect(f"--exclude-queues {name!r} has no effect: the worker's queues are {', '.join(wanted)}")
-    queues = tuple(dict.fromkeys(name for name in wanted if name not in without))
+    for name in sorted(without.difference(queue_names)):
+        warn_no_effect(f"--exclude-queues {name!r} has no effect: the worker's queues are {', '.join(queue_names)}")
+    queues = tuple(dict.fromkeys(name for name in queue_names if name not in without))
     for name in queues:
         router.queue_of({"queue": name})
     if not queues:

@@ -145,20 +145,20 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
     fields = task.request.fields
     if fields is None or not fields.chord or not fields.group:
         raise ValueError(f"{task.name}: add_to_chord() can only be called by a task in the header of a chord")
-    own = task.request.__dict__
-    own["_added"] = added = own.get("_added", 0) + 1
-    frozen = freeze(as_node(sig), _derived_ids(task, fields.id, f"ADDED {added}"), None, fields.reply_to)
+    request_attributes = task.request.__dict__
+    request_attributes["_added"] = added_count = request_attributes.get("_added", 0) + 1
+    frozen = freeze(as_node(sig), _derived_ids(task, fields.id, f"ADDED {added_count}"), None, fields.reply_to)
     position = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
     if fields.content_type == ENCRYPTED:  # its messages carry the chord's body
         frozen = as_encrypted(frozen)
     node = as_part(frozen, position)
-    made = Signature.of(node, task.app)
+    signature = Signature.of(node, task.app)
     if task.request.is_eager:
         from celeriac.canvas.eager import add_to_eager_chord
 
         for _ in part_ids(node):
             add_to_eager_chord(fields.group)
-        return made if lazy else made.apply(throw=False)
+        return signature if lazy else signature.apply(throw=False)
     store = task.app._celeriac.result_consumer.chord_store()
     if not store.is_counting(fields.group):
         raise NotImplementedError(
@@ -167,4 +167,4 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
         )
     for task_id in part_ids(node):
         store.add_header_task(fields.group, task_id, chord_life_s(task.app.conf.seconds("result_expires")))
-    return made if lazy else made.delay()
+    return signature if lazy else signature.delay()

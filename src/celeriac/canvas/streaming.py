@@ -49,10 +49,10 @@ class HeaderSource:
         self._error: BaseException | None = None
 
     def __iter__(self) -> Iterator[Node]:
-        at = 0
-        while at < len(self._seen) or self._read():
-            yield self._seen[at]
-            at += 1
+        index = 0
+        while index < len(self._seen) or self._read():
+            yield self._seen[index]
+            index += 1
 
     def _read(self) -> bool:
         if self._error is not None:  # a generator that has raised looks exhausted, which would cut the header short
@@ -92,16 +92,16 @@ class _Outbox:
         flusher = threading.Thread(target=self._keep_flushing, name="celeriac-chord-header", daemon=True)
         if has_flusher:
             flusher.start()
-        left = size = _FIRST_BATCH
+        members_until_flush = batch_size = _FIRST_BATCH
         try:
             for actions in batches:
                 self._add(actions)
-                left -= 1
+                members_until_flush -= 1
                 if self._error is not None:
                     break
-                if not left or not is_shared:
+                if not members_until_flush or not is_shared:
                     self._flush()
-                    left = size = min(2 * size, _BATCH_MAX)
+                    members_until_flush = batch_size = min(2 * batch_size, _BATCH_MAX)
         finally:
             self._done.set()
             if has_flusher:
@@ -154,7 +154,7 @@ def stream_chord(
     if blocking_detector.is_on:
         warn_if_send_blocks()
     ids = DerivedIds.random()
-    frozen, _ = validate_and_freeze(chord, app, options, ids)
+    frozen_chord, _ = validate_and_freeze(chord, app, options, ids)
     app._celeriac.result_consumer.require_chords()
     header, _ = split_chord(chord)
     members: list[Node] = []
@@ -163,8 +163,8 @@ def stream_chord(
         options = {**options, "serializer": "encrypted"}
 
     def checked() -> Iterator[Node]:
-        for given in source:
-            part = given
+        for source_part in source:
+            part = source_part
             if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
                 check_node_options(part, app)
                 part = dump_workflow(app, part)
@@ -173,15 +173,15 @@ def stream_chord(
             yield as_encrypted(part) if is_encrypted else part
 
     def ready() -> Iterator[Node]:
-        flat = flatten(checked(), header.options)
-        for member in freeze_members(flat, DerivedIds.random(), app._celeriac.result_consumer.address()):
+        flat_members = flatten(checked(), header.options)
+        for member in freeze_members(flat_members, DerivedIds.random(), app._celeriac.result_consumer.address()):
             members.append(member)
             yield apply_partial(member, args, kwargs) if args or kwargs else member
 
-    sent = apply_partial(frozen, options=without(options, *WORKFLOW_OPTIONS))
-    assert isinstance(sent, Chord)
-    _Outbox(app).send(streamed_starts(sent, ready()))
-    result = build_result(replace(sent, header=replace(sent.header, members=tuple(members))), app)
+    sent_chord = apply_partial(frozen_chord, options=without(options, *WORKFLOW_OPTIONS))
+    assert isinstance(sent_chord, Chord)
+    _Outbox(app).send(streamed_starts(sent_chord, ready()))
+    result = build_result(replace(sent_chord, header=replace(sent_chord.header, members=tuple(members))), app)
     assert result is not None, "a chord with a body has a result"
     add_to_parent_task(result, options)
     return result

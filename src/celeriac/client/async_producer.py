@@ -217,9 +217,9 @@ class AsyncProducer:
                 sends += self._arriving.get(timeout=wait_s)
                 closes = not sends
             while len(sends) < _BATCH_MAX:
-                arrived = self._arriving.get_nowait()
-                sends += arrived
-                closes = closes or not arrived
+                arrival = self._arriving.get_nowait()
+                sends += arrival
+                closes = closes or not arrival
         except queue.Empty:
             pass
         if self._retrying:

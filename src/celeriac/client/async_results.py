@@ -74,11 +74,11 @@ class RecordStream:
                 self._future = None
                 if timer is not None:
                     timer.cancel()
-        came = self._received
+        records = self._received
         self._received = []
-        if not came and self._error is not None:
+        if not records and self._error is not None:
             raise self._error
-        return came
+        return records
 
     def close(self) -> None:
         """Cancel the remaining subscriptions."""

@@ -160,16 +160,16 @@ class BlobOffloader:
         self._store().put(reference.key, data, keep_s)
         return msgspec.json.encode(reference)
 
-    def _get(self, encoded: bytes, what: str) -> tuple[BlobReference, bytes]:
+    def _get(self, encoded: bytes, subject: str) -> tuple[BlobReference, bytes]:
         reference = _decode_reference(encoded)
         data = self._store().get(reference.key)
         if data is None:
             raise DecodeError(
-                f"{what} ({reference.bytes} bytes) cannot be found in the blob store under {reference.key}: "
+                f"{subject} ({reference.bytes} bytes) cannot be found in the blob store under {reference.key}: "
                 "sender and reader need the same task_blob_store, and blobs expire after task_blob_expires_s"
             )
         if _hash(data) != reference.blob:
-            raise DecodeError(f"{what} in the blob store failed the checksum test: {reference.key} was changed")
+            raise DecodeError(f"{subject} in the blob store failed the checksum test: {reference.key} was changed")
         keep_s = reference.keep_s
         until = reference.until
         if keep_s is not None and until is not None and until - self._clock.wall() < keep_s / 2:
@@ -185,8 +185,8 @@ def _decode_reference(encoded: bytes) -> BlobReference:
     blob = reference.blob
     if len(blob) != _KEY_CHARS or not set(blob) <= set("0123456789abcdef") or (reference.keep_s or 1) < 1:
         raise DecodeError(f"{blob[:_KEY_CHARS]!r} is not a valid reference to a large body")
-    made: BlobReference = reference
-    return made
+    typed_reference: BlobReference = reference
+    return typed_reference
 
 
 _FOLDER = "file://"
@@ -198,10 +198,10 @@ def blob_bytes_min(conf: Settings) -> int | None:
     Raises:
         ImproperlyConfigured: A size is set but `task_blob_store` is not.
     """
-    least: int | None = conf["task_blob_bytes_min"]
-    if least is not None:
+    bytes_min: int | None = conf["task_blob_bytes_min"]
+    if bytes_min is not None:
         _store_location(conf)
-    return least
+    return bytes_min
 
 
 def make_body_offloader(conf: Settings) -> Callable[[Sequence[Message]], Sequence[Message]] | None:

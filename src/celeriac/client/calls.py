@@ -78,8 +78,8 @@ def make_call(
     defaults = resolved.send
     parent = None
     on_published = None
-    in_task = peek_run() is not None
-    if in_task:
+    is_in_task = peek_run() is not None
+    if is_in_task:
         parent = _calling_request()
         # A time limit raised here would be mistaken for an encoding error.
         shield.mine.enter()
@@ -87,17 +87,17 @@ def make_call(
         if defaults.task in MAP_TASKS:
             options = map_options(app, defaults.task, kwargs, options)
         elif options and options.get("route_name"):
-            explicit = override_route(defaults.for_call(options).own, options)
-            options = routed_as(app, options["route_name"], args, kwargs, explicit)
-        chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
-        now = app._celeriac.times.wall() if chosen or defaults.is_timed else 0.0
-        placed = app._celeriac.times.placed(chosen) if chosen else chosen
-        call = prepare(defaults, args, kwargs, placed, parent, now, new_id)
+            explicit_options = override_route(defaults.for_call(options).own, options)
+            options = routed_as(app, options["route_name"], args, kwargs, explicit_options)
+        routed_options = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
+        now = app._celeriac.times.wall() if routed_options or defaults.is_timed else 0.0
+        placed_options = app._celeriac.times.placed(routed_options) if routed_options else routed_options
+        call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
         if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
-            call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
+            call, on_published = before_publish(app, call, resolved.protocol, routed_options.get("retry_policy"))
         if resolved.is_stamped:
             call = _stamped(app, resolved, call, stamp)
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
@@ -106,7 +106,7 @@ def make_call(
         if call.confirm_publish is not None and is_sent:
             message = _with_confirm_option(producer_for(app, options).facts(), message, call.confirm_publish)
     finally:
-        if in_task:
+        if is_in_task:
             shield.mine.leave()
     return _ready_to_publish(resolved, call, message, options, on_published)
 

@@ -158,8 +158,8 @@ def _take_ticket(store: AtomicKvStore, key: str, debounce: Debounce, now: float)
                 continue
         if ticket <= burst.ticket:  # the store has lost the counter
             return None
-        own = _Burst(burst.name, burst.ends_at, ticket)
-        return _Ticket(own, (earlier_id or b"").decode(), stored=msgspec.json.encode(burst))
+        own_burst = _Burst(burst.name, burst.ends_at, ticket)
+        return _Ticket(own_burst, (earlier_id or b"").decode(), stored=msgspec.json.encode(burst))
     return None
 
 
@@ -175,22 +175,22 @@ def _enter(
             (SENT_KEY + key, msgspec.msgpack.encode(call), keep_s),
         ]
         if ticket.earlier_id not in {"", loser, task_id}:
-            later = msgspec.json.encode(_LaterCall(key, task_id))
-            entries.append((_REPEAT_KEY + ticket.earlier_id, later, REPEAT_KEEP_S))
+            later_call = msgspec.json.encode(_LaterCall(key, task_id))
+            entries.append((_REPEAT_KEY + ticket.earlier_id, later_call, REPEAT_KEEP_S))
         if loser:
             entries.append((_CALL_KEY + loser, task_id.encode(), keep_s))
         return entries
 
-    own = replace(ticket.burst, task_id=task_id)
+    own_burst = replace(ticket.burst, task_id=task_id)
     value = ticket.stored
     for _ in range(_TRIES_MAX if ttl_s > 0 else 0):
         burst = _decode(value)
-        if burst is None or burst.name != own.name:
+        if burst is None or burst.name != own_burst.name:
             break
-        if burst.ticket > own.ticket:
+        if burst.ticket > own_burst.ticket:
             store.set(_CALL_KEY + task_id, burst.task_id.encode(), keep_s)
             return task_id, burst.task_id
-        if store.replace_then_set(value, (key, msgspec.json.encode(own), ttl_s), marks(burst.task_id)):
+        if store.replace_then_set(value, (key, msgspec.json.encode(own_burst), ttl_s), marks(burst.task_id)):
             return (burst.task_id, task_id) if burst.task_id else None
         value = store.get_many([key])[0] or b""
     for mark in marks(loser=""):
@@ -216,12 +216,12 @@ def is_repeat_superseded(task: TaskLike, task_id: str, args: Sequence[Any], kwar
     if debounce is None:
         return False
     try:
-        later = _later_call(task.app._celeriac.state_store.open(f"option debounce of task {task.name}"), task_id)
+        later_call = _later_call(task.app._celeriac.state_store.open(f"option debounce of task {task.name}"), task_id)
     except (ImproperlyConfigured, OperationalError, BackendError) as exc:
         _warn(task, exc)
         return False
     # A retry may have arguments that the later call does not stand for.
-    return later is not None and later.key == call_key("debounce", debounce.by, task, args, kwargs)
+    return later_call is not None and later_call.key == call_key("debounce", debounce.by, task, args, kwargs)
 
 
 def superseded_among(app: AppLike, task_ids: Sequence[str]) -> list[str]:
@@ -253,6 +253,6 @@ def successor_of(app: AppLike, task_id: str, *, has_run: bool = False) -> str:
         (value,) = store.get_many([_CALL_KEY + task_id])
         if value:
             return value.decode()
-        later = _later_call(store, task_id) if has_run else None
-        return "" if later is None else later.task_id
+        later_call = _later_call(store, task_id) if has_run else None
+        return "" if later_call is None else later_call.task_id
     return ""

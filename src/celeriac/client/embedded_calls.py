@@ -115,7 +115,7 @@ class _Embedded:
             return replace(node, members=tuple(self.dump(member, follows=follows) for member in node.members))
         if isinstance(node, Chord):
             return replace(node, header=self.dump(node.header, follows=follows), body=self.dump(node.body))
-        steps = (self.dump(step, follows=follows or at > 0) for at, step in enumerate(node.steps))
+        steps = (self.dump(step, follows=follows or index > 0) for index, step in enumerate(node.steps))
         return replace(node, steps=tuple(steps))
 
     def dump_errback(self, node: Node) -> Node:
@@ -136,15 +136,15 @@ class _Embedded:
         models = _models_of(self._app, leaf.task)
         if models is None:
             return leaf
-        own = _serializer_of(self._app, leaf)
-        loses_pickle = is_pickle(serializer_named(own)) and not is_pickle(serializer_named(self._carrier))
+        leaf_serializer = _serializer_of(self._app, leaf)
+        loses_pickle = is_pickle(serializer_named(leaf_serializer)) and not is_pickle(serializer_named(self._carrier))
         if loses_pickle and holds_model((leaf.args, dict(leaf.kwargs))):
             raise EncodeError(
                 f"{leaf.task} uses pickle, but its arguments are first embedded in a {self._carrier} message, which "
                 "turns models into mappings; give the first task serializer='pickle', too"
             )
         unknown = [] if leaf.immutable else [None] * leading
-        args, kwargs = models.dump_arguments([*unknown, *leaf.args], leaf.kwargs, own)
+        args, kwargs = models.dump_arguments([*unknown, *leaf.args], leaf.kwargs, leaf_serializer)
         return replace(leaf, args=tuple(args[len(unknown) :]), kwargs=kwargs)
 
 

@@ -52,14 +52,14 @@ def copy_secret_to_new_keys(app: AppLike) -> None:
 
 
 def _make_reader(conf: Settings) -> Callable[[], bytes]:
-    given = conf["encryption_digest_key"]
-    if given:
-        if not isinstance(given, (str, bytes)) or len(given) < _DIGEST_KEY_CHARS_MIN:
+    digest_key = conf["encryption_digest_key"]
+    if digest_key:
+        if not isinstance(digest_key, (str, bytes)) or len(digest_key) < _DIGEST_KEY_CHARS_MIN:
             raise ImproperlyConfigured(
                 f"setting encryption_digest_key: expected a secret of at least {_DIGEST_KEY_CHARS_MIN} characters, "
                 "such as a key for encryption_keys"
             )
-        return cache(partial(_derived_from, given))
+        return cache(partial(_derived_from, digest_key))
     if conf["encryption_keys"]:
         return cache(partial(_read_secret, conf))
     return bytes

@@ -46,14 +46,14 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
     if option is None and policy.lane is None:
         return call
     try:
-        own = "" if policy.lane is None else lane_of(policy, call.args, call.kwargs)
+        task_lane = "" if policy.lane is None else lane_of(policy, call.args, call.kwargs)
         secret = key_secret(app.conf) if is_sent and option is not None else b""
-        lane = own if option is None else _lane_of_key(policy, option, options[option], secret)
+        lane = task_lane if option is None else _lane_of_key(policy, option, options[option], secret)
     except TypeError as exc:
         raise TypeError(f"task {call.task}: {exc}") from None
     if policy.is_durable and lane.startswith(ORDER):
         raise ValueError(f"task {call.task}: order_key cannot go with durable=True, because a suspension ends its turn")
-    if own and lane != own:
+    if task_lane and lane != task_lane:
         raise ValueError(f"task {call.task}: {option} is not the key that its arguments give; leave it out")
     if is_sent:
         require_lanes(producer_for(app, options).facts(), call.task, is_ordered=lane.startswith(ORDER))

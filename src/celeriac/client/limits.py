@@ -93,7 +93,7 @@ def _named_limits(task: str, function: Callable[..., Any], value: object) -> lis
             raise ValueError(f"{limit!r} is not a Limit; pass the objects, as in limits=[provider]")  # noqa: TRY004
         if limit.name == task:
             raise ValueError(f"{task!r} is the name of the task's own limit; give the Limit another name")
-        if any(limit.name == known.name for known in shared):
+        if any(limit.name == earlier_limit.name for earlier_limit in shared):
             raise ValueError(f"the limit {limit.name!r} is given twice")
         shared.append(_resolve_limit(limit, function))
     return shared
@@ -128,9 +128,11 @@ def make_lane_rule(
 ) -> LaneRule | None:
     """Return a task's `fair_by` or `ordered_by`, or None if it has neither. Arguments as for `make_limits`."""
     keys = {name: _parsed(option, name, partial(key_arguments, function)) for name in ("ordered_by", "fair_by")}
-    given = [name for name in (*keys, "limit_by") if option(name)]
-    if len(given) > 1:
-        raise ValueError(f"{given[0]} cannot be combined with {given[1]}, because a call waits in only one lane")
+    option_names = [name for name in (*keys, "limit_by") if option(name)]
+    if len(option_names) > 1:
+        raise ValueError(
+            f"{option_names[0]} cannot be combined with {option_names[1]}, because a call waits in only one lane"
+        )
     if not any(keys.values()):
         return None
     read_secret = bytes if conf is None else secret_reader(conf)

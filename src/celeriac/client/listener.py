@@ -94,13 +94,13 @@ class ResultListener:
 
     def _add_locked(self, subscriptions: Sequence[ResultSubscription]) -> list[tuple[ResultSubscription, Record]]:
         """Register subscriptions and return those that must get a known record at once, with that record."""
-        known = self._subscriptions
+        subscriptions_by_id = self._subscriptions
         new = []
         calls: list[tuple[ResultSubscription, Record]] = []
         for subscription in subscriptions:
-            waiting = known.get(subscription.id)
+            waiting = subscriptions_by_id.get(subscription.id)
             if waiting is None:
-                known[subscription.id] = [subscription]
+                subscriptions_by_id[subscription.id] = [subscription]
                 new.append(subscription.id)
                 continue
             waiting.append(subscription)
@@ -130,18 +130,18 @@ class ResultListener:
             guard.leave()
 
     def _drop_locked(self, subscriptions: Sequence[ResultSubscription]) -> None:
-        gone: list[str] = []
+        unwatched_ids: list[str] = []
         for subscription in subscriptions:
             waiting = self._subscriptions.get(subscription.id)
             if waiting is None or subscription not in waiting:
                 continue
             waiting.remove(subscription)
             if not waiting:
-                gone.append(subscription.id)
+                unwatched_ids.append(subscription.id)
                 del self._subscriptions[subscription.id]
                 self._last.pop(subscription.id, None)
-        if gone and self._watch is not None:
-            self._watch.discard(gone)
+        if unwatched_ids and self._watch is not None:
+            self._watch.discard(unwatched_ids)
 
     def close(self) -> None:
         """Fail all subscriptions with BackendUnavailable and stop the thread. A later `add` starts a new one."""
@@ -182,7 +182,7 @@ class ResultListener:
             self._report_stalls()
         calls_due: list[tuple[AbstractEventLoop | None, DeferredCall]] = []
         with self._lock:
-            over: list[str] = []
+            finished_ids: list[str] = []
             for record in records:
                 is_last = record.state in READY_STATES
                 waiting = self._subscriptions.get(record.id, ())
@@ -191,13 +191,13 @@ class ResultListener:
                     if is_last or subscription.follows:
                         calls_due.append((subscription.loop, (subscription.callback, (record, None))))
                 if is_last:
-                    over.append(record.id)
+                    finished_ids.append(record.id)
                     self._subscriptions.pop(record.id, None)
                     self._last.pop(record.id, None)
                 elif waiting:
                     self._last[record.id] = record
-            if over:
-                watch.discard(over)
+            if finished_ids:
+                watch.discard(finished_ids)
             goes_on = bool(self._subscriptions or records)
             if not goes_on:
                 self._thread = None

@@ -137,7 +137,7 @@ def calls_of_map(map_name: str, kwargs: Mapping[str, Any]) -> list[Leaf]:
     if not isinstance(items, _ARRAYS):
         return []
     arguments = [(item,) for item in items] if map_name == "celery.map" else items
-    calls = (apply_partial(task, each) for each in arguments if isinstance(each, _ARRAYS))
+    calls = (apply_partial(task, call_args) for call_args in arguments if isinstance(call_args, _ARRAYS))
     return [call for call in calls if isinstance(call, Leaf)]
 
 
@@ -146,8 +146,8 @@ def routed_as(
 ) -> Mapping[str, Any]:
     """Return the options with the destination and priority of the task `name`, unless they have their own."""
     send = resolve_options_by_name(app, name).send
-    chosen = override_route(send.options, send.routed(args, kwargs, {}, app.tasks.get(name)))
-    return override_route({key: value for key, value in chosen.items() if key in ROUTE_OPTIONS}, options)
+    routed_options = override_route(send.options, send.routed(args, kwargs, {}, app.tasks.get(name)))
+    return override_route({key: value for key, value in routed_options.items() if key in ROUTE_OPTIONS}, options)
 
 
 def _warn_of_unused_options(task: TaskLike) -> None:

@@ -18,9 +18,9 @@ from celeriac.settings.serializers import app_serializer
 from celeriac.wire.headers import encode_mapping
 
 
-def declare_queue(conf: Settings, broker: Broker, given: Any) -> Queue:
+def declare_queue(conf: Settings, broker: Broker, declaration: Any) -> Queue:
     """Declare a queue and its bindings on an open broker, without making it a queue for tasks."""
-    queue = queue_of(given)
+    queue = queue_of(declaration)
     # Explicit bindings keep the default exchange of tasks from being filled in, which would copy tasks to this queue.
     bindings = [Binding(*binding) for binding in queue.all_bindings] or [Binding(Exchange(queue.name), queue.name)]
     queue = conf.derived(make_entities).add(replace(queue, exchange=None, bindings=tuple(bindings)))

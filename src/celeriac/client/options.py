@@ -288,9 +288,9 @@ def check_task(task: TaskLike) -> None:
         _check_atomic(task)
     except (TypeError, ValueError) as exc:
         raise type(exc)(f"task {task.name}: {exc}") from None
-    for name, why in _WITHOUT_EFFECT.items():
+    for name, reason in _WITHOUT_EFFECT.items():
         if explicit_option(task, name):
-            warnings.warn(f"task {task.name}: option {name} has no effect {why}", NoEffectWarning, stacklevel=5)
+            warnings.warn(f"task {task.name}: option {name} has no effect {reason}", NoEffectWarning, stacklevel=5)
 
 
 def _check_limits(task: TaskLike) -> None:
@@ -310,19 +310,19 @@ def _own_limits(task: TaskLike) -> TaskLimits | None:
 def check_shared_limits(task: TaskLike, registered: Iterable[TaskLike]) -> None:
     """Raise ValueError if a new task defines a limit differently from one of the registered tasks."""
     if has_limit(explicit_option(task, "limits")):
-        others = [
+        other_tasks = [
             other for other in registered if other.name != task.name and has_limit(explicit_option(other, "limits"))
         ]
-        check_same_definitions((one.name, _own_limits(one)) for one in (*others, task))
+        check_same_definitions((limited_task.name, _own_limits(limited_task)) for limited_task in (*other_tasks, task))
 
 
 def _check_durable(task: TaskLike) -> None:
     durable = explicit_option(task, "durable")
     if durable and explicit_option(task, "acks_late") is False:
         raise ValueError("durable=True cannot go with acks_late=False, which would lose a task that is interrupted")
-    for name, why in _NOT_DURABLE.items():
+    for name, reason in _NOT_DURABLE.items():
         if durable and explicit_option(task, name):
-            raise ValueError(f"durable=True cannot go with {name}: {why}")
+            raise ValueError(f"durable=True cannot go with {name}: {reason}")
 
 
 def _check_atomic(task: TaskLike) -> None:
@@ -361,13 +361,13 @@ def resolve_options_by_name(app: AppLike, name: str) -> ResolvedOptions:
     task = app.tasks.get(name)
     if task is not None:
         return structs.replace(task._celeriac.resolved(), always_eager=False, by_name=True)
-    known = app._celeriac.options_by_name
-    resolved = known.get(name)
+    options_by_name = app._celeriac.options_by_name
+    resolved = options_by_name.get(name)
     if resolved is None or resolved.version != app._celeriac.version():
         resolved = _resolve_options(app, name, None)
-        if len(known) >= _NAMES_MAX:
-            known.clear()
-        known[name] = resolved
+        if len(options_by_name) >= _NAMES_MAX:
+            options_by_name.clear()
+        options_by_name[name] = resolved
     return resolved
 
 
@@ -416,9 +416,9 @@ def _is_overridden(owners: Iterable[object], method: str) -> bool:
 def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> SendDefaults:
     """Return the defaults for every call of the task `name`. `task` is None if it is not registered here."""
     conf = app.conf
-    own = {key: explicit_option(task, key) for key in CALL_DEFAULTS} if task is not None else {}
-    own = {key: value for key, value in own.items() if value is not None}
-    own = checked_options(own)
+    task_options = {key: explicit_option(task, key) for key in CALL_DEFAULTS} if task is not None else {}
+    task_options = {key: value for key, value in task_options.items() if value is not None}
+    task_options = checked_options(task_options)
     options: dict[str, Any] = {"serializer": conf["task_serializer"]}
     for key, setting in (("compression", "task_compression"), ("priority", "task_default_priority")):
         if conf[setting] is not None:
@@ -426,8 +426,8 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
     router = app._celeriac.router()
     static_route = checked_options(router.route(name)) if router.is_static else {}
     options.update(static_route)
-    drop_conflicting(options, own)
-    options.update(own)
+    drop_conflicting(options, task_options)
+    options.update(task_options)
     address = router.address_of(options)
     return SendDefaults(
         task=name,
@@ -438,7 +438,7 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
         routing_key=address.routing_key,
         routing=address.routing,
         is_transient=address.is_transient,
-        own=own,
+        own=task_options,
         static_route=static_route,
         inherit_priority=bool(conf["task_inherit_parent_priority"]),
         origin=app._celeriac.producer.origin,
@@ -450,10 +450,10 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
 def usual_queue(task: TaskLike) -> str | None:
     """Return the queue of a call without arguments and options, or None if the routes cannot tell. Opens no store."""
     router = task.app._celeriac.router()
-    own = {name: value for name in ADDRESS if (value := explicit_option(task, name)) is not None}
+    task_route = {name: value for name in ADDRESS if (value := explicit_option(task, name)) is not None}
     try:
-        routed = {} if "queue" in own else router.route(task.name, task=task)
-        return router.name_of(router.queue_of(override_route(routed, own)))
+        routed = {} if "queue" in task_route else router.route(task.name, task=task)
+        return router.name_of(router.queue_of(override_route(routed, task_route)))
     except Exception:  # noqa: BLE001 - a router function may need arguments, and a call reports a wrong route
         return None
 
@@ -491,9 +491,9 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     conf = app.conf
     check_added_options(task)  # one may have been assigned since the task was bound
     choose = partial(_policy_option, task, app)
-    both = choose("acks_on_failure_or_timeout")
-    failure = choose("acks_on_failure")
-    timeout = choose("acks_on_timeout")
+    acks_on_either = choose("acks_on_failure_or_timeout")
+    acks_on_failure = choose("acks_on_failure")
+    acks_on_timeout = choose("acks_on_timeout")
     expires = explicit_option(task, "expires")
     lane = make_lane_rule(partial(explicit_option, task), task.run, conf)
     acks_late = choose("acks_late")
@@ -506,8 +506,8 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         time_limit_s=explicit_option(task, "time_limit") or None,
         soft_time_limit_s=explicit_option(task, "soft_time_limit") or None,
         acks_late=acks_late,
-        acks_on_failure=both if failure is None else failure,
-        acks_on_timeout=both if timeout is None else timeout,
+        acks_on_failure=acks_on_either if acks_on_failure is None else acks_on_failure,
+        acks_on_timeout=acks_on_either if acks_on_timeout is None else acks_on_timeout,
         keep_failures=bool(choose("keep_failures")),
         reject_on_worker_lost=choose("reject_on_worker_lost"),
         ignore_result=bool(choose("ignore_result")),

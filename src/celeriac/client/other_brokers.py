@@ -31,9 +31,9 @@ def producer_for(app: AppLike, options: Mapping[str, Any]) -> MessageProducer:
         BrokerMisconfigured: The address is invalid.
     """
     for name in BROKER_CHOICES:
-        given = options.get(name)
-        if given not in _NO_CHOICE:
-            return given if isinstance(given, MessageProducer) else app._celeriac.producer.at(address_of(name, given))
+        value = options.get(name)
+        if value not in _NO_CHOICE:
+            return value if isinstance(value, MessageProducer) else app._celeriac.producer.at(address_of(name, value))
     return app._celeriac.producer
 
 
@@ -42,28 +42,28 @@ def broker_choice(options: Mapping[str, Any]) -> dict[str, Any]:
     return {name: options[name] for name in BROKER_CHOICES if options.get(name) not in _NO_CHOICE}
 
 
-def address_of(option: str, given: Any) -> BrokerAddress:
+def address_of(option: str, value: Any) -> BrokerAddress:
     """Return the broker of a connection, channel or producer. Raises TypeError, naming `option`, if it has none."""
-    address = getattr(given, "broker_address", None)
+    address = getattr(value, "broker_address", None)
     if isinstance(address, BrokerAddress):
         return address
     kombu = sys.modules.get("kombu")  # the program has imported it if the object is kombu's
     if kombu is not None:
-        if isinstance(given, kombu.Connection):
-            return _kombu_address(option, given)
-        if isinstance(given, kombu.Producer):
-            classes = type(given).__mro__
-            if any("publish" in vars(each) for each in (given, *classes[: classes.index(kombu.Producer)])):
+        if isinstance(value, kombu.Connection):
+            return _kombu_address(option, value)
+        if isinstance(value, kombu.Producer):
+            classes = type(value).__mro__
+            if any("publish" in vars(owner) for owner in (value, *classes[: classes.index(kombu.Producer)])):
                 raise TypeError(
-                    f"{option}: {type(given).__name__} overrides publish(), which is not called for tasks; pass its "
+                    f"{option}: {type(value).__name__} overrides publish(), which is not called for tasks; pass its "
                     "connection as connection=, and change messages in a receiver of before_task_publish"
                 )
-            return address_of(option, given.connection or given.channel)
+            return address_of(option, value.connection or value.channel)
         channel_class: Any = getattr(sys.modules.get("kombu.transport.base"), "StdChannel", ())
-        if isinstance(given, channel_class):
-            return address_of(option, given.connection and given.connection.client)
+        if isinstance(value, channel_class):
+            return address_of(option, value.connection and value.connection.client)
     raise TypeError(
-        f"{option}: this {type(given).__name__} does not name a broker; use app.connection_for_write(url). To send a "
+        f"{option}: this {type(value).__name__} does not name a broker; use app.connection_for_write(url). To send a "
         "task when a database connection or session commits, pass that as transaction="
     )
 
@@ -81,9 +81,11 @@ def _kombu_address(option: str, connection: Any) -> BrokerAddress:
     else:
         path = "" if connection.virtual_host in (None, "/") else quote(str(connection.virtual_host), safe="")
         url = f"{scheme}://{_kombu_login(connection)}{netloc(host, connection.port)}/{path}"
-    is_listed = any(host in each for each in connection.alt)  # not if the others were given as ``alternates``
+    is_listed = any(
+        host in server_url for server_url in connection.alt
+    )  # not if the others were given as ``alternates``
     urls = connection.alt if is_listed and len(connection.alt) > 1 else [url, *connection.alt]
-    virtual_hosts = {unquote(urlsplit(each).path[1:]) for each in urls}
+    virtual_hosts = {unquote(urlsplit(server_url).path[1:]) for server_url in urls}
     is_reassigned = connection.virtual_host not in (None, "/") and str(connection.virtual_host) not in virtual_hosts
     if is_reassigned:  # the listed URLs lead elsewhere
         urls = [url]

@@ -189,10 +189,10 @@ class Batch:
     def take(self) -> tuple[list[Message], list[Callable[[], None]]]:
         """Remove and return the messages that were added so far, and their `on_published` functions."""
         with self._lock:
-            taken = self._messages, self.on_published
+            contents = self._messages, self.on_published
             self._messages = []
             self.on_published = []
-            return taken
+            return contents
 
     def end(self) -> list[Message]:
         """Close the batch and return its messages."""
@@ -362,8 +362,8 @@ class MessageProducer:
     def at(self, address: BrokerAddress) -> MessageProducer:
         """Return the producer for an address, which may be this one. Does not connect."""
         with self._others_lock:
-            for known, other in self._others:
-                if known == address:
+            for other_address, other in self._others:
+                if other_address == address:
                     return other or self
             other = self._make_other(address)
             self._others.append((address, other))
@@ -475,14 +475,14 @@ class MessageProducer:
             return call()
         batch, token = entered
         try:
-            made = call()
+            result = call()
         except BaseException:
             batch.end()
             raise
         finally:
             _batch.reset(token)
         await self.asend_batch(batch)
-        return made
+        return result
 
     async def run_sync(self, call: Callable[[], T]) -> T:
         """Run a blocking `call` that sends or prepares a send, on the thread that has the coroutine's transaction."""

@@ -82,18 +82,18 @@ class PolledWatch:
             records = self._read(ids) if ids else ()
             now = time.monotonic()
             with self._changed:
-                found = [
+                changed_records = [
                     record
                     for record in records
                     if record is not None and self._last_payloads.get(record.id, record.payload) != record.payload
                 ]
-                for record in found:
+                for record in changed_records:
                     self._last_payloads[record.id] = record.payload
-                if found:
+                if changed_records:
                     self._active_at = now
-                if found or self._woken or now >= deadline:
+                if changed_records or self._woken or now >= deadline:
                     self._woken = False
-                    return found
+                    return changed_records
                 pause_s = min(max((now - self._active_at) * _PAUSE_SHARE, _PAUSE_S_MIN), _PAUSE_S_MAX)
                 # Pause at least as long as the read took, so that polling uses at most half of the time.
                 pause_s = max(pause_s, now - began_at) if ids else _IDLE_S
@@ -284,8 +284,8 @@ class ResultConsumer:
         Raises:
             TimeoutError: The store has not answered within `timeout_s`.
         """
-        if peek_run() is not None and (own := uncommitted_record(task_id)) is not None:
-            return own
+        if peek_run() is not None and (own_record := uncommitted_record(task_id)) is not None:
+            return own_record
         if timeout_s is not None and timeout_s < _WAIT_S_MAX:
             return self._read_within((task_id,), timeout_s)[0]
         backend = self.backend()
@@ -361,9 +361,9 @@ class ResultConsumer:
         quiet_s = 0.0 if timeout_s is None else -inf
         while True:
             left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
-            found = waits.wait((task_id,), max(0.0, left_s), final=True)
-            if found:
-                return found[0]
+            final_records = waits.wait((task_id,), max(0.0, left_s), final=True)
+            if final_records:
+                return final_records[0]
             if deadline is not None and self._clock.monotonic() >= deadline:
                 return None
             quiet_s = self._count_quiet(quiet_s + step_s, (task_id,))
@@ -381,26 +381,28 @@ class ResultConsumer:
         """Yield lists of final records as they arrive, until all have arrived or `timeout_s` seconds have passed."""
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
-        left = set(ids)
+        pending_ids = set(ids)
         quiet_s = 0.0 if timeout_s is None else -inf
         with closing(self.watch(deadline)) as watch:
-            watch.add(tuple(left))
-            while left:
+            watch.add(tuple(pending_ids))
+            while pending_ids:
                 left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
                 records = watch.wait(max(0.0, left_s))
                 if on_record is not None:
                     for record in records:
                         on_record(record)
-                final = [record for record in records if record.state in READY_STATES and record.id in left]
-                if final:
-                    done = [record.id for record in final]
-                    left.difference_update(done)
-                    watch.discard(done)
-                    yield final
-                if deadline is not None and left and self._clock.monotonic() >= deadline:
+                final_records = [
+                    record for record in records if record.state in READY_STATES and record.id in pending_ids
+                ]
+                if final_records:
+                    finished_ids = [record.id for record in final_records]
+                    pending_ids.difference_update(finished_ids)
+                    watch.discard(finished_ids)
+                    yield final_records
+                if deadline is not None and pending_ids and self._clock.monotonic() >= deadline:
                     return
                 if not records:
-                    quiet_s = self._count_quiet(quiet_s + step_s, left)
+                    quiet_s = self._count_quiet(quiet_s + step_s, pending_ids)
                     if on_interval is not None:
                         on_interval()
 

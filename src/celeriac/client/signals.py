@@ -63,7 +63,7 @@ def before_publish(
     properties = {"correlation_id": call.id, "reply_to": call.reply_to, **call.properties}
     if call.priority is not None:
         properties["priority"] = call.priority
-    given = {name: value[:] if isinstance(value, list) else value for name, value in headers.items()}
+    original_headers = {name: value[:] if isinstance(value, list) else value for name, value in headers.items()}
     route = {"exchange": call.exchange, "routing_key": call.routing_key if call.exchange else call.queue}
     # The messages of a batch are all prepared before any is published. In a context of its own, a span that one
     # signal opens and the other closes cannot become the parent of the next message's span.
@@ -88,7 +88,7 @@ def before_publish(
             else:
                 _, _, embedded = body
                 links = {name: embedded.get(name) for name in ("callbacks", "errbacks", "chain", "chord")}
-                call = _with_headers(replace(call, **links), given, headers)
+                call = _with_headers(replace(call, **links), original_headers, headers)
         except (DecodeError, TypeError, ValueError) as error:
             raise EncodeError(f"a receiver of before_task_publish changed {call.task} wrongly: {error}") from error
     sent = call
@@ -107,7 +107,7 @@ def _send_in(context: Context, send: Callable[[], object], *signals: Signal) -> 
     """Call `send`, which sends `signals`. In a coroutine task, do that where the user's receivers can make queries."""
     run = peek_run()
     is_on_loop = run is not None and refuses_queries() and (run.is_on_loop or run.task._celeriac.runs_on_loop)
-    if is_on_loop and not all(each.is_internal for signal in signals for each in signal.receivers):
+    if is_on_loop and not all(receiver.is_internal for signal in signals for receiver in signal.receivers):
         call_with_queries(send, context)
     else:
         context.run(send)
@@ -124,17 +124,19 @@ def _with_properties(call: Call, properties: Mapping[str, Any], priority_max: in
     if priority is not None and priority != call.priority:
         priority = checked_options({"priority": priority}).get("priority", 0)
         priority = check_priority("priority", priority, priority_max)
-    others = {
+    other_properties = {
         name: value for name, value in properties.items() if name not in _OWN_PROPERTIES or name in call.properties
     }
-    return replace(call, priority=priority, reply_to=str(properties.get("reply_to") or ""), properties=others)
+    return replace(call, priority=priority, reply_to=str(properties.get("reply_to") or ""), properties=other_properties)
 
 
-def _with_headers(call: Call, given: Mapping[str, Any], headers: Mapping[str, Any]) -> Call:
+def _with_headers(call: Call, original_headers: Mapping[str, Any], headers: Mapping[str, Any]) -> Call:
     """Return the call with `headers`. Standard headers become fields, because the broker and a signature use those."""
     custom = {name: value for name, value in headers.items() if name not in STANDARD_HEADERS or name in call.headers}
-    if all(headers.get(name) == given.get(name) for name in STANDARD_HEADERS):
-        return replace(call, headers=custom, argsrepr=given["argsrepr"], kwargsrepr=given["kwargsrepr"])
+    if all(headers.get(name) == original_headers.get(name) for name in STANDARD_HEADERS):
+        return replace(
+            call, headers=custom, argsrepr=original_headers["argsrepr"], kwargsrepr=original_headers["kwargsrepr"]
+        )
     fields = parse_headers_lenient(headers)
     time_limit_s, soft_time_limit_s = fields.timelimit or (None, None)
     return replace(

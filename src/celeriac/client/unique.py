@@ -186,7 +186,7 @@ def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:
     """Let the calls be sent again that equal those of a queue which has just been emptied."""
 
     def record(store: AtomicKvStore) -> None:
-        survivors = [one.message.id for one in broker.peek(queue, _SURVIVORS_MAX, "claimed")]
+        survivors = [claim.message.id for claim in broker.peek(queue, _SURVIVORS_MAX, "claimed")]
         store.set(_PURGE_KEY + queue, json.dumps([random_id(), *survivors]).encode(), _PURGE_KEEP_S)
 
     update_state(app, record)

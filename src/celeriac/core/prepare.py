@@ -93,9 +93,9 @@ class SendDefaults(Struct, frozen=True, dict=True):
         cancelled = {name for name in ADDRESS if name in self.own and name in options and not options[name]}
         if not cancelled:
             return self
-        own = {name: value for name, value in self.own.items() if name not in cancelled}
+        task_options = {name: value for name, value in self.own.items() if name not in cancelled}
         remaining = {name: value for name, value in self.options.items() if name not in cancelled}
-        return structs.replace(self, own=own, options={**self.static_route, **remaining})
+        return structs.replace(self, own=task_options, options={**self.static_route, **remaining})
 
     def routed(
         self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any], task: Runnable | None
@@ -108,11 +108,11 @@ class SendDefaults(Struct, frozen=True, dict=True):
             return options
         explicit = override_route(self.for_call(options).own, options)
         links = {name: explicit.pop(name) for name in LINK_OPTIONS.intersection(explicit)}
-        shown = {**UNSET_DELIVERY, **explicit}
-        route = self.router.route(self.task, args, kwargs, shown, task)
+        router_options = {**UNSET_DELIVERY, **explicit}
+        route = self.router.route(self.task, args, kwargs, router_options, task)
         # A router may have changed the options. Those that are still unset would only slow `prepare` down.
-        given = {name: value for name, value in shown.items() if value is not None or name in explicit}
-        return override_route(route, given | links)
+        set_options = {name: value for name, value in router_options.items() if value is not None or name in explicit}
+        return override_route(route, set_options | links)
 
 
 def prepare(
@@ -145,13 +145,13 @@ def prepare(
     if not options and parent is None and not defaults.is_timed and template.priority is None:
         return structs.replace(template, id=template.id or new_id(), args=args, kwargs=kwargs)
     fields: dict[str, Any] = {"args": args, "kwargs": kwargs}
-    others = _set_independent_options(fields, options)
-    if others or defaults.is_timed:
-        is_routed = not _TIMING.issuperset(others)
-        chosen = merge_options(defaults.for_call(options).options, options if is_routed else others)
+    dependent_options = _set_independent_options(fields, options)
+    if dependent_options or defaults.is_timed:
+        is_routed = not _TIMING.issuperset(dependent_options)
+        merged_options = merge_options(defaults.for_call(options).options, options if is_routed else dependent_options)
         if is_routed:
-            fields.update(_delivery_fields(chosen, defaults.router.address_of(chosen)))
-        _set_times(fields, chosen, now)
+            fields.update(_delivery_fields(merged_options, defaults.router.address_of(merged_options)))
+        _set_times(fields, merged_options, now)
     if parent is not None:
         _set_lineage(fields, template, parent)
     _set_priority(fields, defaults, parent)
@@ -162,12 +162,12 @@ def prepare(
 
 def _set_independent_options(fields: dict[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
     """Check the options that depend on no other option and set their fields. Return the other options."""
-    others: dict[str, Any] = {}
+    dependent_options: dict[str, Any] = {}
     for name, value in options.items():
         field = _FIELD_OF.get(name)
         if field is None:
             if name != "add_to_parent":
-                others[name] = value
+                dependent_options[name] = value
         elif value is not None:
             try:
                 if name in CHECKS:
@@ -175,16 +175,16 @@ def _set_independent_options(fields: dict[str, Any], options: Mapping[str, Any])
             except (TypeError, ValueError) as error:
                 return _set_independent_options(fields, with_converted(options, name, error))
             fields[field] = _CONVERTED[name](value) if name in _CONVERTED else value
-    return others
+    return dependent_options
 
 
-def _set_times(fields: dict[str, Any], chosen: Mapping[str, Any], now: float) -> None:
-    if "eta" in chosen:
-        fields["eta"] = _in_utc(chosen["eta"])
-    elif chosen.get("countdown"):
-        fields["eta"] = _after(now, chosen["countdown"], "countdown")
-    if "expires" in chosen:
-        fields["expires"] = _expires(chosen["expires"], now)
+def _set_times(fields: dict[str, Any], options: Mapping[str, Any], now: float) -> None:
+    if "eta" in options:
+        fields["eta"] = _in_utc(options["eta"])
+    elif options.get("countdown"):
+        fields["eta"] = _after(now, options["countdown"], "countdown")
+    if "expires" in options:
+        fields["expires"] = _expires(options["expires"], now)
 
 
 def start_time_of(options: Mapping[str, Any], now: float) -> float:
@@ -212,19 +212,19 @@ def _set_priority(fields: dict[str, Any], defaults: SendDefaults, parent: Contex
     fields["priority"] = int(priority) if isinstance(priority, int) else priority  # unwrap an IntEnum
 
 
-def _delivery_fields(chosen: Mapping[str, Any], address: Destination) -> dict[str, Any]:
+def _delivery_fields(options: Mapping[str, Any], address: Destination) -> dict[str, Any]:
     """Return the fields of a call that hold its destination, priority, properties and stamps."""
-    properties = properties_of(chosen)
-    stamped = chosen.get("stamped_headers")
+    properties = properties_of(options)
+    stamped = options.get("stamped_headers")
     return {
         "queue": address.queue,
         "exchange": address.exchange,
         "routing_key": address.routing_key,
         "routing": address.routing,
-        "priority": chosen.get("priority"),
+        "priority": options.get("priority"),
         "properties": {**properties, "delivery_mode": TRANSIENT} if address.is_transient else properties,
         "stamped_headers": None if stamped is None else list(stamped),
-        "stamps": {name: chosen.get(name) for name in stamped} if stamped else _NONE,
+        "stamps": {name: options.get(name) for name in stamped} if stamped else _NONE,
     }
 
 
@@ -286,7 +286,7 @@ def prepare_retry(
     `options`, which include `countdown` or `eta`, override those of the original call. Raises the same errors as
     `prepare`.
     """
-    kept = {
+    original_options = {
         **{option.name: getattr(fields, option.field) for option in HEADER_OPTIONS},
         "task_id": fields.id,
         "priority": fields.priority,
@@ -303,16 +303,16 @@ def prepare_retry(
         "headers": strip_broker_headers(fields.headers),
         **carried_properties(fields.properties),
     }
-    kept = {name: value for name, value in kept.items() if value is not None}
+    original_options = {name: value for name, value in original_options.items() if value is not None}
     keeps_queue = ADDRESS.isdisjoint(options)
     defaults = SendDefaults(
         fields.task,
-        kept,
+        original_options,
         router,
         fields.queue,
         origin=fields.origin,
         reply_to=fields.reply_to,
-        is_transient=keeps_queue and router.address_of(kept).is_transient,
+        is_transient=keeps_queue and router.address_of(original_options).is_transient,
     )
     call = prepare(defaults, args, kwargs, options, parent=None, now=now, new_id=lambda: fields.id)
     if keeps_queue:
@@ -351,23 +351,23 @@ class ArgumentCheck:
         """Numbers of positional arguments that are known to fit if there are no keyword arguments."""
         if code is not None and is_plain and not code.co_flags & (inspect.CO_VARARGS | inspect.CO_VARKEYWORDS):
             defaults = getattr(function, "__defaults__", None) or ()
-            only = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
+            keyword_only = code.co_varnames[code.co_argcount : code.co_argcount + code.co_kwonlyargcount]
             self._names: tuple[str, ...] = code.co_varnames[self._skip : code.co_argcount]
             self._required = code.co_argcount - len(defaults) - self._skip
-            self._is_plain = self._required >= 0 and not only and not code.co_posonlyargcount
+            self._is_plain = self._required >= 0 and not keyword_only and not code.co_posonlyargcount
             if self._is_plain:
                 self.counts = range(self._required, len(self._names) + 1)
 
     def __call__(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError, naming the task and the problem, if the function does not accept these arguments."""
-        given = len(args)
-        if not (self._is_plain and given <= len(self._names) and self._names_fit(given, kwargs)):
+        args_count = len(args)
+        if not (self._is_plain and args_count <= len(self._names) and self._names_fit(args_count, kwargs)):
             self._check_fully(args, kwargs)
 
-    def _names_fit(self, given: int, kwargs: Mapping[str, Any]) -> bool:
-        free = self._names[given:]
-        return all(name in free for name in kwargs) and all(
-            name in kwargs for name in self._names[given : self._required]
+    def _names_fit(self, args_count: int, kwargs: Mapping[str, Any]) -> bool:
+        unbound_names = self._names[args_count:]
+        return all(name in unbound_names for name in kwargs) and all(
+            name in kwargs for name in self._names[args_count : self._required]
         )
 
     @cached_property
@@ -391,15 +391,23 @@ class ArgumentCheck:
 
     def left_out(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
         """Return the parameters that could be passed by position, and that a call leaves out or does not exhaust."""
-        later = [*self._signature.parameters.values()][len(args) :]
-        names = (parameter.name for parameter in later if parameter.kind is parameter.POSITIONAL_OR_KEYWORD)
-        variadic = (name for name, one in self._signature.parameters.items() if one.kind is one.VAR_POSITIONAL)
+        unbound_parameters = [*self._signature.parameters.values()][len(args) :]
+        names = (
+            parameter.name for parameter in unbound_parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+        )
+        variadic = (
+            name for name, parameter in self._signature.parameters.items() if parameter.kind is parameter.VAR_POSITIONAL
+        )
         return [name for name in (*names, *variadic) if name not in kwargs]
 
     def missing(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
         """Return those of `left_out` that have no default."""
         parameters = (self._signature.parameters[name] for name in self.left_out(args, kwargs))
-        return [one.name for one in parameters if one.default is one.empty and one.kind is not one.VAR_POSITIONAL]
+        return [
+            parameter.name
+            for parameter in parameters
+            if parameter.default is parameter.empty and parameter.kind is not parameter.VAR_POSITIONAL
+        ]
 
     def _bind_hint(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """Return a hint if the call would fit with the opposite value of the option `bind`."""

@@ -269,9 +269,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
         """
         from celeriac.result.async_wait import StateChange, await_states  # imports asyncio
 
-        known = self.known()
-        if known is not None:
-            yield StateChange(known.status, known.result)
+        cached_meta = self.known()
+        if cached_meta is not None:
+            yield StateChange(cached_meta.status, cached_meta.result)
             return
         self.check_sent()
         async for change in await_states(self.app, self.id, timeout, self._timeout_error):
@@ -413,10 +413,10 @@ class AsyncResult(ResultBase, Generic[R_co]):
         return app._celeriac.decode_result(record)
 
     def _timeout_error(self, timeout_s: float | None, state: str) -> TimeoutError:
-        shown = f"{self._name}[{self.id}]" if self._name else self.id
-        before = [leaf.id for leaf in self.leaves_before()]
-        diagnosis = Diagnosis(self.app, (self.id,), before, self.destination)
-        return TimeoutError(f"no result of {shown} after {timeout_s} s; its state is {state}", diagnosis=diagnosis)
+        label = f"{self._name}[{self.id}]" if self._name else self.id
+        earlier_ids = [leaf.id for leaf in self.leaves_before()]
+        diagnosis = Diagnosis(self.app, (self.id,), earlier_ids, self.destination)
+        return TimeoutError(f"no result of {label} after {timeout_s} s; its state is {state}", diagnosis=diagnosis)
 
     # The current state, without waiting
 
@@ -557,10 +557,10 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if self._is_durable() or self.parent is None:
             candidates = [] if self._is_durable() is False else [self]
         else:
-            leaves = (leaf for each in (self, *self.parents()) for leaf in each.leaves())
+            leaves = (leaf for result in (self, *self.parents()) for leaf in result.leaves())
             results = [leaf for leaf in leaves if isinstance(leaf, AsyncResult)]
-            known = [each for each in results if each._is_durable()]  # noqa: SLF001 - same class
-            candidates = known or [each for each in results if each._is_durable() is None]  # noqa: SLF001 - as above
+            durable_results = [result for result in results if result._is_durable()]  # noqa: SLF001 - same class
+            candidates = durable_results or [result for result in results if result._is_durable() is None]  # noqa: SLF001 - as above
         if len(candidates) == 1:
             return candidates[0]
         if not candidates:
@@ -637,9 +637,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
             wait: Passed on as the `reply` option.
             timeout: Seconds to wait for the workers. Defaults to 1.
         """
-        given: dict[str, Any] = {"reply": wait} if timeout is None else {"reply": wait, "timeout": timeout}
+        reply_options: dict[str, Any] = {"reply": wait} if timeout is None else {"reply": wait, "timeout": timeout}
         self.app.control.revoke_by_stamped_headers(
-            headers, terminate=terminate, signal=signal or "SIGTERM", connection=connection, **given
+            headers, terminate=terminate, signal=signal or "SIGTERM", connection=connection, **reply_options
         )
 
     # Parents: the earlier steps of the workflow
@@ -687,13 +687,13 @@ class AsyncResult(ResultBase, Generic[R_co]):
             IncompleteStream: A result has not finished and `intermediate` is false.
         """
         queue: deque[tuple[ResultBase | None, ResultBase]] = deque([(None, self)])
-        known: set[ResultBase] = set()
+        seen_results: set[ResultBase] = set()
         while queue:
             parent, result = queue.popleft()
             yield parent, result
-            if result in known:
+            if result in seen_results:
                 continue
-            known.add(result)
+            seen_results.add(result)
             if result.ready():
                 queue.extend((result, child) for child in result.children or ())
             elif not intermediate:

@@ -66,16 +66,18 @@ async def _await_end_following(
     """Implement `await_end` for waits that also follow parent tasks or report intermediate states."""
     notify = make_record_callback(app, on_message, (task_id,))
     seen = states.PENDING
-    async with aclosing(_stream_records(app, (task_id, *followed), timeout_s, follows=notify is not None)) as arriving:
-        async for records in arriving:
+    async with aclosing(_stream_records(app, (task_id, *followed), timeout_s, follows=notify is not None)) as batches:
+        async for records in batches:
             for record in records:
                 if record.id == task_id:
                     seen = record.state
                     if notify is not None:
                         notify(record)
-            ended = pick_record(app, task_id, [record for record in records if record.state in states.READY_STATES])
-            if ended is not None:
-                return ended, seen
+            final_record = pick_record(
+                app, task_id, [record for record in records if record.state in states.READY_STATES]
+            )
+            if final_record is not None:
+                return final_record, seen
     return None, seen
 
 
@@ -89,22 +91,22 @@ async def _stream_records(
     """
     loop = asyncio.get_running_loop()
     deadline = None if timeout_s is None else loop.time() + timeout_s
-    left = set(ids)
-    arrivals = RecordStream(app._celeriac.result_consumer.listener, left, follows)
+    pending_ids = set(ids)
+    arrivals = RecordStream(app._celeriac.result_consumer.listener, pending_ids, follows)
     try:
         if get_worker_run() is not None:
             records = await arrivals.next(_QUICK_WAIT_S)
-            left.difference_update(_finished_ids(records))
+            pending_ids.difference_update(_finished_ids(records))
             yield records
-        if not left:
+        if not pending_ids:
             return
         with waiting() if single_wait else nullcontext():
-            while left:
+            while pending_ids:
                 with nullcontext() if single_wait else waiting():
                     records = await arrivals.next(None if deadline is None else max(0.0, deadline - loop.time()))
                 if not records:
                     return
-                left.difference_update(_finished_ids(records))
+                pending_ids.difference_update(_finished_ids(records))
                 yield records
     finally:
         arrivals.close()
@@ -115,18 +117,18 @@ def _finished_ids(records: Iterable[Record]) -> list[str]:
 
 
 async def await_ends(
-    app: AppLike, waited: PendingResults, timeout_s: float | None, on_message: OnMessage | None
+    app: AppLike, pending: PendingResults, timeout_s: float | None, on_message: OnMessage | None
 ) -> AsyncGenerator[tuple[str, ResultMeta], None]:
     """Yield the id and outcome of each task as it finishes. Raises TimeoutError after `timeout_s` in total."""
-    if not waited.ids:
+    if not pending.ids:
         return
-    notify = make_record_callback(app, on_message, waited.ids)
-    missing = set(waited.ids)
-    wanted = (*waited.ids, *waited.followed)
+    notify = make_record_callback(app, on_message, pending.ids)
+    missing = set(pending.ids)
+    watched_ids = (*pending.ids, *pending.followed)
     async with aclosing(
-        _stream_records(app, wanted, timeout_s, follows=notify is not None, single_wait=waited.single_wait)
-    ) as arriving:
-        async for records in arriving:
+        _stream_records(app, watched_ids, timeout_s, follows=notify is not None, single_wait=pending.single_wait)
+    ) as batches:
+        async for records in batches:
             if notify is not None:
                 for record in records:
                     notify(record)
@@ -136,7 +138,7 @@ async def await_ends(
                 yield end
             if not missing:
                 return
-    raise make_timeout_error(app, missing, waited, timeout_s)
+    raise make_timeout_error(app, missing, pending, timeout_s)
 
 
 async def await_states(
@@ -144,8 +146,8 @@ async def await_states(
 ) -> AsyncGenerator[StateChange, None]:
     """Yield each state of a task, including the final one. Raises TimeoutError after `timeout_s`."""
     seen = states.PENDING
-    async with aclosing(_stream_records(app, (task_id,), timeout_s, follows=True)) as arriving:
-        async for records in arriving:
+    async with aclosing(_stream_records(app, (task_id,), timeout_s, follows=True)) as batches:
+        async for records in batches:
             for record in records:
                 meta = app._celeriac.decode_result(record)
                 seen = meta.status

@@ -97,18 +97,20 @@ def _is_written(app: AppLike, backend: Backend, started: Record) -> bool:
         return False
     end = time.monotonic() + _START_WAIT_S
     while time.monotonic() < end:
-        found = backend.read([started.id])[0]
+        stored_record = backend.read([started.id])[0]
         # A store with one column per field returns the same fields in other bytes.
-        if found is not None and (found.payload == started.payload or _same_result(app, found, started)):
+        if stored_record is not None and (
+            stored_record.payload == started.payload or _same_result(app, stored_record, started)
+        ):
             return True
         time.sleep(_START_POLL_S)
     return False
 
 
-def _same_result(app: AppLike, one: Record, other: Record) -> bool:
+def _same_result(app: AppLike, first: Record, second: Record) -> bool:
     try:
-        return one.state == other.state and bool(
-            app._celeriac.decode_result(one).result == app._celeriac.decode_result(other).result
+        return first.state == second.state and bool(
+            app._celeriac.decode_result(first).result == app._celeriac.decode_result(second).result
         )
     except DecodeError:
         return False

@@ -117,10 +117,10 @@ class ResultBase(ResultHandle):
 
     def leaves_before(self) -> list[Any]:
         """Return the single-task results of all earlier steps, nearest first."""
-        found: list[Any] = []
+        leaves: list[Any] = []
         for parent in self.parents():
-            found += parent.leaves()
-        return found
+            leaves += parent.leaves()
+        return leaves
 
     def unfinished_before(self) -> list[str]:
         """Return the ids of the earlier tasks that are not known to have succeeded.
@@ -128,22 +128,22 @@ class ResultBase(ResultHandle):
         If one of them fails, this task never runs. The search stops at a group, because a failure in or before a group
         is recorded for the step after it.
         """
-        found: list[str] = []
+        task_ids: list[str] = []
         for parent in self.parents():
-            (*several,) = parent.leaves()
-            if several != [parent]:
+            (*leaves,) = parent.leaves()
+            if leaves != [parent]:
                 break
-            found += [leaf.id for leaf in several if leaf.known() is None]  # type: ignore[attr-defined]
-        return found
+            task_ids += [leaf.id for leaf in leaves if leaf.known() is None]  # type: ignore[attr-defined]
+        return task_ids
 
     def check_sent(self) -> None:
         """Raise RuntimeError if this task or an earlier step is in a batch that the caller has not sent yet."""
         if current_batch() is None:
             return
         leaves: list[Any] = [*self.leaves()]
-        before = {one.id for leaf in leaves for one in leaf.leaves_before()}
-        before.update(leaf.id for leaf in self.leaves_before())
-        if self.app._celeriac.producer.is_unsent(before.union(leaf.id for leaf in leaves)):
+        earlier_ids = {earlier_leaf.id for leaf in leaves for earlier_leaf in leaf.leaves_before()}
+        earlier_ids.update(leaf.id for leaf in self.leaves_before())
+        if self.app._celeriac.producer.is_unsent(earlier_ids.union(leaf.id for leaf in leaves)):
             raise RuntimeError(
                 f"{self} has not been sent: its batch is sent when the `with` block ends; call get() after the block"
             )

@@ -70,8 +70,8 @@ def _weak_callback(function: Callable[[Any], object]) -> Callable[[Any], object]
     find = weakref.WeakMethod(function) if isinstance(function, MethodType) else weakref.ref(function)
 
     def call(argument: Any) -> object:
-        living: Callable[[Any], object] | None = find()
-        return None if living is None else living(argument)
+        callback: Callable[[Any], object] | None = find()
+        return None if callback is None else callback(argument)
 
     return call
 

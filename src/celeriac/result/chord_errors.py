@@ -74,12 +74,12 @@ class HeaderWatch:
         _raise_own(failures)
         if missing:
             wait_s = _COMMIT_WAIT_S if timeout_s is None else min(timeout_s, _COMMIT_WAIT_S)
-            with closing(self._app._celeriac.result_consumer.wait_many(missing, wait_s)) as arriving:
-                for records in arriving:
+            with closing(self._app._celeriac.result_consumer.wait_many(missing, wait_s)) as batches:
+                for records in batches:
                     _raise_own(
-                        self._app._celeriac.decode_result(one)
-                        for one in records
-                        if one.state in states.PROPAGATE_STATES
+                        self._app._celeriac.decode_result(record)
+                        for record in records
+                        if record.state in states.PROPAGATE_STATES
                     )
 
     async def aexplain(self, error: Exception, timeout_s: float | None) -> None:
@@ -99,16 +99,16 @@ class HeaderWatch:
 
     def _read(self, timeout_s: float | None = None) -> tuple[list[ResultMeta], list[str]]:
         """Return the failures in workflow order, and the ids of the tasks that have not ended."""
-        known: dict[str, ResultMeta | None] = {
-            one.id: one.known() for one in self._leaves if one.id not in self._succeeded
+        metas: dict[str, ResultMeta | None] = {
+            leaf.id: leaf.known() for leaf in self._leaves if leaf.id not in self._succeeded
         }
-        unknown = [task_id for task_id, meta in known.items() if meta is None]
+        unknown = [task_id for task_id, meta in metas.items() if meta is None]
         records: dict[str, Record | None] = {}
         if unknown:
             records.update(zip(unknown, self._app._celeriac.result_consumer.read_many(unknown, timeout_s), strict=True))
         failures: list[ResultMeta] = []
         missing: list[str] = []
-        for task_id, meta in known.items():
+        for task_id, meta in metas.items():
             record = records.get(task_id)
             if meta is not None:
                 if meta.status in states.PROPAGATE_STATES:

@@ -117,11 +117,11 @@ def ask_workers(
 
     if broker.bus is None or not app.conf["worker_enable_remote_control"]:
         return {}, False
-    usual = make_control_channel(app, broker.bus)
-    accept = frozenset(usual.accept) - RUNS_CODE
+    default_channel = make_control_channel(app, broker.bus)
+    accept = frozenset(default_channel.accept) - RUNS_CODE
     if not accept:
         return {}, False
-    channel = ControlChannel(broker.bus, usual.clock, usual.name, accept)
+    channel = ControlChannel(broker.bus, default_channel.clock, default_channel.name, accept)
     answers = request_replies(channel, Request(command, arguments, destination), timeout_s)
     for reply in answers.replies:
         hide_in_answer(app, command, reply.answer)
@@ -312,9 +312,9 @@ class Explainer:
 
     def explain(self, queue: str | None, eta_at: float | None) -> Reason:
         """Return the reason, given the queue and the ETA of the task if they are known."""
-        found = self.find_message(queue) or (None if queue else self._find_earlier_step())
-        if found is not None:
-            return found
+        message_reason = self.find_message(queue) or (None if queue else self._find_earlier_step())
+        if message_reason is not None:
+            return message_reason
         if len(self._ids) == 1 and (wait := _describe_wait(self._journal(min(self._ids)))):
             return Reason("suspended", f"it {wait}")
         if eta_at is not None and eta_at > time.time():
@@ -368,15 +368,21 @@ class Explainer:
     def _messages(self, queues: Sequence[str]) -> Iterator[tuple[Message, Callable[[], Reason]]]:
         if self._broker.failures is not None and self._broker.failures.is_in_broker:
             letters = self._broker.failures.find([*self._wanted][: self._messages_max])
-            yield from ((each.message, partial(self._describe_letter, each)) for each in letters if not each.failed)
+            yield from (
+                (letter.message, partial(self._describe_letter, letter)) for letter in letters if not letter.failed
+            )
         if self._is_thorough and self._broker.backlog is not None:
             for depth in self._admin.depth_up_to(queues, CountLimits())[: self._queues_max]:
                 for view in self._seek(self._broker.backlog, depth.queue):
                     yield view.message, partial(self._describe, depth, view)
         self._depths = self._admin.depth_up_to(queues, _COUNTED)
-        used = [each for each in self._depths if each.ready or each.delayed or each.claimed or each.parked or each.dead]
-        self._searched_in_part = dict.fromkeys(depth.queue for depth in used[self._queues_max :])
-        for depth in used[: self._queues_max]:
+        nonempty_depths = [
+            depth
+            for depth in self._depths
+            if depth.ready or depth.delayed or depth.claimed or depth.parked or depth.dead
+        ]
+        self._searched_in_part = dict.fromkeys(depth.queue for depth in nonempty_depths[self._queues_max :])
+        for depth in nonempty_depths[: self._queues_max]:
             if self._broker.facts.admin_sees_all:  # on RabbitMQ, looking at a message would mark it as redelivered
                 yield from self._queued_messages(depth)
             if depth.parked + depth.dead > self._messages_max:
@@ -390,8 +396,8 @@ class Explainer:
         states: tuple[WaitingState, ...] = ("delayed", "ready")
         for cursor in filter(None, (backlog.seek(queue, state, task_id) for state in states for task_id in self._ids)):
             for size in (1, _NEAR_MAX):
-                near = backlog.scan(queue, None, cursor, size).messages
-                yield from (view for view in near if view.message.id in self._wanted)
+                nearby_messages = backlog.scan(queue, None, cursor, size).messages
+                yield from (view for view in nearby_messages if view.message.id in self._wanted)
 
     def _queued_messages(self, depth: Depth) -> Iterator[tuple[Message, Callable[[], Reason]]]:
         # In the order in which a message passes through them, so that one that moves on meanwhile is still found.
@@ -418,7 +424,7 @@ class Explainer:
                 if reason.text:
                     return self._about(message, reason)
             if time.monotonic() > ends_at:
-                self._searched_in_part |= {each.queue: None for each, _ in self._others[index + 1 :]}
+                self._searched_in_part |= {other_depth.queue: None for other_depth, _ in self._others[index + 1 :]}
                 break
         return None
 
@@ -434,12 +440,12 @@ class Explainer:
 
         return find_journal(self._app, task_id)
 
-    def _describe(self, depth: Depth, found: PeekedMessage) -> Reason:
+    def _describe(self, depth: Depth, peeked_message: PeekedMessage) -> Reason:
         """Describe a message. The text is empty for the timer of a wait that is over, which says nothing of its task."""
-        message = found.message
-        if found.state == "claimed":
+        message = peeked_message.message
+        if peeked_message.state == "claimed":
             return self._describe_claimed(depth.queue, message)
-        if found.state == "delayed" and COPY_BYTES in message.properties:
+        if peeked_message.state == "delayed" and COPY_BYTES in message.properties:
             journal = self._journal(message.id)
             if journal is not None and not (journal.is_owned_by(message) or journal.is_retried_by(message)):
                 return Reason("suspended", _describe_wait(journal))
@@ -454,8 +460,8 @@ class Explainer:
         lane = self._lane_of(depth.queue, message)
         if lane is not None and message.ordered and lane.first is not None and lane.first.message.id != message.id:
             return self._describe_behind(depth, lane.first, lane.is_parked)
-        if found.state == "delayed" and found.due_at is not None:
-            return self._describe_delayed(found, _format_timestamp(found.due_at))
+        if peeked_message.state == "delayed" and peeked_message.due_at is not None:
+            return self._describe_delayed(peeked_message, _format_timestamp(peeked_message.due_at))
         return self._describe_ready(depth, message, lane)
 
     def _describe_letter(self, letter: DeadLetter) -> Reason:
@@ -480,14 +486,14 @@ class Explainer:
         lanes = self._broker.lanes
         return lanes.lane(queue, message.lane) if message.lane and lanes is not None else None
 
-    def _describe_delayed(self, found: PeekedMessage, due: str) -> Reason:
-        message = found.message
-        if found.crashes:
+    def _describe_delayed(self, peeked_message: PeekedMessage, due: str) -> Reason:
+        message = peeked_message.message
+        if peeked_message.crashes:
             return Reason("not_due", f"is not due until {due}, because the process of its last run died")
         has_limit = bool(self._limit_of(message)) and WAITING_BYTES not in message.properties
-        if found.attempt and STAMP_PROPERTY.encode() in message.properties and not has_limit:
+        if peeked_message.attempt and STAMP_PROPERTY.encode() in message.properties and not has_limit:
             return Reason("not_due", f"waits to share the run of an equal call; a worker looks at it again at {due}")
-        if found.attempt:  # a worker has received it, and delayed it without a run
+        if peeked_message.attempt:  # a worker has received it, and delayed it without a run
             limit = self._limit_of(message) or "a rate limit or concurrency limit"
             return Reason("limited", f"is held back by {limit}; a worker looks at it again at {due}")
         note = _retry_note(message) or self._debounce_note(message)
@@ -584,12 +590,12 @@ def _is_cut(depth: Depth) -> bool:
 
 
 def _name_queues(queues: Sequence[str]) -> str:
-    listed = ", ".join(map(repr, queues[:_NAMED_MAX]))
+    names = ", ".join(map(repr, queues[:_NAMED_MAX]))
     if len(queues) == 1:
-        return f"queue {listed}"
+        return f"queue {names}"
     if len(queues) <= _NAMED_MAX:
-        return f"one of the queues {listed}"
-    return f"one of the queues {listed} and {len(queues) - _NAMED_MAX} more"
+        return f"one of the queues {names}"
+    return f"one of the queues {names} and {len(queues) - _NAMED_MAX} more"
 
 
 def _describe_wait(journal: JournalView | None) -> str:
@@ -628,5 +634,5 @@ def _retry_note(message: Message) -> str:
     return f" (retry {retries})" if retries else ""
 
 
-def _format_timestamp(at: float) -> str:
-    return moment_at(at).isoformat(timespec="seconds")
+def _format_timestamp(timestamp: float) -> str:
+    return moment_at(timestamp).isoformat(timespec="seconds")

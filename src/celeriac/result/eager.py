@@ -66,11 +66,11 @@ class EagerResult(AsyncResult[R_co]):
             app: The app that ran the task.
             metas: The outcomes of all tasks in the same eager run, including this task's children, by id.
         """
-        made = cls(meta.task_id, meta.result, meta.status, meta.traceback, name)
-        made._app = app
-        made._meta_known = meta
-        made._metas = metas or {}
-        return made
+        result = cls(meta.task_id, meta.result, meta.status, meta.traceback, name)
+        result._app = app
+        result._meta_known = meta
+        result._metas = metas or {}
+        return result
 
     @property
     def children(self) -> list[ResultBase] | None:
@@ -81,17 +81,17 @@ class EagerResult(AsyncResult[R_co]):
     def _as_known(self, child: ResultBase) -> ResultBase:
         """Return `child` and its parents as eager results, where their outcomes are known."""
         before: ResultBase | None = None
-        for one in (*reversed([*child.parents()]), child):
-            if isinstance(one, GroupResult):
-                before = GroupResult(one.id, [self._as_known(member) for member in one.results], before, self._app)
+        for step in (*reversed([*child.parents()]), child):
+            if isinstance(step, GroupResult):
+                before = GroupResult(step.id, [self._as_known(member) for member in step.results], before, self._app)
                 continue
-            meta = self._metas.get(one.id) if isinstance(one, AsyncResult) else None
+            meta = self._metas.get(step.id) if isinstance(step, AsyncResult) else None
             if meta is None:
-                before = one
+                before = step
             else:
-                known: EagerResult[Any] = EagerResult.of(meta, meta.name, self._app, self._metas)
-                known.parent = before
-                before = known
+                eager_result: EagerResult[Any] = EagerResult.of(meta, meta.name, self._app, self._metas)
+                eager_result.parent = before
+                before = eager_result
         assert before is not None
         return before
 

@@ -48,8 +48,8 @@ def _describe(task: str, limit: SharedLimit, key: Key) -> str:
         concurrency = f"its concurrency limit ({limit.concurrency_max} at a time)" if limit.concurrency_max else ""
         return " or ".join(filter(None, (rate, concurrency)))
     text = shown_key(limit, key)
-    whose = f" for {key_label(limit.by)} {text!r}" if text else ""
-    return f"the limit {limit.name!r}{whose} ({describe_amounts(limit)})"
+    key_phrase = f" for {key_label(limit.by)} {text!r}" if text else ""
+    return f"the limit {limit.name!r}{key_phrase} ({describe_amounts(limit)})"
 
 
 def _own_rate(interval_s: float) -> str:

@@ -130,21 +130,21 @@ class ResultSet(ResultBase, Generic[R_co]):
 
     def leaves(self) -> list[AsyncResult[Any]]:
         """Return the single-task results, including those of nested sets."""
-        found: list[AsyncResult[Any]] = []
+        leaves: list[AsyncResult[Any]] = []
         for member in self.results:
-            found += cast("Sequence[AsyncResult[Any]]", member.leaves())
-        return found
+            leaves += cast("Sequence[AsyncResult[Any]]", member.leaves())
+        return leaves
 
     def _read_current(self) -> tuple[list[AsyncResult[Any]], list[ResultMeta | Record | None]]:
         """Return the single-task results and the cached outcome or current record of each, with one backend read."""
         leaves = self.leaves()
-        found: list[ResultMeta | Record | None] = [leaf.known() for leaf in leaves]
-        missing = [index for index, meta in enumerate(found) if meta is None]
+        outcomes: list[ResultMeta | Record | None] = [leaf.known() for leaf in leaves]
+        missing = [index for index, meta in enumerate(outcomes) if meta is None]
         if missing:
             records = self.app._celeriac.result_consumer.read_many([leaves[index].id for index in missing])
             for index, record in zip(missing, records, strict=True):
-                found[index] = record
-        return leaves, found
+                outcomes[index] = record
+        return leaves, outcomes
 
     def read_ahead(self, position: int) -> None:
         """For internal use: cache the successes from `position` on with one request, if members are read in order.
@@ -160,9 +160,11 @@ class ResultSet(ResultBase, Generic[R_co]):
         if not members:
             return
         app = members[0].app
-        unread = [each for each in members if isinstance(each, AsyncResult) and each.app is app and not each.known()]
+        unread = [
+            member for member in members if isinstance(member, AsyncResult) and member.app is app and not member.known()
+        ]
         for member, record in zip(
-            unread, app._celeriac.result_consumer.read_many([each.id for each in unread]), strict=True
+            unread, app._celeriac.result_consumer.read_many([member.id for member in unread]), strict=True
         ):
             if record is not None and record.state == states.SUCCESS:
                 with suppress(Exception):  # the member's own `get` raises this error
@@ -170,8 +172,8 @@ class ResultSet(ResultBase, Generic[R_co]):
 
     def _states(self) -> list[str]:
         """Return the current state of every task."""
-        _, found = self._read_current()
-        return [_state_of(known) for known in found]
+        _, outcomes = self._read_current()
+        return [_state_of(outcome) for outcome in outcomes]
 
     def ready(self) -> bool:
         """Return True if all tasks have finished, successfully or not."""
@@ -201,11 +203,11 @@ class ResultSet(ResultBase, Generic[R_co]):
             callback: Called with the id and current value of each task.
         """
         app = self.app
-        for leaf, known in zip(*self._read_current(), strict=True):
-            if known is None:
+        for leaf, outcome in zip(*self._read_current(), strict=True):
+            if outcome is None:
                 meta = ResultMeta(task_id=leaf.id, status=states.PENDING)
             else:
-                meta = known if isinstance(known, ResultMeta) else app._celeriac.decode_result(known)
+                meta = outcome if isinstance(outcome, ResultMeta) else app._celeriac.decode_result(outcome)
             leaf.deliver(meta, propagate, callback)
 
     maybe_reraise = maybe_throw
@@ -267,14 +269,14 @@ class ResultSet(ResultBase, Generic[R_co]):
     join_native = get
 
     def _in_order(self, values: dict[str, Any]) -> list[Any]:
-        found: list[Any] = []
+        ordered_values: list[Any] = []
         for member in self.results:
             if isinstance(member, ResultSet):
                 inner: ResultSet[Any] = member
-                found.append(inner._in_order(values))
+                ordered_values.append(inner._in_order(values))
             else:
-                found += [values[leaf.id] for leaf in cast("Sequence[AsyncResult[Any]]", member.leaves())]
-        return found
+                ordered_values += [values[leaf.id] for leaf in cast("Sequence[AsyncResult[Any]]", member.leaves())]
+        return ordered_values
 
     def iterate(self, timeout: float | None = None, propagate: bool = True, interval: float = 0.5) -> Iterator[Any]:
         """Iterate over the values of the tasks in the order in which they finish.
@@ -323,28 +325,28 @@ class ResultSet(ResultBase, Generic[R_co]):
         followed: Sequence[str] = (),
     ) -> Generator[tuple[AsyncResult[Any], ResultMeta], None, None]:
         """Yield each single-task result with its outcome, as the tasks finish."""
-        known, waited = self._split_cached()
-        yield from known
-        wanted = PendingResults(tuple(waited), followed, single_wait)
+        cached_outcomes, leaves_by_id = self._split_cached()
+        yield from cached_outcomes
+        pending = PendingResults(tuple(leaves_by_id), followed, single_wait)
         for task_id, meta in wait_for_ends(
-            self.app, wanted, timeout_s, on_message=on_message, on_interval=on_interval, interval_s=interval_s
+            self.app, pending, timeout_s, on_message=on_message, on_interval=on_interval, interval_s=interval_s
         ):
-            for leaf in waited[task_id]:
+            for leaf in leaves_by_id[task_id]:
                 leaf.cache_if_successful(meta)
                 yield leaf, meta
 
     def _split_cached(self) -> tuple[list[tuple[AsyncResult[Any], ResultMeta]], dict[str, list[AsyncResult[Any]]]]:
         """Return the results that have a cached outcome, and the remaining results by id."""
-        known: list[tuple[AsyncResult[Any], ResultMeta]] = []
-        waited: dict[str, list[AsyncResult[Any]]] = {}
+        cached_outcomes: list[tuple[AsyncResult[Any], ResultMeta]] = []
+        leaves_by_id: dict[str, list[AsyncResult[Any]]] = {}
         self.check_sent()
         for leaf in self.leaves():
             meta = leaf.known()
             if meta is None:
-                waited.setdefault(leaf.id, []).append(leaf)
+                leaves_by_id.setdefault(leaf.id, []).append(leaf)
             else:
-                known.append((leaf, meta))
-        return known, waited
+                cached_outcomes.append((leaf, meta))
+        return cached_outcomes, leaves_by_id
 
     async def aget(
         self,
@@ -416,13 +418,13 @@ class ResultSet(ResultBase, Generic[R_co]):
     ) -> AsyncGenerator[tuple[AsyncResult[Any], ResultMeta], None]:
         from celeriac.result.async_wait import await_ends  # imports asyncio
 
-        known, waited = self._split_cached()
-        for leaf, meta in known:
+        cached_outcomes, leaves_by_id = self._split_cached()
+        for leaf, meta in cached_outcomes:
             yield leaf, meta
-        wanted = PendingResults(tuple(waited), followed, single_wait)
-        async with aclosing(await_ends(self.app, wanted, timeout_s, on_message)) as ends:
+        pending = PendingResults(tuple(leaves_by_id), followed, single_wait)
+        async with aclosing(await_ends(self.app, pending, timeout_s, on_message)) as ends:
             async for task_id, meta in ends:
-                for leaf in waited[task_id]:
+                for leaf in leaves_by_id[task_id]:
                     yield leaf, meta
 
     def then(
@@ -485,7 +487,7 @@ class ResultSet(ResultBase, Generic[R_co]):
         return (type(self), (self.results,))
 
 
-def _state_of(known: ResultMeta | Record | None) -> str:
-    if known is None:
+def _state_of(outcome: ResultMeta | Record | None) -> str:
+    if outcome is None:
         return states.PENDING
-    return known.status if isinstance(known, ResultMeta) else known.state
+    return outcome.status if isinstance(outcome, ResultMeta) else outcome.state

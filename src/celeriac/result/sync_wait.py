@@ -29,8 +29,8 @@ def make_record_callback(
     if on_message is None:
         return None
     notify = on_message
-    own = frozenset(ids)
-    return lambda record: notify(as_dict(app._celeriac.decode_result(record))) if record.id in own else None
+    task_ids = frozenset(ids)
+    return lambda record: notify(as_dict(app._celeriac.decode_result(record))) if record.id in task_ids else None
 
 
 def wait_for_end(
@@ -86,35 +86,35 @@ class PendingResults(NamedTuple):
 
 def wait_for_ends(
     app: AppLike,
-    waited: PendingResults,
+    pending: PendingResults,
     timeout_s: float | None,
     on_message: OnMessage | None,
     on_interval: OnInterval | None,
     interval_s: float,
 ) -> Generator[tuple[str, ResultMeta], None, None]:
     """Yield the id and outcome of each task as it finishes. Raises TimeoutError after `timeout_s` in total."""
-    missing = set(waited.ids)
-    single_wait = waited.single_wait
+    missing = set(pending.ids)
+    single_wait = pending.single_wait
     in_task = get_current_run() is not None
     if in_task:
-        ended = [
-            one
-            for one in app._celeriac.result_consumer.read_many(waited.ids)
-            if one is not None and one.state in states.READY_STATES
+        final_records = [
+            record
+            for record in app._celeriac.result_consumer.read_many(pending.ids)
+            if record is not None and record.state in states.READY_STATES
         ]
-        yield from pick_results(app, missing, ended)
+        yield from pick_results(app, missing, final_records)
     if not missing:
         return
-    wanted = (*missing, *waited.followed)
-    arriving = app._celeriac.result_consumer.wait_many(
-        wanted, timeout_s, make_record_callback(app, on_message, waited.ids), on_interval, interval_s
+    watched_ids = (*missing, *pending.followed)
+    batches = app._celeriac.result_consumer.wait_many(
+        watched_ids, timeout_s, make_record_callback(app, on_message, pending.ids), on_interval, interval_s
     )
-    with closing(arriving), waiting() if single_wait else nullcontext():
+    with closing(batches), waiting() if single_wait else nullcontext():
         while missing:
             with nullcontext() if single_wait else waiting():
-                records = next(arriving, ())
+                records = next(batches, ())
             if not records:
-                raise make_timeout_error(app, missing, waited, timeout_s)
+                raise make_timeout_error(app, missing, pending, timeout_s)
             yield from pick_results(app, missing, records)
 
 
@@ -123,23 +123,23 @@ def pick_results(app: AppLike, missing: set[str], records: Sequence[Record]) -> 
 
     If tasks are still missing afterwards, raise the exception of any other failed task in `records`.
     """
-    others: list[Record] = []
+    other_failures: list[Record] = []
     for record in records:
         if record.id in missing:
             missing.discard(record.id)
             yield record.id, app._celeriac.decode_result(record)
         elif record.state in states.PROPAGATE_STATES:
-            others.append(record)
+            other_failures.append(record)
     if missing:
-        for record in others:
+        for record in other_failures:
             throw(app._celeriac.decode_result(record))
 
 
 def make_timeout_error(
-    app: AppLike, missing: set[str], waited: PendingResults, timeout_s: float | None
+    app: AppLike, missing: set[str], pending: PendingResults, timeout_s: float | None
 ) -> TimeoutError:
     """Return the error for a wait that ended before all results came."""
     return TimeoutError(
-        f"{len(missing)} of {len(waited.ids)} results did not arrive within {timeout_s} s, including that of {min(missing)}",
-        diagnosis=Diagnosis(app, missing, waited.followed),
+        f"{len(missing)} of {len(pending.ids)} results did not arrive within {timeout_s} s, including that of {min(missing)}",
+        diagnosis=Diagnosis(app, missing, pending.followed),
     )

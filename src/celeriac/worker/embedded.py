@@ -166,14 +166,14 @@ class ThreadSpawner:
         job_slot = JobSlot(self._tasks, env, thread.guard)
         thread.job_slot = job_slot
         config = self._config
-        allowance = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
+        limits = ChildLimits(config.tasks_per_child_max, config.memory_per_child_max_kib)
 
         def perform(*job: Any) -> Any:
             if task_received.receivers:  # a test looks at what they did as soon as it has the task's result
                 futures.wait([self._hub.submit(lambda: None)], _RECEIVERS_WAIT_S)
             return job_slot.perform(*job)
 
-        host = PreforkHost(sockets, SlotRef(self.slot_table, record), perform, job_slot.break_in, allowance)
+        host = PreforkHost(sockets, SlotRef(self.slot_table, record), perform, job_slot.break_in, limits)
         env.on_started = host.keep
         job_slot.waiting = host.waiting
         try:
@@ -261,9 +261,9 @@ class EmbeddedWorker:
     def run(self) -> int:
         """Run the worker on the calling thread until it is stopped, and return its exit code."""
         with self._resources:
-            code = self._node.run()
-        chosen = self.controller.hub.exit_code
-        return code if chosen is None else chosen
+            node_code = self._node.run()
+        requested_code = self.controller.hub.exit_code
+        return node_code if requested_code is None else requested_code
 
     def _run(self) -> None:
         try:

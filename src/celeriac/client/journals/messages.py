@@ -55,14 +55,14 @@ class DurableMessages:
 
     def carried(self) -> list[StoredJournal]:
         """Return the journals of the tasks that have begun, and that would go on with these messages."""
-        found: list[StoredJournal] = []
+        journals: list[StoredJournal] = []
         for message in self._messages:
             admission, stored = self._admit(message)
-            if stored is None or admission not in _CARRYING or stored in found:
+            if stored is None or admission not in _CARRYING or stored in journals:
                 continue
             if stored.journal.owner is not None and not stored.journal.is_over:
-                found.append(stored)
-        return found
+                journals.append(stored)
+        return journals
 
     def _admit(self, message: Message) -> tuple[Admission | None, StoredJournal | None]:
         """Return what a worker would do with a message, and its journal, if that is known."""
@@ -95,6 +95,6 @@ def _claimant_of(message: Message) -> Claimant | None:
 def without_spent_timers(app: AppLike, views: Sequence[V]) -> Sequence[V]:
     """Leave out the spent timers. Messages without a continuation among them cost no request."""
     with suppress(CeleriacError):  # a queue can be listed without the state store
-        known = DurableMessages(app, [view.message for view in views if is_continuation(view.message)])
-        return [view for view in views if not known.is_spent(view.message)]
+        continuations = DurableMessages(app, [view.message for view in views if is_continuation(view.message)])
+        return [view for view in views if not continuations.is_spent(view.message)]
     return views

@@ -233,10 +233,11 @@ def _validate(validator: Any, data: Any) -> Any:
         # Strict models accept a string for a date only from JSON.
         return validator.validate_json(core.to_json(data), **by_name_option())
     except core.ValidationError as exc:
-        wrong = [
-            f"{'.'.join(map(str, one['loc']))}: {one['msg']}".removeprefix(": ") for one in exc.errors()[:_ERRORS_SHOWN]
+        problems = [
+            f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}".removeprefix(": ")
+            for problem in exc.errors()[:_ERRORS_SHOWN]
         ]
-        raise ValueError("; ".join(wrong)) from None
+        raise ValueError("; ".join(problems)) from None
     except core.PydanticSerializationError as exc:
         raise ValueError(str(exc)) from None
 
@@ -262,7 +263,7 @@ def _input_key(cls: type, name: str) -> str:
     config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
     alias = getattr(_pydantic_fields(cls).get(name), "validation_alias", None)
     choices = getattr(alias, "choices", (alias,)) if config.get("validate_by_alias", True) else ()
-    return next((one for one in choices if isinstance(one, str)), name)
+    return next((choice for choice in choices if isinstance(choice, str)), name)
 
 
 def _pydantic_fields(cls: type) -> Mapping[str, Any]:
@@ -303,17 +304,24 @@ def difference(sent: Any, received: Any, path: str) -> str | None:
     if is_model(type(sent)):
         if type(received) is not type(sent):
             return f"{path} would arrive as {type(received).__name__}, not as {type(sent).__name__}"
-        before = _fields(sent)
-        after = _fields(received)
-        pairs = ((before.get(name), after.get(name), f"{path}.{name}") for name in {**before, **after})
+        sent_fields = _fields(sent)
+        received_fields = _fields(received)
+        pairs = (
+            (sent_fields.get(name), received_fields.get(name), f"{path}.{name}")
+            for name in {**sent_fields, **received_fields}
+        )
     elif is_model(type(received)):
-        before = sent if isinstance(sent, dict) else {}
-        after = _fields(received)
-        pairs = ((before[name], after[name], f"{path}.{name}") for name in after if holds_model(before.get(name)))
+        sent_fields = sent if isinstance(sent, dict) else {}
+        received_fields = _fields(received)
+        pairs = (
+            (sent_fields[name], received_fields[name], f"{path}.{name}")
+            for name in received_fields
+            if holds_model(sent_fields.get(name))
+        )
     elif isinstance(sent, dict) and isinstance(received, dict) and sent.keys() == received.keys():
         pairs = ((item, received[key], f"{path}[{key!r}]") for key, item in sent.items())
     elif isinstance(sent, (list, tuple)) and isinstance(received, (list, tuple)) and len(sent) == len(received):
-        pairs = ((item, received[at], f"{path}[{at}]") for at, item in enumerate(sent))
+        pairs = ((item, received[index], f"{path}[{index}]") for index, item in enumerate(sent))
     else:
         return None if is_same(sent, received) else f"{path} would arrive with another value"
     return next(filter(None, (difference(*pair) for pair in pairs)), None)
@@ -332,7 +340,10 @@ def is_same(sent: Any, received: Any) -> bool:
 
 def without_input(error: Any) -> Exception:
     """Return a copy of pydantic's ValidationError that has `MASK` for every input."""
-    kind = importlib.import_module("pydantic_core").PydanticCustomError
-    problems = [{"type": kind(one["type"], one["msg"]), "loc": one["loc"], "input": MASK} for one in error.errors()]
+    error_class = importlib.import_module("pydantic_core").PydanticCustomError
+    problems = [
+        {"type": error_class(problem["type"], problem["msg"]), "loc": problem["loc"], "input": MASK}
+        for problem in error.errors()
+    ]
     copy: Exception = error.from_exception_data(error.title, problems)
     return copy
