@@ -87,14 +87,12 @@ def send_target_of(batch: Batch | None, savepoint: object = None) -> SendTarget:
     return SendTarget.REFUSED if batch.awaits_commit else SendTarget.BROKER
 
 
-def _joins_batch(target: SendTarget) -> bool:
-    """Return whether a send is added to the caller's batch. Raises BrokerRejected if it is refused."""
+def _raise_if_refused(target: SendTarget) -> None:
     if target is SendTarget.REFUSED:
         raise BrokerRejected(
             "a thread of an atomic task sends a task after the body has ended, and the transaction has not "
             "committed; wait for the thread before the body ends, or send the task from the body"
         )
-    return target is not SendTarget.BROKER
 
 
 class Batch:
@@ -135,13 +133,16 @@ class Batch:
         """Add messages, or return False if they go to the broker. Raises BrokerRejected if they are refused."""
         savepoint = self.implicit and self.implicit.current()
         with self._lock:
-            # The usual case comes first, because every member of a group is added here.
-            is_added = (self.is_open and savepoint is None) or _joins_batch(send_target_of(self, savepoint))
-            if is_added:
-                self._messages.extend(messages)
-                self.on_published += on_published
-                self.retries = retries
-            return is_added
+            # The usual case needs no call, because every member of a group is added here.
+            if not self.is_open or savepoint is not None:
+                target = send_target_of(self, savepoint)
+                _raise_if_refused(target)
+                if target is SendTarget.BROKER:
+                    return False
+            self._messages.extend(messages)
+            self.on_published += on_published
+            self.retries = retries
+            return True
 
     def add_elsewhere(
         self,
@@ -549,8 +550,11 @@ class MessageProducer:
         self, transaction: object, implicit: ImplicitTransactions | None, savepoint: object
     ) -> tuple[Batch, Token[Batch | None]] | None:
         batch = self._own_batch()
-        if batch is not None and transaction is None and _joins_batch(send_target_of(batch, savepoint)):
-            return None
+        if batch is not None and transaction is None:
+            target = send_target_of(batch, savepoint)
+            _raise_if_refused(target)
+            if target is not SendTarget.BROKER:
+                return None
         batch = Batch(self, _batch.get(), transaction, implicit, savepoint)
         return batch, _batch.set(batch)
 
