@@ -38,8 +38,8 @@ def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     node = _outside_chord(sig)
     fields = _fields_of_run(task)
     if fields is None:
-        return Signature.of(node, task.app).apply(throw=True).get()
-    ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
+        return _run_eagerly(task, node)
+    ids = _replacement_ids(task, fields)
     return _end_with(task, replacement(_as_sent(task, node), _describe_replaced_task(task, fields), ids))
 
 
@@ -48,7 +48,7 @@ def place_replacement(task: TaskLike, sig: Mapping[str, Any]) -> Signature[Any]:
     node = _outside_chord(sig)
     fields = _fields_of_run(task)
     if fields is not None:
-        ids = _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
+        ids = _replacement_ids(task, fields)
         node = in_place_of(node, _describe_replaced_task(task, fields), ids)
         if fields.chain:
             node = chain_of((node, *map(as_node, reversed(fields.chain))))
@@ -61,9 +61,17 @@ def send_replacement(task: TaskLike, sig: Mapping[str, Any]) -> Any:
     node = as_node(sig)
     fields = _fields_of_run(task)
     if fields is None:
-        return Signature.of(node, task.app).apply(throw=True).get()
+        return _run_eagerly(task, node)
     ids = _derived_ids(task, fields.id, f"SENT {fields.replaced_task_nesting}")
     return _end_with(task, starts(freeze(_as_sent(task, node), ids, None, fields.reply_to)))
+
+
+def _run_eagerly(task: TaskLike, node: Node) -> Any:
+    return Signature.of(node, task.app).apply(throw=True).get()
+
+
+def _replacement_ids(task: TaskLike, fields: RequestFields) -> DerivedIds:
+    return _derived_ids(task, fields.id, f"REPLACED {fields.replaced_task_nesting}")
 
 
 def _outside_chord(sig: Mapping[str, Any]) -> Node:
@@ -78,7 +86,9 @@ def _outside_chord(sig: Mapping[str, Any]) -> Node:
 def _fields_of_run(task: TaskLike) -> RequestFields | None:
     """Return the task's message with its changes to its request, or None if it was called as a plain function."""
     request = task.request
-    return None if request.called_directly or request.fields is None else amend_fields(request.fields, request)
+    if request.called_directly or request.fields is None:
+        return None
+    return amend_fields(request.fields, request)
 
 
 def _as_sent(task: TaskLike, node: Node) -> Node:
@@ -88,7 +98,9 @@ def _as_sent(task: TaskLike, node: Node) -> Node:
 
 def _end_with(task: TaskLike, actions: Iterable[StartAction]) -> NoReturn:
     is_eager = task.request.is_eager
-    sends, headers = split_start_actions(task.app, actions if is_eager else share_chords(task.app, actions))
+    if not is_eager:
+        actions = share_chords(task.app, actions)
+    sends, headers = split_start_actions(task.app, actions)
     if headers and not is_eager:
         task.app._celeriac.result_consumer.require_chords()
     messages = [
@@ -146,7 +158,8 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
     if fields is None or not fields.chord or not fields.group:
         raise ValueError(f"{task.name}: add_to_chord() can only be called by a task in the header of a chord")
     request_attributes = task.request.__dict__
-    request_attributes["_added"] = added_count = request_attributes.get("_added", 0) + 1
+    added_count = request_attributes.get("_added", 0) + 1
+    request_attributes["_added"] = added_count
     frozen = freeze(as_node(sig), _derived_ids(task, fields.id, f"ADDED {added_count}"), None, fields.reply_to)
     position = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
     if fields.content_type == ENCRYPTED:  # its messages carry the chord's body
