@@ -7,6 +7,7 @@ import os
 import signal
 from collections import Counter, defaultdict
 from contextlib import suppress
+from enum import Enum, auto
 
 from celeriac.model.errors import ImproperlyConfigured
 from celeriac.runtime.restart import can_restart
@@ -34,6 +35,13 @@ def request_warm_stop(main_pid: int) -> None:
     send_signal(main_pid, warm_stop_signal())
 
 
+class _Phase(Enum):
+    RUNNING = auto()
+    RESTARTING = auto()
+    """In the warm shutdown that SIGHUP starts. Any other signal cancels the restart."""
+    STOPPING = auto()
+
+
 class MainSignals:
     """The translator of signals into shutdowns and restarts.
 
@@ -54,13 +62,14 @@ class MainSignals:
         """The signals to pass to `translate`."""
         self._had_terminal = has_terminal()
         self._counts: defaultdict[int, Counter[str]] = defaultdict(Counter)
-        self._is_stopping = False
-        self._wants_restart = False
+        self._phase = _Phase.RUNNING
 
     @property
     def restarts(self) -> bool:
         """Whether the worker starts again after its shutdown. A closed terminal also sends SIGHUP; that ends it."""
-        return self._wants_restart and can_restart() and (not self._had_terminal or has_terminal())
+        if self._phase is not _Phase.RESTARTING or not can_restart():
+            return False
+        return not self._had_terminal or has_terminal()
 
     def translate(self, signum: int, source: str = "") -> str | None:
         """Return the name of the shutdown signal to report to the node, or None if there is nothing to report.
@@ -70,33 +79,43 @@ class MainSignals:
         """
         counts = self._counts[signum]
         counts[source] += 1
-        if any(count >= counts[source] for other, count in counts.items() if other != source):
+        is_duplicate = any(count >= counts[source] for other, count in counts.items() if other != source)
+        if is_duplicate:
             return None
         if signum == Signals.SIGHUP:
-            if not CAN_FORK:
-                text = "a worker cannot restart itself on this system; stop it and start it again"
-                log.error(text, extra={"action": "restart_failed"})
-            if self._is_stopping or not CAN_FORK:
-                return None
-            self._is_stopping = True
-            self._wants_restart = True
-            if self.restarts:
-                log.warning("the worker restarts when its running tasks have finished", extra={"action": "restart"})
-            return "SIGTERM"
-        name = Signals(signum).name
+            return self._begin_restart()
+        return self._begin_shutdown(self._meaning_of(signum))
+
+    def _meaning_of(self, signum: int) -> str:
         if signum == _WARM_STOP:
-            name = "SIGTERM"
-        elif signum == Signals.SIGTERM and self._is_remapped:
-            name = "SIGQUIT"
+            return "SIGTERM"
+        if signum == Signals.SIGTERM and self._is_remapped:
+            return "SIGQUIT"
+        return Signals(signum).name
+
+    def _begin_restart(self) -> str | None:
+        if not CAN_FORK:
+            text = "a worker cannot restart itself on this system; stop it and start it again"
+            log.error(text, extra={"action": "restart_failed"})
+            return None
+        if self._phase is not _Phase.RUNNING:
+            return None
+        self._phase = _Phase.RESTARTING
+        if self.restarts:
+            log.warning("the worker restarts when its running tasks have finished", extra={"action": "restart"})
+        return "SIGTERM"
+
+    def _begin_shutdown(self, signal_name: str) -> str | None:
+        is_cold = signal_name == "SIGQUIT" or self._phase is _Phase.STOPPING
         if self._prints_stages:
-            is_cold = name == "SIGQUIT" or (self._is_stopping and not self._wants_restart)
             with suppress(OSError):  # standard error is closed
                 os.write(2, b"\nworker: %s shutdown (MainProcess)\n" % (b"Cold" if is_cold else b"Warm"))
-        was_restarting = self._wants_restart
-        self._wants_restart = False
-        self._is_stopping = True
-        # The warm shutdown is already under way, and the node would take a second signal for a cold one.
-        return None if was_restarting and name != "SIGQUIT" else name
+        was_restarting = self._phase is _Phase.RESTARTING
+        self._phase = _Phase.STOPPING
+        if was_restarting and not is_cold:
+            # The warm shutdown is already under way, and the node would take a second signal for a cold one.
+            return None
+        return signal_name
 
     def unblock(self) -> None:
         """Let a SIGHUP through that arrived during startup. Call this after installing the handlers."""
@@ -107,8 +126,8 @@ class MainSignals:
 
         Before an exit, a late signal must not change the exit code. Before a restart, it must still end the process.
         """
-        if self._wants_restart:
+        if self._phase is _Phase.RESTARTING:
             block(Signals.SIGHUP)
         for signum in self.handled:
-            is_fatal = self._wants_restart and signum != Signals.SIGHUP
+            is_fatal = self._phase is _Phase.RESTARTING and signum != Signals.SIGHUP
             set_handler(signum, signal.SIG_DFL if is_fatal else signal.SIG_IGN)
