@@ -68,11 +68,11 @@ class LivePolicies(Mapping[str, TaskPolicy]):
         return len(self._tasks)
 
 
-class _Thread:
+class _ChildThread:
     """The state of a thread that acts as a child."""
 
-    def __init__(self, data: socket.socket) -> None:
-        self.data = data
+    def __init__(self, data_socket: socket.socket) -> None:
+        self.data_socket = data_socket
         self.guard: ThreadGuard | None = None
         self.job_slot: JobSlot | None = None
         self.is_abandoned = False
@@ -105,28 +105,28 @@ class ThreadSpawner:
         self._hub = hub
         self._config = config
         self._tasks = tasks
-        self._mail = EventQueue()
-        self._threads: dict[int, _Thread] = {}
+        self._events = EventQueue()
+        self._threads: dict[int, _ChildThread] = {}
 
     def fileno(self) -> int:
         """Return a descriptor that is readable when `receive` has events."""
-        return self._mail.fileno()
+        return self._events.fileno()
 
     def receive(self) -> Sequence[SpawnerEvent]:
         """Return the events since the last call."""
-        return self._mail.collect()
+        return self._events.collect()
 
     def share_slot_table(self, fd: int, offset: int, size: int) -> None:
         """Do nothing, because threads already share the slot table."""
 
     def spawn(self, child: int, pool: str, record: int) -> None:
         """Start a child thread."""
-        data_ours, data_theirs = socket_pair()
-        control_ours, control_theirs = socket_pair()
-        thread = _Thread(data_theirs)
+        node_data, child_data = socket_pair()
+        node_control, child_control = socket_pair()
+        thread = _ChildThread(child_data)
         self._threads[child] = thread
-        self._mail.post(Spawned(child, os.getpid(), data_ours, control_ours))
-        sockets = Sockets(data_theirs, control_theirs)
+        self._events.post(Spawned(child, os.getpid(), node_data, node_control))
+        sockets = Sockets(child_data, child_control)
         threading.Thread(
             target=self._run_child, args=(child, thread, sockets, record), name=f"{pool}-{child + 1}", daemon=True
         ).start()
@@ -146,22 +146,24 @@ class ThreadSpawner:
             thread.is_abandoned = True
             # An idle thread exits now, and a busy one when its task ends.
             with suppress(OSError):
-                thread.data.shutdown(socket.SHUT_RD)
-            self._mail.post(Exited(child, os.getpid(), "left behind"))
+                thread.data_socket.shutdown(socket.SHUT_RD)
+            self._events.post(Exited(child, os.getpid(), "left behind"))
 
     def signalled(self, name: str) -> None:
         """Report a shutdown signal to the node."""
-        self._mail.post(Signalled(name))
+        self._events.post(Signalled(name))
 
     def close(self) -> None:
-        """Close the mailbox after the node has stopped."""
-        self._mail.close()
+        """Close the event queue after the node has stopped."""
+        self._events.close()
 
-    def _run_child(self, child: int, thread: _Thread, sockets: Sockets, record: int) -> None:
+    def _run_child(self, child: int, thread: _ChildThread, sockets: Sockets, record: int) -> None:
         status = "left"
-        thread.guard = shield.mine = ThreadGuard()
+        thread.guard = ThreadGuard()
+        shield.mine = thread.guard
         env = make_env(self._config, self._tasks, self.slot_table.is_stopping)
-        start_inspector(env, sockets, SlotRef(self.slot_table, record), os.getpid(), owns_process=False)
+        slot_ref = SlotRef(self.slot_table, record)
+        start_inspector(env, sockets, slot_ref, os.getpid(), owns_process=False)
         capture_logs()
         job_slot = JobSlot(self._tasks, env, thread.guard)
         thread.job_slot = job_slot
@@ -170,10 +172,11 @@ class ThreadSpawner:
 
         def perform(*job: Any) -> Any:
             if task_received.receivers:  # a test looks at what they did as soon as it has the task's result
-                futures.wait([self._hub.submit(lambda: None)], _RECEIVERS_WAIT_S)
+                barrier = self._hub.submit(lambda: None)  # the hub runs its calls in order
+                futures.wait([barrier], _RECEIVERS_WAIT_S)
             return job_slot.perform(*job)
 
-        host = PreforkHost(sockets, SlotRef(self.slot_table, record), perform, job_slot.break_in, limits)
+        host = PreforkHost(sockets, slot_ref, perform, job_slot.break_in, limits)
         env.on_started = host.keep
         job_slot.waiting = host.waiting
         try:
@@ -188,7 +191,7 @@ class ThreadSpawner:
                 sock.close()
             if not thread.is_abandoned:
                 self._threads.pop(child, None)
-                self._mail.post(Exited(child, os.getpid(), status))
+                self._events.post(Exited(child, os.getpid(), status))
 
 
 class EmbeddedWorker:
@@ -205,7 +208,8 @@ class EmbeddedWorker:
         self.hostname = config.hostname
         pool = PoolPolicy("solo", children=concurrency, kills=False)
         tasks = self.app._celeriac.load_tasks()
-        config = with_preloads(replace(config, policy=replace(config.policy, pools=(pool,))), tasks)
+        policy = replace(config.policy, pools=(pool,))
+        config = with_preloads(replace(config, policy=policy), tasks)
         self.config = config
         warn_of_single_items(task._celeriac.policy for task in tasks.values())
         worker.create_steps(config, tasks)

@@ -58,7 +58,7 @@ class SingleProcessWorker(ThreadSpawner):
         self._worker = worker
         self._signals = signals
         self._restart_if_asked = restart_if_asked
-        self._selector = InlineSelector(self._mail.wake)
+        self._selector = InlineSelector(self._events.wake)
         self._main_thread = threading.get_ident()
         self._main_child: int | None = None
         """The child that the main thread is, until its exit has been reported."""
@@ -117,7 +117,7 @@ class SingleProcessWorker(ThreadSpawner):
             super().spawn(child, pool, record)
             return
         self._main_child = child
-        self._mail.post(Spawned(child, os.getpid(), self._selector.node_end, self._node_control))
+        self._events.post(Spawned(child, os.getpid(), self._selector.node_end, self._node_control))
         self._main_record.set_result(record)
 
     def kill(self, child: int, signum: int) -> None:
@@ -161,7 +161,7 @@ class SingleProcessWorker(ThreadSpawner):
         if not self.slot_table.is_stopping() and self._hub.exit_code is None:
             log.error("the main thread cannot take further tasks (%s)", status, extra={"action": "main_thread_lost"})
             self._on_signal(Signals.SIGHUP if self._is_ready else Signals.SIGQUIT)
-        self._mail.post(Exited(child, os.getpid(), status))
+        self._events.post(Exited(child, os.getpid(), status))
 
     def _absorb_handler_error(self, error: BaseException) -> bool:
         """Keep what a signal handler of user code has raised out of the node's loop. Return False if it is not there."""
