@@ -45,20 +45,20 @@ class HeaderSource:
 
     def __init__(self, parts: Iterator[Any]) -> None:
         self._parts = parts
-        self._seen: list[Node] = []
+        self._members: list[Node] = []
         self._error: BaseException | None = None
 
     def __iter__(self) -> Iterator[Node]:
         index = 0
-        while index < len(self._seen) or self._read():
-            yield self._seen[index]
+        while index < len(self._members) or self._read_next():
+            yield self._members[index]
             index += 1
 
-    def _read(self) -> bool:
+    def _read_next(self) -> bool:
         if self._error is not None:  # a generator that has raised looks exhausted, which would cut the header short
             raise self._error
         try:
-            self._seen.append(as_node(signature_if_task(next(self._parts))))
+            self._members.append(as_node(signature_if_task(next(self._parts))))
         except StopIteration:
             return False
         except BaseException as error:
@@ -83,25 +83,27 @@ class _Outbox:
         self._error: Exception | None = None
         self._done = threading.Event()
 
-    def send(self, batches: Iterable[Sequence[StartAction]]) -> None:
+    def send(self, actions_by_member: Iterable[Sequence[StartAction]]) -> None:
         """Send everything. If this raises, what was not yet published is dropped."""
-        is_shared = self._app._celeriac.producer.broker().facts.shared
-        has_flusher = (
-            is_shared and not self._app._celeriac.producer.open_transaction()
-        )  # another thread is not part of it
+        producer = self._app._celeriac.producer
+        is_shared = producer.broker().facts.shared
+        # A second thread would publish outside the caller's transaction.
+        has_flusher = is_shared and not producer.open_transaction()
         flusher = threading.Thread(target=self._keep_flushing, name="celeriac-chord-header", daemon=True)
         if has_flusher:
             flusher.start()
-        members_until_flush = batch_size = _FIRST_BATCH
+        batch_size = _FIRST_BATCH
+        members_until_flush = batch_size
         try:
-            for actions in batches:
+            for actions in actions_by_member:
                 self._add(actions)
                 members_until_flush -= 1
                 if self._error is not None:
                     break
-                if not members_until_flush or not is_shared:
+                if members_until_flush == 0 or not is_shared:
                     self._flush()
-                    members_until_flush = batch_size = min(2 * batch_size, _BATCH_MAX)
+                    batch_size = min(2 * batch_size, _BATCH_MAX)
+                    members_until_flush = batch_size
         finally:
             self._done.set()
             if has_flusher:
@@ -139,6 +141,18 @@ class _Outbox:
                 raise
 
 
+def _prepare_part(app: AppLike, part: Node, *, is_encrypted: bool) -> Node:
+    """Check what the header's iterator has yielded, and return it in the form in which it is sent."""
+    if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
+        check_node_options(part, app)
+        part = dump_workflow(app, part)
+    if is_encrypted:
+        return as_encrypted(part)
+    if has_encrypted_task(app, (part,)):  # earlier members may have been sent
+        raise EncodeError("a streamed chord has an encrypted member; give its body serializer='encrypted', too")
+    return part
+
+
 def stream_chord(
     chord: Chord,
     source: HeaderSource,
@@ -162,26 +176,18 @@ def stream_chord(
     if is_encrypted:
         options = {**options, "serializer": "encrypted"}
 
-    def checked() -> Iterator[Node]:
-        for source_part in source:
-            part = source_part
-            if not isinstance(part, Leaf) or part.options or part.links or part.errlinks:
-                check_node_options(part, app)
-                part = dump_workflow(app, part)
-            if not is_encrypted and has_encrypted_task(app, (part,)):  # earlier members may have been sent
-                raise EncodeError("a streamed chord has an encrypted member; give its body serializer='encrypted', too")
-            yield as_encrypted(part) if is_encrypted else part
-
-    def ready() -> Iterator[Node]:
-        flat_members = flatten(checked(), header.options)
+    def members_to_send() -> Iterator[Node]:
+        parts = (_prepare_part(app, part, is_encrypted=is_encrypted) for part in source)
+        flat_members = flatten(parts, header.options)
         for member in freeze_members(flat_members, DerivedIds.random(), app._celeriac.result_consumer.address()):
             members.append(member)
             yield apply_partial(member, args, kwargs) if args or kwargs else member
 
     sent_chord = apply_partial(frozen_chord, options=without(options, *WORKFLOW_OPTIONS))
     assert isinstance(sent_chord, Chord)
-    _Outbox(app).send(streamed_starts(sent_chord, ready()))
-    result = build_result(replace(sent_chord, header=replace(sent_chord.header, members=tuple(members))), app)
+    _Outbox(app).send(streamed_starts(sent_chord, members_to_send()))
+    full_header = replace(sent_chord.header, members=tuple(members))
+    result = build_result(replace(sent_chord, header=full_header), app)
     assert result is not None, "a chord with a body has a result"
     add_to_parent_task(result, options)
     return result
