@@ -1,4 +1,8 @@
-"""Conversion of dataclasses, attrs classes, msgspec structs and pydantic models to plain data for messages."""
+"""Conversion of dataclasses, attrs classes, msgspec structs and pydantic models to plain data for messages.
+
+A pydantic model knows which of its fields were never set. Its data carries that in a *mark*: the list of those fields
+under `UNSET_KEY`.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +25,10 @@ from celeriac.model.dumped import UNSET_KEY
 from celeriac.model.hidden import MASK
 from celeriac.wire.serialization.unset import without_marks
 
-_KEPT = (datetime, date, time, Decimal, UUID, bytes)
+_PASSTHROUGH_TYPES = (datetime, date, time, Decimal, UUID, bytes)
 """Types left unchanged, because each serializer either supports them or rejects them explicitly."""
-_MARKS = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__")
-_SCALARS = frozenset({type(None), bool, int, float, str, *_KEPT})
+_FIELDS_ATTRIBUTES = ("__dataclass_fields__", "__struct_fields__", "__attrs_attrs__")
+_SCALARS = frozenset({type(None), bool, int, float, str, *_PASSTHROUGH_TYPES})
 _ERRORS_SHOWN = 3
 
 
@@ -35,7 +39,7 @@ def is_pydantic(cls: Any) -> bool:
 
 def is_model(cls: Any) -> bool:
     """Return whether a class declares its fields, so that instances convert to plain data and back."""
-    return isinstance(cls, type) and (is_pydantic(cls) or any(hasattr(cls, mark) for mark in _MARKS))
+    return isinstance(cls, type) and (is_pydantic(cls) or any(hasattr(cls, name) for name in _FIELDS_ATTRIBUTES))
 
 
 def holds_model(value: Any) -> bool:
@@ -49,8 +53,10 @@ def holds_model(value: Any) -> bool:
         seen.add(id(item))
         if is_model(type(item)):
             return True
-        if isinstance(item, (dict, list, tuple, set, frozenset)):
-            pending.extend(item.values() if isinstance(item, dict) else item)
+        if isinstance(item, dict):
+            pending.extend(item.values())
+        elif isinstance(item, (list, tuple, set, frozenset)):
+            pending.extend(item)
     return False
 
 
@@ -65,13 +71,13 @@ def plain_model(value: Any) -> Any:
     if not is_model(cls):
         raise TypeError(f"object of type {cls.__name__} is not plain data")
     if not is_pydantic(cls):
-        return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=plain_model)
+        return msgspec.to_builtins(value, builtin_types=_PASSTHROUGH_TYPES, enc_hook=plain_model)
     with suppress(Exception):  # validators are user code, and need not expect a default, which pydantic never checks
-        return _checked(value, _dump(value))
+        return _check_round_trip(value, _dump(value))
     data = _dump(value)
-    for model, mapping in _with_mappings(value, data):
+    for model, mapping in _models_with_data(value, data):
         _omit_defaults(model, mapping)
-    return _checked(value, data)
+    return _check_round_trip(value, data)
 
 
 def _dump(value: Any) -> Any:
@@ -84,7 +90,7 @@ def _dump(value: Any) -> Any:
     return _with_input_keys(value, dump)
 
 
-def _checked(value: Any, data: Any) -> Any:
+def _check_round_trip(value: Any, data: Any) -> Any:
     """Return the data of a pydantic model, or raise ValueError if it does not rebuild the model."""
     cls = type(value)
     changed = difference(value, _validate(cls.__pydantic_validator__, data), cls.__name__)
@@ -130,7 +136,9 @@ def marked_value(value: Any, *, may_omit: bool = False) -> Any:
         return [marked_value(item, may_omit=may_omit) for item in value]
     if is_pydantic(type(value)):
         return _marked_object(value, may_omit=may_omit)
-    return msgspec.to_builtins(value, builtin_types=_KEPT, enc_hook=partial(_marked_object, may_omit=may_omit))
+    return msgspec.to_builtins(
+        value, builtin_types=_PASSTHROUGH_TYPES, enc_hook=partial(_marked_object, may_omit=may_omit)
+    )
 
 
 def _marked_object(value: Any, *, may_omit: bool) -> Any:
@@ -139,7 +147,7 @@ def _marked_object(value: Any, *, may_omit: bool) -> Any:
     if isinstance(value, deque):
         return list(value)
     data = plain_model(value)
-    for model, mapping in _with_mappings(value, data):
+    for model, mapping in _models_with_data(value, data):
         if may_omit and not _ignores_extra_keys(model):
             _omit_defaults(model, mapping)
     return add_marks(value, data)
@@ -147,7 +155,7 @@ def _marked_object(value: Any, *, may_omit: bool) -> Any:
 
 def add_marks(value: Any, data: Any) -> Any:
     """Add marks to the data of a value, in place, and return it. Celery validates them too, so a model must ignore them."""
-    for model, mapping in _with_mappings(value, data):
+    for model, mapping in _models_with_data(value, data):
         unset = [name for name in _unset_fields(model) if _key_in(mapping, type(model), name) in mapping]
         if unset and _ignores_extra_keys(model):
             mapping[UNSET_KEY] = unset
@@ -155,7 +163,7 @@ def add_marks(value: Any, data: Any) -> Any:
 
 
 def _key_in(mapping: Mapping[str, Any], cls: type, name: str) -> str:
-    """A dump by the option ``pydantic`` has names instead of aliases."""
+    """Return the key of a field in `mapping`. A dump by the option ``pydantic`` has names instead of aliases."""
     key = _input_key(cls, name)
     return key if key in mapping else name
 
@@ -165,13 +173,13 @@ def validate_marked(validate: Callable[[Any], Any], data: Any) -> Any:
     plain = without_marks(data)
     value = validate(plain)
     if plain is not data:
-        for model, mapping in _with_mappings(value, data):
+        for model, mapping in _models_with_data(value, data):
             if isinstance(unset := mapping.get(UNSET_KEY), list):
                 model.model_fields_set.difference_update(map(str, unset))
     return value
 
 
-def _with_mappings(value: Any, data: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
+def _models_with_data(value: Any, data: Any) -> Iterator[tuple[Any, dict[str, Any]]]:
     """Yield each pydantic model in a value with its part of the value's data. The members of a set have no position."""
     cls = type(value)
     parts: Iterable[tuple[Any, Any]] = ()
@@ -187,24 +195,30 @@ def _with_mappings(value: Any, data: Any) -> Iterator[tuple[Any, dict[str, Any]]
         parts = zip(value, data, strict=False)
     for part, part_data in parts:
         if type(part) not in _SCALARS:
-            yield from _with_mappings(part, part_data)
+            yield from _models_with_data(part, part_data)
 
 
 def _in_order_of(value: Mapping[Any, Any], data: dict[Any, Any]) -> Iterable[Any]:
-    """Validation may convert the keys of a mapping, or reorder those of a TypedDict."""
-    return [data[key] for key in value] if value.keys() <= data.keys() else data.values()
+    """Return the values of `data` in the order of `value`, whose keys validation may have converted or reordered."""
+    if value.keys() <= data.keys():
+        return [data[key] for key in value]
+    return data.values()
 
 
 def plain_key(key: Any) -> Any:
     """Return a date, a time, a decimal or a UUID as text, because JSON has typed values but no typed keys."""
-    return msgspec.to_builtins(key) if type(key) in _KEPT and type(key) is not bytes else key
+    if type(key) in _PASSTHROUGH_TYPES and type(key) is not bytes:
+        return msgspec.to_builtins(key)
+    return key
 
 
 def with_plain_keys(data: Any) -> Any:
     """Apply `plain_key` at every depth."""
     if isinstance(data, dict):
         return {plain_key(key): with_plain_keys(item) for key, item in data.items()}
-    return [*map(with_plain_keys, data)] if isinstance(data, (list, tuple)) else data
+    if isinstance(data, (list, tuple)):
+        return [*map(with_plain_keys, data)]
+    return data
 
 
 @cache
@@ -233,13 +247,15 @@ def _validate(validator: Any, data: Any) -> Any:
         # Strict models accept a string for a date only from JSON.
         return validator.validate_json(core.to_json(data), **by_name_option())
     except core.ValidationError as exc:
-        problems = [
-            f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}".removeprefix(": ")
-            for problem in exc.errors()[:_ERRORS_SHOWN]
-        ]
-        raise ValueError("; ".join(problems)) from None
+        problems = exc.errors()[:_ERRORS_SHOWN]
+        raise ValueError("; ".join(map(_describe_problem, problems))) from None
     except core.PydanticSerializationError as exc:
         raise ValueError(str(exc)) from None
+
+
+def _describe_problem(problem: Mapping[str, Any]) -> str:
+    path = ".".join(map(str, problem["loc"]))
+    return f"{path}: {problem['msg']}".removeprefix(": ")
 
 
 def _with_input_keys(value: Any, dump: Any) -> Any:
@@ -260,9 +276,12 @@ def _with_input_keys(value: Any, dump: Any) -> Any:
 
 
 def _input_key(cls: type, name: str) -> str:
+    """Return the key from which validation reads a field."""
     config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
+    if not config.get("validate_by_alias", True):
+        return name
     alias = getattr(_pydantic_fields(cls).get(name), "validation_alias", None)
-    choices = getattr(alias, "choices", (alias,)) if config.get("validate_by_alias", True) else ()
+    choices = getattr(alias, "choices", (alias,))
     return next((choice for choice in choices if isinstance(choice, str)), name)
 
 
@@ -322,15 +341,19 @@ def difference(sent: Any, received: Any, path: str) -> str | None:
         pairs = ((item, received[key], f"{path}[{key!r}]") for key, item in sent.items())
     elif isinstance(sent, (list, tuple)) and isinstance(received, (list, tuple)) and len(sent) == len(received):
         pairs = ((item, received[index], f"{path}[{index}]") for index, item in enumerate(sent))
+    elif is_same(sent, received):
+        return None
     else:
-        return None if is_same(sent, received) else f"{path} would arrive with another value"
+        return f"{path} would arrive with another value"
     return next(filter(None, (difference(*pair) for pair in pairs)), None)
 
 
 def is_same(sent: Any, received: Any) -> bool:
     """Compare like ``==``, except that NaN equals NaN and datetimes in different zones are compared as instants."""
     try:
-        if sent == received or (type(sent) is type(received) and sent != sent and received != received):  # noqa: PLR0124
+        if sent == received:
+            return True
+        if type(sent) is type(received) and sent != sent and received != received:  # noqa: PLR0124 - both are NaN
             return True
         # In the repeated hour at the end of daylight saving time, == is false for any other zone.
         return isinstance(sent, datetime) and bool(sent - received == timedelta(0))
