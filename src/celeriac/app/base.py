@@ -486,8 +486,9 @@ class Celeriac(MissingAttributeHints):
 
     def gen_task_name(self, name: str, module: str) -> str:
         """Return the default task name ``<module>.<name>``, with the app's `main` replacing ``__main__``."""
-        is_main = module in {"__main__", "__mp_main__"}  # the second in a spawned process
-        return f"{(self.main or '__main__') if is_main else module}.{name}"
+        if module in {"__main__", "__mp_main__"}:  # the second in a spawned process
+            module = self.main or "__main__"
+        return f"{module}.{name}"
 
     # Finding tasks
 

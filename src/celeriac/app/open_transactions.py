@@ -58,4 +58,6 @@ def _depth_of(connection: Any) -> int:
     else:
         is_manual = connection.connection is not None and not connection.autocommit
     # With AUTOCOMMIT off in the settings, nothing shows whether a transaction has begun.
-    return depth + 1 if is_manual and connection.settings_dict["AUTOCOMMIT"] else depth
+    if is_manual and connection.settings_dict["AUTOCOMMIT"]:
+        return depth + 1
+    return depth

@@ -234,7 +234,9 @@ def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException |
     def retry_item() -> object:
         if exc is not None:
             BaseException.with_traceback(exc, trace)  # the items share it, and each clears its traceback when it ends
-        return raise_original(exc, None) if task.request.called_directly else retry(exc=exc)
+        if task.request.called_directly:
+            return raise_original(exc, None)
+        return retry(exc=exc)
 
     retry_error = RetryOfItems(exc=exc)
     trace = None if exc is None else exc.__traceback__

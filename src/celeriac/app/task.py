@@ -402,7 +402,9 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         current_error = sys.exc_info()[1]
         durable_run = durable_run_of(request)
         has_new_arguments = args is not None or kwargs is not None
-        step = None if durable_run is None or has_new_arguments else durable_run.running_step()
+        step = None
+        if durable_run is not None and not has_new_arguments:
+            step = durable_run.running_step()
         if request.called_directly and step is None:
             if self._celeriac.batching is None:
                 self._celeriac.end_direct_call(exc, current_error)

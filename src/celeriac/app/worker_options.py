@@ -207,7 +207,7 @@ def _autoscaler_path(conf: Settings) -> str:
 
 
 def _event_options(conf: Settings, other_options: dict[str, Any]) -> EventOptions:
-    """Pop the options for events, heartbeats, gossip and mingle from `others` and combine them."""
+    """Pop the options for events, heartbeats, gossip and mingle from `other_options` and combine them."""
     silent = other_options.pop("without_heartbeat", None)
     heartbeat_s = other_options.pop("heartbeat_interval", None)
     without_mingle = other_options.pop("without_mingle", None)
@@ -238,10 +238,12 @@ def _hostname(name: str) -> str:
 
 
 def _probe_options(conf: Settings, other_options: dict[str, Any]) -> ProbeOptions | None:
-    """Pop http_host and http_port from `others` and combine them with the settings."""
+    """Pop http_host and http_port from `other_options` and combine them with the settings."""
     host = _first(other_options.pop("http_host", None), conf["worker_http_host"])
     port = _first(other_options.pop("http_port", None), conf["worker_http_port"])
-    return None if port is None else ProbeOptions(host or "", port, conf.seconds("worker_http_stall_s") or 30.0)
+    if port is None:
+        return None
+    return ProbeOptions(host or "", port, conf.seconds("worker_http_stall_s") or 30.0)
 
 
 def _lifetime_fields(conf: Settings, grace_s: float | None) -> dict[str, Any]:

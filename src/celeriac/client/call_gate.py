@@ -304,7 +304,9 @@ class StoredGate:
     def _postponed(self, delay_s: float) -> Postponed:
         stamp = self._call.stamp
         needs_arrival = self._sent_stamp is None or isinstance(self._rule, Debounce)
-        return Postponed(delay_s, stamp if needs_arrival and stamp != self._sent_stamp else None)
+        if needs_arrival and stamp != self._sent_stamp:
+            return Postponed(delay_s, stamp)
+        return Postponed(delay_s, None)
 
     def _is_revoked(self, task_id: str) -> bool:
         record = self._final_record(task_id)

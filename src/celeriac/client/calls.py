@@ -89,9 +89,16 @@ def make_call(
         elif options and options.get("route_name"):
             explicit_options = override_route(defaults.for_call(options).own, options)
             options = routed_as(app, options["route_name"], args, kwargs, explicit_options)
-        routed_options = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
-        now = app._celeriac.times.wall() if routed_options or defaults.is_timed else 0.0
-        placed_options = app._celeriac.times.placed(routed_options) if routed_options else routed_options
+        routed_options = options
+        if not defaults.router.is_static:
+            routed_options = defaults.routed(args, kwargs, options, task)
+        now = 0.0  # the clock is read only for a call that may have a start time or an expiry
+        placed_options = routed_options
+        if routed_options:
+            now = app._celeriac.times.wall()
+            placed_options = app._celeriac.times.placed(routed_options)
+        elif defaults.is_timed:
+            now = app._celeriac.times.wall()
         call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
         if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
@@ -215,11 +222,13 @@ def make_follow_ups(
         options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
     if args and type(args[0]) is PassedResult:
         args = (passed_argument(args[0], resolved, options), *args[1:])
-    is_own = resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
+    has_custom_send = (
+        resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
+    )
     is_eager = run is not None and run.context.is_eager
-    if not (is_own or is_eager or resolved.names_shadow) and resolved.models is None:
+    if not (has_custom_send or is_eager or resolved.names_shadow) and resolved.models is None:
         return (_as_published(make_call(app, resolved, args, kwargs, options, task)),)
-    if not is_own or resolved.always_eager or is_eager:
+    if not has_custom_send or resolved.always_eager or is_eager:
         return (make_message(app, name, args, kwargs, options, is_sent=not is_eager),)
     send = partial(app.send_task, name) if task is None else task.apply_async
     options = with_signatures(app, options)

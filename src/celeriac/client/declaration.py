@@ -58,7 +58,9 @@ def check_added_options(task: TaskLike) -> None:
 
 def _passed_value(task: TaskLike, name: str) -> Any:
     value = vars(type(task)).get("__task_options__", {}).get(name)
-    return value if name not in vars(task) and is_plain_data(value) else None
+    if name not in vars(task) and is_plain_data(value):
+        return value
+    return None
 
 
 def _error_of(task: TaskLike, name: str, value: Any) -> Exception | None:

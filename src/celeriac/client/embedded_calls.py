@@ -64,7 +64,9 @@ def passed_argument(result: PassedResult, resolved: ResolvedOptions, options: Ma
     if is_pickle(serializer) or (builds_models and holds_model(result.value)):
         return result.value  # the step's own codec checks the classes
     data = result.dump(result.value, serializer)
-    return data if builds_models or resolved.send.task in _RELAYS else without_marks(data)
+    if builds_models or resolved.send.task in _RELAYS:
+        return data
+    return without_marks(data)
 
 
 def _models_of(app: AppLike, name: str) -> TaskModels | None:

@@ -158,7 +158,9 @@ def make_stats_split(
         return by
     is_hidden = _is_hidden(by, hidden_by_settings(conf, function, option("serializer")))
     if name == "fair_by":
-        return () if is_hidden or has_key_secret(conf) else by
+        if is_hidden or has_key_secret(conf):
+            return ()
+        return by
     if is_hidden:
         raise ValueError(
             f"task {task}: stats_by: {key_label(by)} is hidden or encrypted, so its values cannot be stored; "

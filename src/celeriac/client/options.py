@@ -401,6 +401,12 @@ def _resolve_options(app: AppLike, name: str, task: TaskLike | None) -> Resolved
     )
 
 
+def _pool_of(task: TaskLike) -> str | None:
+    if task._celeriac.batching is not None:
+        return BATCH_POOL + task.name
+    return explicit_option(task, "pool") or _default_pool(task)
+
+
 def _default_pool(task: TaskLike) -> str | None:
     """Return the pool of a task that requests none, or None for the worker's first."""
     if task._celeriac.custom_call is None:
@@ -499,7 +505,6 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
     acks_late = choose("acks_late")
     if lane is not None and lane.is_ordered and not acks_late:
         acks_late = None  # the setting would let the next call start during the run
-    batch = task._celeriac.batching
     return TaskPolicy(
         name=task.name,
         lane=lane,
@@ -514,8 +519,8 @@ def make_task_policy(task: TaskLike, app: AppLike) -> TaskPolicy:
         track_started=choose("track_started"),
         store_errors_even_if_ignored=bool(choose("store_errors_even_if_ignored")),
         expires_s=float(expires) if isinstance(expires, (int, float)) else None,
-        pool=explicit_option(task, "pool") or _default_pool(task) if batch is None else BATCH_POOL + task.name,
-        batch=batch,
+        pool=_pool_of(task),
+        batch=task._celeriac.batching,
         send_events=bool(task.send_events),
         limits=make_limits(task.name, partial(explicit_option, task), task.run, conf),
         unique=make_uniqueness(partial(explicit_option, task), task.run),

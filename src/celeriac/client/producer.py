@@ -415,7 +415,10 @@ class MessageProducer:
                     broker = self.checked_broker()
                 if self.on_sending is not None:
                     self.on_sending()
-                broker.publish((message,) if self.offload_bodies is None else self.offload_bodies((message,)))
+                if self.offload_bodies is None:
+                    broker.publish((message,))
+                else:
+                    broker.publish(self.offload_bodies((message,)))
             finally:
                 guard.inside -= 1
                 if guard.pending_interrupt is not None:
@@ -490,12 +493,16 @@ class MessageProducer:
         import asyncio  # loaded already: this runs on a loop
 
         transactions = self.transactions()
-        return await (asyncio.to_thread if transactions is None else transactions.run_sync)(call)
+        if transactions is None:
+            return await asyncio.to_thread(call)
+        return await transactions.run_sync(call)
 
     def open_transaction(self) -> ImplicitTransactions | None:
         """Return `transactions()` if the caller is in one of them, else None."""
         transactions = self.transactions()
-        return None if transactions is None or transactions.current() is None else transactions
+        if transactions is None or transactions.current() is None:
+            return None
+        return transactions
 
     def is_in_transaction(self) -> bool:
         """Return whether a rollback could undo what the caller publishes now."""

@@ -116,6 +116,8 @@ _WAIT_S_MAX = 5.0
 """The longest single wait in a backend, which bounds the cost of a missed wakeup."""
 _STALL_S = 5.0
 """For how long a wait without a timeout has no news before that is reported."""
+_NEVER_STALLS = -inf
+"""A time without news that never reaches `_STALL_S`, whatever is added to it."""
 _READ_S_MIN = 1.0
 _STEP_S_MIN = 0.002
 """The shortest interval between calls of `on_interval`."""
@@ -198,7 +200,9 @@ class ResultConsumer:
     def address(self) -> str:
         """Return the `reply_to` that pushes results to this process, or "" if there is none. Does not connect."""
         backend = self._unopened()
-        return "" if backend is None or backend.waits is None else backend.waits.address
+        if backend is None or backend.waits is None:
+            return ""
+        return backend.waits.address
 
     def before_sends(self) -> Callable[[], None] | None:
         """Return the hook that must run before each send for its result to reach this process, if any.
@@ -206,7 +210,9 @@ class ResultConsumer:
         Does not connect.
         """
         facts = self.facts()
-        return self._declare_reply_queue if facts is not None and facts.addressed else None
+        if facts is not None and facts.addressed:
+            return self._declare_reply_queue
+        return None
 
     def _declare_reply_queue(self) -> None:
         waits = self.backend().waits
@@ -235,7 +241,9 @@ class ResultConsumer:
     def shared_chord_form(self) -> SharedForm | None:
         """Return the `shared_form` of the backend's chord store, if it has one. Does not connect."""
         backend = self._unopened()
-        return None if backend is None or backend.chords is None else backend.chords.shared_form()
+        if backend is None or backend.chords is None:
+            return None
+        return backend.chords.shared_form()
 
     def require_chords(self) -> None:
         """Raise NotImplementedError, naming the setting to change, unless the backend supports chords."""
@@ -298,8 +306,10 @@ class ResultConsumer:
 
     def read_many(self, ids: Sequence[str], timeout_s: float | None = None) -> Sequence[Record | None]:
         """Return the current record of each task, as `read` does, with one request."""
-        is_short = timeout_s is not None and timeout_s < _WAIT_S_MAX
-        records = self._read_within(ids, timeout_s or 0.0) if is_short else self.backend().read(ids)
+        if timeout_s is not None and timeout_s < _WAIT_S_MAX:
+            records = self._read_within(ids, timeout_s)
+        else:
+            records = self.backend().read(ids)
         if peek_run() is None:
             return records
         return [uncommitted_record(task_id) or record for task_id, record in zip(ids, records, strict=True)]
@@ -358,7 +368,7 @@ class ResultConsumer:
             return None
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
-        quiet_s = 0.0 if timeout_s is None else -inf
+        quiet_s = 0.0 if timeout_s is None else _NEVER_STALLS
         while True:
             left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
             final_records = waits.wait((task_id,), max(0.0, left_s), final=True)
@@ -382,7 +392,7 @@ class ResultConsumer:
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
         pending_ids = set(ids)
-        quiet_s = 0.0 if timeout_s is None else -inf
+        quiet_s = 0.0 if timeout_s is None else _NEVER_STALLS
         with closing(self.watch(deadline)) as watch:
             watch.add(tuple(pending_ids))
             while pending_ids:
@@ -423,11 +433,11 @@ class ResultConsumer:
                 return
 
     def _count_quiet(self, quiet_s: float, ids: Iterable[str]) -> float:
-        """Return `quiet_s`, or report the stall and return a time that never reaches the limit again."""
+        """Return `quiet_s`, or report the stall and return `_NEVER_STALLS`."""
         if quiet_s < _STALL_S:
             return quiet_s
         self._on_stall(frozenset(ids))
-        return -inf
+        return _NEVER_STALLS
 
     def close(self) -> None:
         """Close the backend. Coroutines that await a result get BackendUnavailable; the next use opens a new backend."""

@@ -147,9 +147,11 @@ def prepare(
     fields: dict[str, Any] = {"args": args, "kwargs": kwargs}
     dependent_options = _set_independent_options(fields, options)
     if dependent_options or defaults.is_timed:
-        is_routed = not _TIMING.issuperset(dependent_options)
-        merged_options = merge_options(defaults.for_call(options).options, options if is_routed else dependent_options)
-        if is_routed:
+        default_options = defaults.for_call(options).options
+        if _TIMING.issuperset(dependent_options):  # the template's destination stands
+            merged_options = merge_options(default_options, dependent_options)
+        else:
+            merged_options = merge_options(default_options, options)
             fields.update(_delivery_fields(merged_options, defaults.router.address_of(merged_options)))
         _set_times(fields, merged_options, now)
     if parent is not None:

@@ -391,7 +391,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     def _followed(self, follows: bool) -> list[str]:
         """Return the ids of the earlier workflow steps whose failure also ends a wait."""
-        return self.unfinished_before() if follows and self.parent is not None else []
+        if follows and self.parent is not None:
+            return self.unfinished_before()
+        return []
 
     def _read_with_group(self, group_ref: ref[Any], position: int) -> None:
         """Let the group of this result, if it still exists, read it together with the results after it."""
@@ -776,11 +778,10 @@ class AsyncResult(ResultBase, Generic[R_co]):
         if self._final is not None:
             return self._final
         record = self.app._celeriac.result_consumer.read(self.id)
-        meta = (
-            ResultMeta(task_id=self.id, status=states.PENDING)
-            if record is None
-            else self.app._celeriac.decode_result(record)
-        )
+        if record is None:
+            meta = ResultMeta(task_id=self.id, status=states.PENDING)
+        else:
+            meta = self.app._celeriac.decode_result(record)
         self.cache_if_successful(meta)
         return meta
 

@@ -66,7 +66,9 @@ def encode_custom_state(
     because readers cannot decode anything else there.
     """
     run = _run_of(task_id)
-    head = make_record_head(app, task_id, request if request is not None or run is None else run.context)
+    if request is None and run is not None:
+        request = run.context
+    head = make_record_head(app, task_id, request)
     if state in states.EXCEPTION_STATES and meta is not None and not _is_exception(meta):
         meta = Exception(meta)
     if isinstance(meta, BaseException):

@@ -237,7 +237,10 @@ class Diagnosis:
     def _look_up(self) -> None:
         try:
             reason = _explain(self._app, self._ids, self._before, self._destination)
-            self._reason = _UNCOMMITTED if self._is_in_transaction and _is_unseen(reason) else reason.text
+            if self._is_in_transaction and _is_unseen(reason):
+                self._reason = _UNCOMMITTED
+            else:
+                self._reason = reason.text
         except Exception as exc:  # noqa: BLE001 - nothing may replace the TimeoutError
             self._reason = f"the broker could not be asked why ({type(exc).__name__}: {exc})"
 
@@ -352,7 +355,9 @@ class Explainer:
             text = (
                 f"it may be waiting in {_name_queues([*self._searched_in_part])}, which could be searched only in part"
             )
-            return Reason(obstacle.kind, f"{text}; {obstacle.text}") if obstacle else Reason("not_searched", text)
+            if obstacle:
+                return Reason(obstacle.kind, f"{text}; {obstacle.text}")
+            return Reason("not_searched", text)
         if obstacle is None:
             return Reason("not_found", "")
         return Reason(obstacle.kind, f"its message is not among those that could be searched, but {obstacle.text}")
@@ -480,11 +485,15 @@ class Explainer:
 
     def _paused_as(self, queue: str, message: Message) -> str | None:
         lanes = self._broker.lanes
-        return lanes.paused_lanes(queue).get(message.lane) if message.lane and lanes is not None else None
+        if message.lane and lanes is not None:
+            return lanes.paused_lanes(queue).get(message.lane)
+        return None
 
     def _lane_of(self, queue: str, message: Message) -> Lane | None:
         lanes = self._broker.lanes
-        return lanes.lane(queue, message.lane) if message.lane and lanes is not None else None
+        if message.lane and lanes is not None:
+            return lanes.lane(queue, message.lane)
+        return None
 
     def _describe_delayed(self, peeked_message: PeekedMessage, due: str) -> Reason:
         message = peeked_message.message

@@ -28,9 +28,14 @@ def make_record_callback(
     """Return a function that decodes the records of `ids` and passes them to `on_message`, or None without one."""
     if on_message is None:
         return None
-    notify = on_message
     task_ids = frozenset(ids)
-    return lambda record: notify(as_dict(app._celeriac.decode_result(record))) if record.id in task_ids else None
+
+    def on_record(record: Record) -> object:
+        if record.id not in task_ids:
+            return None
+        return on_message(as_dict(app._celeriac.decode_result(record)))
+
+    return on_record
 
 
 def wait_for_end(

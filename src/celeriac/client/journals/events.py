@@ -62,7 +62,9 @@ def _add(stored: StoredJournal, recipient: Recipient, event: Event) -> bool:
         nonlocal is_added
         new_journal = rules.with_event(journal, event)
         is_added = new_journal is not None or event in journal.events  # a write whose reply was lost
-        return None if new_journal is None else replace(new_journal, task=journal.task or recipient.task or "")
+        if new_journal is None:
+            return None
+        return replace(new_journal, task=journal.task or recipient.task or "")
 
     stored.change(add)
     wake_if_due(stored)
@@ -90,11 +92,10 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
 def _queue_of(app: AppLike, task: str | None) -> str:
     """Return the queue that a task is routed to. The workers of that queue support durable tasks."""
     registered_task = None if task is None else app.tasks.get(task)
-    options = (
-        resolve_options_by_name(app, task or NOTIFY_TASK)
-        if registered_task is None
-        else registered_task._celeriac.resolved()
-    )
+    if registered_task is None:
+        options = resolve_options_by_name(app, task or NOTIFY_TASK)
+    else:
+        options = registered_task._celeriac.resolved()
     return options.send.router.address_of(options.send.options).queue
 
 

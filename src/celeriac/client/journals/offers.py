@@ -62,7 +62,9 @@ def accept_offer(app: AppLike, offer_id: str) -> Sequence[Message]:
     stored = find_stored(app, offer.task_id, offer.task)
     stored.change(partial(_with_call, stored, offer))
     progress = stored.journal.open_steps.get(offer.key)
-    return offer.messages if progress is not None and progress.sent == offer.progress.sent else ()
+    if progress is not None and progress.sent == offer.progress.sent:
+        return offer.messages
+    return ()
 
 
 def _mark_accepted(store: AtomicKvStore, key: str) -> CallOffer | None:
