@@ -126,8 +126,11 @@ def test_a_task_that_ignores_its_hard_limit_ends_with_its_process(app, start, po
     pid = send(app, "publish", "next").get(WAIT_S)
     assert lines(Path("errors")) == [f"TimeLimitExceeded {pid}"]
     assert [line.split()[0] for line in lines(Path("life"))] == START * 2
-    (other,) = map(int, lines(Path("stuck")))
-    assert other == pid == worker.process.pid if is_program else eventually(lambda: not is_alive(other))
+    (stuck_pid,) = map(int, lines(Path("stuck")))
+    if is_program:
+        assert stuck_pid == pid == worker.process.pid
+    else:
+        eventually(lambda: not is_alive(stuck_pid))
     assert worker.stop() == 0
 
 
