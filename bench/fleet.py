@@ -29,10 +29,10 @@ from pathlib import Path
 
 from bench import ROOT
 from celeriac import Celeriac
-from celeriac.model.clock import ManualClock
 from celeriac.model.message import Ack, Settlement
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
+from support.clock import ManualClock
 from support.servers.redis import RedisServer
 from support.servers.sql import PostgresServer, sql
 

@@ -17,7 +17,6 @@ from celeriac.core.engine.events import Arrival
 from celeriac.core.engine.plain import _names_if_plain
 from celeriac.logs import tasks as log_tasks
 from celeriac.model.call import Call
-from celeriac.model.clock import ManualClock
 from celeriac.model.context import Context, RunEnvironment, get_current_run
 from celeriac.model.errors import Ignore, Reject, Retry
 from celeriac.model.hidden import ALL_HIDDEN
@@ -28,6 +27,7 @@ from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import NO_LINKS, decode_head, decode_lazily, encode_call
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot
+from support.clock import ManualClock
 from support.sample_task import SampleTask, message_of
 
 

@@ -19,12 +19,12 @@ from celeriac.cli import main
 from celeriac.client.debounce import successor_of
 from celeriac.control.limit_table import LimitTable, Override
 from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
-from celeriac.model.clock import ManualClock
 from celeriac.model.errors import BackendUnavailable
 from celeriac.model.state_keys import KEY_FAMILIES
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.operations.idempotency import KeyedCall
 from celeriac.signals import after_task_publish
+from support.clock import ManualClock
 from support.paths import ROOT
 
 MINUTE_S = 60

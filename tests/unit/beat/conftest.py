@@ -10,8 +10,8 @@ import pytest
 
 from celeriac import Celeriac
 from celeriac.beat import StoreScheduler
-from celeriac.model.clock import ManualClock
 from celeriac.signals import after_task_publish
+from support.clock import ManualClock
 
 START = datetime(2027, 1, 4, 12, 0, tzinfo=timezone.utc).timestamp()
 

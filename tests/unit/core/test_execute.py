@@ -10,11 +10,11 @@ import pytest
 
 from celeriac.core.execute import TRACEBACK_CHARS_MAX, execute, release
 from celeriac.model import states
-from celeriac.model.clock import ManualClock
 from celeriac.model.context import Context, Run, get_current_run
 from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from celeriac.model.run import Outcome
 from celeriac.system.interpreter import HAS_REFERENCE_COUNTS
+from support.clock import ManualClock
 from support.sample_task import SampleTask
 
 

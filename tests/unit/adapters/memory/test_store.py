@@ -10,10 +10,10 @@ import pytest
 
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.model.clock import ManualClock
 from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable
 from celeriac.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement, SettleResult
 from celeriac.model.ports import Backend, Broker
+from support.clock import ManualClock
 
 
 def message(task_id: str, **fields: object) -> Message:
