@@ -7,13 +7,13 @@ its methods here, and adds only documented names to `Task`.
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
-from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import raise_original
 from celeriac.canvas.shared_chords import share_chords
 from celeriac.client.blobs import make_blobs
@@ -58,7 +58,7 @@ from celeriac.model.equal_calls import CallGate
 from celeriac.model.errors import Retry
 from celeriac.model.exception_groups import soft_limit_in
 from celeriac.model.ids import new_id
-from celeriac.model.introspection import passes_arguments_on, wrapper_parameters
+from celeriac.model.introspection import passes_arguments_on, signature_of, wrapper_parameters
 from celeriac.model.message import Message, Record
 from celeriac.model.options import OPTIONS, TASK_OPTIONS
 from celeriac.model.policy import Batching, TaskLimits, TaskPolicy
@@ -716,3 +716,58 @@ class TaskInternals:
     ) -> Sequence[Message]:
         """Build the messages for a call that follows from the current task. Raises the same errors as sending it."""
         return make_follow_ups(self.task.app, name, args, kwargs, options)
+
+
+def checked_preload(task_name: str, value: Any) -> Callable[[], object] | None:
+    """Return the value of the option `preload`. Raises TypeError, naming the task and the fix, if it cannot be used."""
+    problem = None if value is None else _problem_of_preload(value)
+    if problem is not None:
+        refuse_or_warn(TypeError(f"task {task_name}: preload={value!r} {problem}"), "it is only an attribute")
+        return None
+    function: Callable[[], object] | None = value
+    return function
+
+
+def _problem_of_preload(value: Any) -> str | None:
+    if not callable(value):
+        return "is not a function; pass the function that loads the resource, without calling it"
+    if hasattr(value, "cache_clear") and _runs_only_once(inspect.unwrap(value)):
+        return "caches a coroutine or a context manager, which can run only once; remove the cache"
+    if inspect.isgeneratorfunction(value):
+        return "is a generator function; decorate it with @contextlib.contextmanager"
+    if inspect.isasyncgenfunction(value):
+        return "is a generator function; decorate it with @contextlib.asynccontextmanager"
+    try:
+        hash(value)
+    except TypeError:
+        return "is not hashable; call it from a function, and pass that"
+    try:
+        signature_of(value).bind()
+    except TypeError:
+        return "needs arguments; pass a function without parameters, such as a functools.partial, and do not call it"
+    except ValueError:
+        pass  # built in or compiled: there is no signature to check
+    return None
+
+
+def _runs_only_once(function: Callable[..., Any]) -> bool:
+    kinds = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+    return any(is_kind(function) for is_kind in kinds)
+
+
+def refuse_dependencies(task_name: str, function: Callable[..., Any]) -> None:
+    """Raise TypeError if a parameter defaults to FastAPI's `Depends`, for which the task would get the marker itself.
+
+    A function behind a decorator passes, because the decorator may inject the value.
+    """
+    depends = getattr(sys.modules.get("fastapi.params"), "Depends", None)
+    if depends is None or not inspect.isfunction(function) or hasattr(function, "__wrapped__"):
+        return
+    for parameter in signature_of(function).parameters.values():
+        if isinstance(parameter.default, depends):
+            error = TypeError(
+                f"task {task_name}: the parameter {parameter.name} defaults to Depends(...), which only FastAPI resolves. "
+                "Remove it: open what lasts, such as a connection pool, in a function given as preload=, and what one run "
+                "needs with a `with` block in the task"
+            )
+            refuse_or_warn(error, "the task gets the marker unless the call passes a value")

@@ -7,17 +7,18 @@ outcome. An owner counts only while that record exists, so a lost, deleted or fo
 from __future__ import annotations
 
 import logging
+import threading
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.client.debounce import SENT_KEY, is_repeat_superseded
-from celeriac.client.key_renewal import Lease, key_renewer
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.unique import CALL_KEY, RUN_KEY, SKIPPED_KEY, call_key, last_purge, update_state
 from celeriac.core import equal_calls as rules
@@ -42,6 +43,7 @@ from celeriac.model.errors import (
     BackendRejected,
     BackendUnavailable,
     BrokerUnavailable,
+    CeleriacError,
     DecodeError,
     EncodeError,
     ImproperlyConfigured,
@@ -56,6 +58,7 @@ from celeriac.model.states import READY_STATES, REVOKED, SUCCESS
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.model.unfit import UNFIT_PROPERTY
 from celeriac.runtime.throttle import LogThrottle
+from celeriac.system.fork import after_fork
 from celeriac.wire.signatures import iter_task_ids, node_of, plain
 
 log = logging.getLogger("celeriac.client")
@@ -78,6 +81,59 @@ _STORE_ERRORS = (BackendError, OperationalError, ImproperlyConfigured)
 
 _encode = msgspec.msgpack.encode
 _warnings = LogThrottle(1, 60.0)
+
+RENEW_S = 30.0
+
+
+class Lease(NamedTuple):
+    """A key that is renewed while it has this value."""
+
+    store: AtomicKvStore
+    key: str
+    value: bytes
+    ttl_s: float
+
+
+class KeyRenewer:
+    """Renews leases on a thread, which ends when it finds none. Thread-safe."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the leases and the thread, as a forked process must."""
+        self._lock = threading.Lock()
+        self._leases: dict[object, Lease] = {}
+        self._is_running = False
+
+    def add(self, holder: object, lease: Lease) -> None:
+        """Renew a lease every `RENEW_S` seconds."""
+        with self._lock:
+            self._leases[holder] = lease
+            if not self._is_running:
+                threading.Thread(target=self._run, name="celeriac-key-renewal", daemon=True).start()
+                self._is_running = True
+
+    def discard(self, holder: object) -> None:
+        """Stop renewing the lease of `holder`, if it has one."""
+        with self._lock:
+            self._leases.pop(holder, None)
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(RENEW_S)
+            with self._lock:
+                leases = list(self._leases.values())
+                if not leases:
+                    self._is_running = False
+                    return
+            for store, key, value, ttl_s in leases:
+                with suppress(CeleriacError):  # a lease outlasts several attempts
+                    store.compare_and_set(key, value, value, ttl_s)
+
+
+key_renewer = KeyRenewer()
+after_fork(key_renewer.reset)
 
 
 class _Run(Struct, frozen=True, omit_defaults=True):

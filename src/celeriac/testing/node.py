@@ -7,9 +7,10 @@ caller's thread, and its death is an exception.
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from contextvars import Context
 from math import inf
 from typing import Any, NamedTuple, cast
@@ -22,20 +23,29 @@ from celeriac.control.limit_table import LimitTable
 from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.step import new_state, start, step
-from celeriac.execution.batches import BatchItems, await_batch, limits_of_batch
+from celeriac.execution.batches import (
+    BatchItems,
+    Raised,
+    await_batch,
+    collector,
+    limits_of_batch,
+    outcomes_of,
+    value_of,
+)
 from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.execution.failures import final_record
 from celeriac.execution.step_limits import StepLimits
 from celeriac.logs.errors import log_server_error
-from celeriac.model.context import Run
+from celeriac.model.context import Run, under_limits
 from celeriac.model.errors import SoftTimeLimitExceeded
 from celeriac.model.message import Delivery, Message, Receipt, Settlement
 from celeriac.model.policy import BATCH_POOL, Batching
 from celeriac.model.ports import Clock, StateBackend
 from celeriac.model.run import JobResult, Runnable
 from celeriac.model.states import SKIPPED
+from celeriac.model.task_exit import reported_error
+from celeriac.runtime.django_threads import lent_connections
 from celeriac.runtime.event_loop import borrowed_loop
-from celeriac.testing.batches import perform_batch
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.wire.ipc import JobFrame
 from celeriac.wire.protocol2 import decode_head
@@ -480,3 +490,50 @@ class SandboxNode:
         """Return whether the node, together with its children, crashes at this point."""
         self.is_dead = self.is_dead or any(self._crashes.should_crash(point, message) for message in messages)
         return self.is_dead
+
+
+def perform_batch(
+    jobs: Sequence[tuple[JobSlot, JobFrame]], call_body: Callable[[Sequence[Run], BatchItems], Any]
+) -> list[JobResult]:
+    """Run the jobs of one task as a batch, and return their results.
+
+    Raises:
+        SandboxKill: The process has died.
+    """
+    joined: list[tuple[Run, Any, asyncio.Future[Any]]] = []
+
+    async def collect(run: Run, item: Any) -> Any:
+        joined.append((run, item, done := loop.create_future()))
+        return value_of(await done)
+
+    async def perform(slot: JobSlot, frame: JobFrame) -> JobResult | BaseException:
+        try:
+            return await slot.perform_async(frame)
+        except slot.env.propagates as error:  # it would stop the loop before the other jobs have ended
+            return error
+
+    async def begin() -> list[asyncio.Task[JobResult | BaseException]]:
+        collector.set(collect)
+        tasks = [loop.create_task(perform(*job)) for job in jobs]
+        while len(joined) + sum(task.done() for task in tasks) < len(tasks):  # noqa: ASYNC110 - one round without hooks
+            await asyncio.sleep(0)
+        return tasks
+
+    with lent_connections(), closing(asyncio.new_event_loop()) as loop:
+        tasks = loop.run_until_complete(begin())
+        if joined:
+            runs, items, futures = zip(*joined, strict=True)
+            try:
+                with under_limits(run.limited_call for run in runs):
+                    returned = call_body(runs, BatchItems(items))
+            except BaseException as error:  # noqa: BLE001 - each item raises it
+                returned = Raised(reported_error(error), error.__traceback__)
+            for done, outcome in zip(futures, outcomes_of(runs[0].task.name, len(runs), returned), strict=True):
+                done.set_result(outcome)
+        loop.run_until_complete(asyncio.wait(tasks))
+    results: list[JobResult] = []
+    for task in tasks:
+        if isinstance(result := task.result(), BaseException):
+            raise result
+        results.append(result)
+    return results

@@ -7,9 +7,9 @@ import itertools
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import copy_context
 from functools import partial
 from math import inf
@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from celeriac._state import use_as_current
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
+from celeriac.adapters.registry import BROKER_HOOKS, CLIENT_BROKERS
 from celeriac.adapters.table import broker_row
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.client.control import make_control_channel
@@ -31,6 +32,7 @@ from celeriac.control.messages import control_topic, decode_request
 from celeriac.core.durations import Duration, seconds_of
 from celeriac.execution.coroutines import CoroutineRunner
 from celeriac.execution.preloads import preloads
+from celeriac.model import ports
 from celeriac.model.context import get_worker_run
 from celeriac.model.message import DeadLetter, Message
 from celeriac.model.run import Runnable
@@ -45,7 +47,6 @@ from celeriac.settings.serializers import accepted_content
 from celeriac.testing.broker import LEASE_S, BrokerHooks, SandboxBroker, SandboxProducer
 from celeriac.testing.clock import SandboxClock
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
-from celeriac.testing.isolation import brokers_blocked
 from celeriac.testing.loops import AwaitingLoop, blocking_the_loop, context_with, holding
 from celeriac.testing.node import SandboxNode, SandboxResources
 from celeriac.testing.sent import MessageMatcher, SandboxRun, SentMessage
@@ -78,6 +79,9 @@ _names = itertools.count(1)
 
 TaskOrName = Runnable | Mapping[str, Any] | str
 """A task, a signature of it, or its name."""
+
+_BLOCKED = {"open", *vars(ports.Broker)} - {name for name in vars(ports.Broker) if name.startswith("_")}
+"""The methods and parts of a broker, except `close`."""
 
 
 class _Failure(NamedTuple):
@@ -664,3 +668,41 @@ def _name_of(task: object) -> str | None:
     if name is not None and not isinstance(name, str):
         raise TypeError(f"{task!r} is neither a task nor a task name")
     return name
+
+
+@contextmanager
+def brokers_blocked(app: object) -> Generator[None]:
+    """Make every present and future broker of a client raise RuntimeError. `app` is named in the message.
+
+    The broker objects themselves get another class, because a producer, a control channel or an event dispatcher may
+    have got its broker before the sandbox was opened. A sandbox's own broker does not come from the registry.
+    """
+    is_open = True
+    replaced: list[tuple[Any, type]] = []
+
+    def block(broker: ports.Broker) -> None:
+        cls: Any = type(broker)
+
+        def get(self: Any, name: str) -> Any:
+            if name in _BLOCKED and is_open and id(self) in CLIENT_BROKERS:
+                raise RuntimeError(
+                    f"the {self.facts.name} broker cannot be used while the sandbox of {app!r} is open. If the code "
+                    "under test uses another app, override the fixture celery_sandbox_app to return that app, or pass "
+                    "it to Sandbox(). An app's connections from before the sandbox cannot be used either"
+                )
+            return cls.__getattribute__(self, name)
+
+        replaced.append((broker, cls))
+        broker.__class__ = type(cls.__name__, (cls,), {"__getattribute__": get, "__slots__": ()})
+
+    BROKER_HOOKS.append(block)
+    try:
+        for reference in CLIENT_BROKERS.valuerefs():
+            if (broker := reference()) is not None:
+                block(broker)
+        yield
+    finally:
+        is_open = False  # the class may come back if sandboxes end out of order
+        BROKER_HOOKS.remove(block)
+        for broker, cls in replaced:
+            broker.__class__ = cls

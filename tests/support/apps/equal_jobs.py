@@ -5,13 +5,13 @@ import time
 from pathlib import Path
 
 from celeriac import Celeriac
-from celeriac.client import call_gate, key_renewal
+from celeriac.client import call_gate
 
 app = Celeriac("equal_jobs")
 
 if lease := os.environ.get("EQUAL_LEASE_S"):
     call_gate.LEASE_S = float(lease)
-    key_renewal.RENEW_S = float(lease) / 10
+    call_gate.RENEW_S = float(lease) / 10
 
 
 def work(name, revision):

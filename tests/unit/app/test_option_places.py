@@ -9,7 +9,7 @@ import pytest
 
 from celeriac import Celeriac, Limit, Task
 from celeriac.app.review import review_app
-from celeriac.cli.commands.doctor.attribute_checks import check_attributes
+from celeriac.cli.commands.doctor.option_checks import check_attributes
 from celeriac.core.lanes import LANE_HEADER
 from celeriac.model.options import OPTIONS, TASK_OPTIONS
 from celeriac.testing import Sandbox

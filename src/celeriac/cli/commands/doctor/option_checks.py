@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
 from celeriac.app.base import Celeriac
+from celeriac.app.task import Task
 from celeriac.app.task_options import find_ineffective_task_options
 from celeriac.cli.commands.doctor.app_checks import place_of_task
-from celeriac.cli.commands.doctor.attribute_checks import check_attributes
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
+from celeriac.core.options import advice_on_name, nearest_option
 from celeriac.model.errors import CeleriacError
+from celeriac.model.introspection import is_plain_data
+from celeriac.model.options import OPTIONS, TASK_OPTIONS
 from celeriac.model.tolerance import get_converter
 from celeriac.settings.adapters import find_ineffective_options, make_entities
 from celeriac.settings.harmless import is_harmless
@@ -58,3 +62,55 @@ def _highest_priority(app: Celeriac, queue: str | None) -> int:
         return of_broker
     declared = make_entities(app.conf).queue(queue).arguments.get("x-max-priority")
     return max(_PRIORITY_MAX, int(declared or 0))
+
+
+def check_attributes(tasks: Mapping[str, Any]) -> Iterator[Finding]:
+    """Report each doubtful attribute once, unless one of the tasks that have it makes use of it.
+
+    A class may have an attribute of its own with such a name, so only this command reports them.
+    """
+    tasks_by_attribute: dict[tuple[int, str], list[Any]] = defaultdict(list)
+    for task in tasks.values():
+        for owner in _owners_of(task):
+            for name, value in vars(owner).items():
+                if not name.startswith("_") and is_plain_data(value) and value is not None and value is not False:
+                    tasks_by_attribute[id(owner), name].append(task)
+    for (_, name), sharing_tasks in tasks_by_attribute.items():
+        advice = _advice(name, sharing_tasks)
+        if advice and not any(_reads(task, name) for task in sharing_tasks):
+            task = sharing_tasks[0]
+            yield Finding("warning", "habit", f"task {task.name}: {name} has no effect: {advice}", place_of_task(task))
+
+
+def _owners_of(task: Any) -> list[Any]:
+    return [task, *(cls for cls in task.__class__.__mro__ if cls not in Task.__mro__)]
+
+
+def _advice(name: str, tasks: Sequence[Any]) -> str:
+    """Return what to do about an attribute, or "" if it is in order or another check reports it."""
+    first = tasks[0]
+    is_passed = name in getattr(first, "__task_options__", ())
+    if name not in TASK_OPTIONS:
+        meant = nearest_option(name, TASK_OPTIONS)
+        return "" if is_passed else advice_on_name(name, TASK_OPTIONS) or (f"did you mean {meant!r}?" if meant else "")
+    option = OPTIONS[name]
+    if option.is_keyword and not is_passed and first._celeriac.preload_function is None:
+        return "pass it to the decorator or to register_task()"
+    is_reported_by_workers = name == "retry_backoff" and name in vars(first.__class__)
+    if not option.needs or option.is_added or is_reported_by_workers:
+        return ""
+    # The steps of a durable task take their defaults from it.
+    if any(task._celeriac.option(option.needs) or task._celeriac.is_durable for task in tasks):
+        return ""
+    return f"it needs {option.needs}"
+
+
+def _reads(task: Any, name: str) -> bool:
+    """Return whether the body or a method of a task names the attribute."""
+    members = [member for owner in _owners_of(task) for member in vars(owner).values()]
+    functions = [member.fget if type(member) is property else member for member in (task.run, *members)]
+    return any(
+        name in getattr(getattr(inspect.unwrap(function), "__code__", None), "co_names", ())
+        for function in functions
+        if callable(function)
+    )

@@ -7,7 +7,9 @@ import os
 import socket
 import sys
 import time
+import traceback
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -20,7 +22,6 @@ from celeriac import __version__
 from celeriac.app.worker_options import queues_of, spawns_all
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, DeferredRun, ignored_option, without_none
-from celeriac.cli.commands.worker.autoreload import surviving_bad_code
 from celeriac.cli.commands.worker.probe import Probe
 from celeriac.cli.daemon import daemon_options, daemonize, release_terminal
 from celeriac.cli.extra_settings import read_settings
@@ -33,7 +34,7 @@ from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.user_options import user_values
 from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS
 from celeriac.runtime.patching import maybe_patch_concurrency, patch_suspended
-from celeriac.runtime.restart import remember_launch, was_restarted
+from celeriac.runtime.restart import remember_launch, restart_process, was_restarted
 from celeriac.settings.adapters import backend_url, broker_url, database_file
 from celeriac.settings.pools import parse_pool_names
 from celeriac.system.processes import is_root
@@ -354,3 +355,34 @@ def _describe_app(invocation: Invocation, app: Celeriac) -> str:
 def _backend_address(app: Celeriac) -> str | None:
     url = str(backend_url(app.conf))
     return None if url.partition(":")[0] == "disabled" else url
+
+
+@contextmanager
+def surviving_bad_code(invocation: Invocation, params: dict[str, Any]) -> Iterator[None]:
+    """After a reload, report an error in the block, wait for the next change of the source, and restart.
+
+    Errors propagate on the first start, and without ``--autoreload``.
+    """
+    try:
+        yield
+    except Exception as exc:
+        if not params["autoreload"] or not was_restarted():
+            raise
+        from celeriac.worker.autoreload import wait_for_change
+
+        if isinstance(exc, CommandError):
+            exc.show()
+        else:
+            traceback.print_exc()
+        click.echo("The worker takes no tasks until a source file changes again.", err=True)
+        wait_for_change(invocation.workdir, params["loaded_at"], files=_files_of(exc))
+        restart_process(runs_exit_handlers=True)
+
+
+def _files_of(error: BaseException) -> Iterator[str]:
+    """Yield the files in the tracebacks of an error and its causes. A module that failed is not in `sys.modules`."""
+    link: traceback.TracebackException | None = traceback.TracebackException.from_exception(error)
+    while link is not None:
+        yield from (frame.filename for frame in link.stack)
+        yield getattr(link, "filename", None) or ""
+        link = link.__cause__ or link.__context__
