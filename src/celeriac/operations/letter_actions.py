@@ -76,8 +76,8 @@ log = logging.getLogger("celeriac.operations")
 
 MAY_BE_SENT = "an interrupted retry may have sent it already, so it may run twice"
 
-_KEY = "operations:retry:sending"
-_KEEP_S = 366 * 86400.0
+_MARKS_KEY = "operations:retry:sending"
+_MARKS_KEEP_S = 366 * 86400.0
 _MARKS_MAX = 20 * STEP_SIZE
 
 
@@ -391,7 +391,7 @@ class RetryMarks:
         self._replace(marks, set())
 
     def _read(self) -> list[bytes]:
-        value = None if self._store is None else self._store.get_many([_KEY])[0]
+        value = None if self._store is None else self._store.get_many([_MARKS_KEY])[0]
         return (value or b"").split()
 
     def _replace(self, removed: set[bytes], added: set[bytes]) -> None:
@@ -400,10 +400,12 @@ class RetryMarks:
         old_marks = self._read()
         new_marks = [mark for mark in old_marks if mark not in removed] + sorted(added)
         # Not `set`, which a full Redis refuses.
-        self._store.compare_and_set(_KEY, _encode(old_marks), _encode(new_marks[-_MARKS_MAX:]), _KEEP_S)
+        self._store.compare_and_set(
+            _MARKS_KEY, _encode_marks(old_marks), _encode_marks(new_marks[-_MARKS_MAX:]), _MARKS_KEEP_S
+        )
 
 
-def _encode(marks: Sequence[bytes]) -> bytes | None:
+def _encode_marks(marks: Sequence[bytes]) -> bytes | None:
     return b" ".join(marks) or None
 
 

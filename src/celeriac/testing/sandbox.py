@@ -80,7 +80,7 @@ _names = itertools.count(1)
 TaskOrName = Runnable | Mapping[str, Any] | str
 """A task, a signature of it, or its name."""
 
-_BLOCKED = {"open", *vars(ports.Broker)} - {name for name in vars(ports.Broker) if name.startswith("_")}
+_BLOCKED_BROKER_NAMES = {"open", *vars(ports.Broker)} - {name for name in vars(ports.Broker) if name.startswith("_")}
 """The methods and parts of a broker, except `close`."""
 
 
@@ -684,7 +684,7 @@ def brokers_blocked(app: object) -> Generator[None]:
         cls: Any = type(broker)
 
         def get(self: Any, name: str) -> Any:
-            if name in _BLOCKED and is_open and id(self) in CLIENT_BROKERS:
+            if name in _BLOCKED_BROKER_NAMES and is_open and id(self) in CLIENT_BROKERS:
                 raise RuntimeError(
                     f"the {self.facts.name} broker cannot be used while the sandbox of {app!r} is open. If the code "
                     "under test uses another app, override the fixture celery_sandbox_app to return that app, or pass "

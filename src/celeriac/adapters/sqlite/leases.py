@@ -34,7 +34,7 @@ _UNITS_MAX = 1 << 20
 
 BOOT_ID = machine.BOOT_ID
 
-CHECK_EVERY = 100
+STARVATION_CHECK_EVERY = 100
 """Number of claimed messages between two checks for a starved one."""
 STARVED_AFTER_S = 60.0
 """Minimum wait before a message counts as starved, so that a short burst of urgent tasks still runs first."""
@@ -64,7 +64,7 @@ class StarvationGuard:
     def find_starved(self, conn: ClockedConnection, queue: int, turns: LaneTurns) -> LaneHead | None:
         """Return a starved message to claim ahead of more urgent ones, or None."""
         count, worst = self._taken.get(queue, (0, 0))
-        if count < CHECK_EVERY:
+        if count < STARVATION_CHECK_EVERY:
             return None
         del self._taken[queue]
         oldest: LaneHead | None = None

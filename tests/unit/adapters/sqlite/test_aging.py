@@ -44,9 +44,9 @@ def test_lanes_of_a_low_priority_are_not_starved_unless_they_are_skipped(
     got: list[str] = []
     for _ in range(8):
         broker.publish(
-            [Message("high", "t", "q", b"{}", b"[]", priority="high", lane=urgent_lane)] * leases.CHECK_EVERY
+            [Message("high", "t", "q", b"{}", b"[]", priority="high", lane=urgent_lane)] * leases.STARVATION_CHECK_EVERY
         )
-        got += taken(broker, leases.CHECK_EVERY // 2) + taken(broker, leases.CHECK_EVERY // 2)
+        got += taken(broker, leases.STARVATION_CHECK_EVERY // 2) + taken(broker, leases.STARVATION_CHECK_EVERY // 2)
     assert sorted([name for name in got if name != "high"][:4]) == ["a0", "a1", "b0", "b1"]
 
 
@@ -59,12 +59,12 @@ def test_the_oldest_message_gets_a_turn_during_a_stream_of_urgent_tasks(
     publish(broker, 2, "normal")
     publish(broker, 1, "low", "last of all")
     got: list[str] = []
-    while len(got) < 6 * leases.CHECK_EVERY:
+    while len(got) < 6 * leases.STARVATION_CHECK_EVERY:
         publish(broker, limit, "high")
         got += taken(broker, limit)
     waited = [name for name in got if not name.startswith("high")]
     assert waited == ["first of all", "normal-0", "normal-1", "last of all"]
-    assert got.index("first of all") <= leases.CHECK_EVERY + limit
+    assert got.index("first of all") <= leases.STARVATION_CHECK_EVERY + limit
 
 
 def test_an_urgent_task_behind_many_others_is_the_next_one(
@@ -73,16 +73,16 @@ def test_an_urgent_task_behind_many_others_is_the_next_one(
     monkeypatch.setattr(leases, "STARVED_AFTER_S", 0.0)
     publish(broker, 2000, "low")
     for _ in range(5):
-        assert len(taken(broker, 2 * leases.CHECK_EVERY)) == 2 * leases.CHECK_EVERY
+        assert len(taken(broker, 2 * leases.STARVATION_CHECK_EVERY)) == 2 * leases.STARVATION_CHECK_EVERY
         publish(broker, 1, "high")
         assert taken(broker, 1) == ["high-0"]
 
 
 def test_a_burst_of_urgent_tasks_is_done_first(broker: SqliteBroker) -> None:
     publish(broker, 5, "low")
-    publish(broker, 5 * leases.CHECK_EVERY, "high")
+    publish(broker, 5 * leases.STARVATION_CHECK_EVERY, "high")
     began_at = time.monotonic()
-    got = [name for _ in range(5 * leases.CHECK_EVERY) for name in taken(broker, 1)]
+    got = [name for _ in range(5 * leases.STARVATION_CHECK_EVERY) for name in taken(broker, 1)]
     assert time.monotonic() - began_at < leases.STARVED_AFTER_S
     assert {name.partition("-")[0] for name in got} == {"high"}
     assert taken(broker, 10) == [f"low-{n}" for n in range(5)]

@@ -76,7 +76,7 @@ def check_attributes(tasks: Mapping[str, Any]) -> Iterator[Finding]:
                 if not name.startswith("_") and is_plain_data(value) and value is not None and value is not False:
                     tasks_by_attribute[id(owner), name].append(task)
     for (_, name), sharing_tasks in tasks_by_attribute.items():
-        advice = _advice(name, sharing_tasks)
+        advice = _attribute_advice(name, sharing_tasks)
         if advice and not any(_reads(task, name) for task in sharing_tasks):
             task = sharing_tasks[0]
             yield Finding("warning", "habit", f"task {task.name}: {name} has no effect: {advice}", place_of_task(task))
@@ -86,7 +86,7 @@ def _owners_of(task: Any) -> list[Any]:
     return [task, *(cls for cls in task.__class__.__mro__ if cls not in Task.__mro__)]
 
 
-def _advice(name: str, tasks: Sequence[Any]) -> str:
+def _attribute_advice(name: str, tasks: Sequence[Any]) -> str:
     """Return what to do about an attribute, or "" if it is in order or another check reports it."""
     first = tasks[0]
     is_passed = name in getattr(first, "__task_options__", ())
