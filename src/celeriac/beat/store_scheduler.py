@@ -632,7 +632,10 @@ class StoreScheduler(Scheduler):
 
 
 class EditableSchedule:
-    """Entries by name, and what a program has changed in them. The mapping and its entries stay the same objects."""
+    """``scheduler.schedule``, which programs edit in place, as in a receiver of `beat_init`.
+
+    It has the entries by name, and what a program has changed in them. The mapping and its entries stay the same objects.
+    """
 
     def __init__(self) -> None:
         self.entries: dict[str, Any] = {}

@@ -95,7 +95,10 @@ class Lease(NamedTuple):
 
 
 class KeyRenewer:
-    """Renews leases on a thread, which ends when it finds none. Thread-safe."""
+    """Renews the keys that must expire soon after this process has died. Thread-safe.
+
+    Its thread ends when it finds no lease.
+    """
 
     def __init__(self) -> None:
         self.reset()

@@ -365,7 +365,9 @@ def _exclusively(connections: Connections) -> Iterator[Callable[[], None]]:
 
 
 class RetryMarks:
-    """The marks in a state store. Without a store, nothing is marked.
+    """Marks on the letters that a retry is sending, for brokers on which it publishes a letter and then removes it.
+
+    They are kept in the state store. Without one, nothing is marked.
 
     A retry that is killed in between leaves letters whose tasks have been sent. The next one finds their marks, and
     says so.

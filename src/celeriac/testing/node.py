@@ -497,6 +497,8 @@ def perform_batch(
 ) -> list[JobResult]:
     """Run the jobs of one task as a batch, and return their results.
 
+    The messages wait as coroutines, as in a worker, but the body runs on the caller's thread.
+
     Raises:
         SandboxKill: The process has died.
     """

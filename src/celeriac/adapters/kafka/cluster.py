@@ -74,7 +74,7 @@ class _Checkpoint(msgspec.Struct):
 
 
 class Checkpoints:
-    """The copies of all groups. Thread-safe.
+    """Copies of the commits of all groups, in the state store. Thread-safe.
 
     Kafka forgets the commits of a group that has had no member for ``offsets.retention.minutes``, and the tasks that
     its topic retains would then run again. A copy that is out of date repeats tasks, and loses none.

@@ -65,7 +65,7 @@ def _highest_priority(app: Celeriac, queue: str | None) -> int:
 
 
 def check_attributes(tasks: Mapping[str, Any]) -> Iterator[Finding]:
-    """Report each doubtful attribute once, unless one of the tasks that have it makes use of it.
+    """Report once each attribute that looks like an option but has no effect, unless a task that has it uses it.
 
     A class may have an attribute of its own with such a name, so only this command reports them.
     """
