@@ -50,7 +50,7 @@ def decide_step(
     waits_s = [_wait_s(limit, record, asker, rules.waiters_before(record, asker)) for limit, record in buckets]
     index = waits_s.index(max(waits_s))
     wait_s = min(waits_s[index], _WAIT_MAX_S)
-    changed = [rules.without_waiter(record, asker) for _, record in buckets]
+    changed = [rules.without_waiter(record, asker) for record in records]
     if len(changed[index].waiters) >= _WAITERS_MAX:
         scatter = crc32(asker.node.encode()) / 2**32
         return StepTurn(changed, asker.now + wait_s * _RECHECK_SHARE + (wait_s + waited_s * _PATIENCE) * scatter)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 import sys
+import threading
 import time
 import traceback
 from collections.abc import Callable, Coroutine, Mapping, Sequence
@@ -116,6 +117,8 @@ class DurableRun:
         self.replay = Replay(self.writer, self.branches)
         self.keys = IdempotencyKeys(task.name, stored)
         self.stays = Stays(run, self.writer)
+        self.limits_lock = threading.Lock()
+        """Lets one branch at a time ask for a turn. A conflict between the writes of two buckets can lose one."""
         self.order = EndOrder()
         self.unawaited = UnawaitedCalls()
         self.new_steps: list[tuple[str, float]] = []

@@ -70,9 +70,13 @@ def _refuse_bypass(called: TaskLike, caller: TaskLike, declared: Sequence[Limit]
 async def take_turn(run: DurableRun, driver: Driver, call: LimitedCall, since_at: float) -> float | None:
     """Charge a step to its limits and return None, or return the POSIX time at which it should ask again."""
     stays_until = time.monotonic() + (_STAY_S if run.stays.is_allowed else 0.0)
-    request = partial(run.writer.use_store, partial(_request, run, call, since_at))
+
+    def request() -> float | None:
+        with run.limits_lock:
+            return _request(run, call, since_at)
+
     while True:
-        retry_at: float | None = await driver.do_io(request)
+        retry_at: float | None = await driver.do_io(partial(run.writer.use_store, request))
         if retry_at is None:
             return None
         wait_s = max(0.0, retry_at - run.now())
