@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
@@ -13,10 +13,11 @@ from celeriac.client.key_secret import key_secret
 from celeriac.client.other_brokers import producer_for
 from celeriac.client.protocols import AppLike
 from celeriac.core.lanes import FAIR, LANE_HEADER, ORDER, keyed_lane, lane_of, limit_lane
-from celeriac.core.limits import LIMIT_KEYS_HEADER, joint_digest, limit_keys
+from celeriac.core.limits import LIMIT_COSTS_HEADER, LIMIT_KEYS_HEADER, joint_digest, limit_costs, limit_keys
 from celeriac.core.options import check_lane_options, require_lanes
-from celeriac.model.call import Call
+from celeriac.model.call import Call, RequestFields
 from celeriac.model.errors import BrokerUnavailable
+from celeriac.model.internal_tasks import ServedTask, served_in
 from celeriac.model.policy import TaskPolicy
 
 _CLOCK_SKEW = timedelta(seconds=1)
@@ -73,6 +74,32 @@ def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
     return _in_lane(call, lane) if lane else call
 
 
+def as_served(policy: TaskPolicy, fields: RequestFields) -> ServedTask:
+    """Describe a running task for the internal messages that work for it."""
+    # A limit may have moved the message out of its lane, and a sender that does not know the task gives it none.
+    lanes = (fields.lane, str(fields.headers.get(LANE_HEADER)))
+    lane = next((lane for lane in lanes if lane.startswith(FAIR)), "")
+    return ServedTask(policy.name, fields.priority, lane or declared_fair_lane(policy, fields.args, fields.kwargs))
+
+
+def declared_fair_lane(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the lane of a call under `fair_by`, or "" if it has none or that cannot be told."""
+    if policy.lane is not None and not policy.lane.is_ordered:
+        with suppress(TypeError, BrokerUnavailable):
+            return lane_of(policy, args, kwargs)
+    return ""
+
+
+def scheduled_as_served(call: Call) -> Call:
+    """Return the call of an internal task with the priority and the lane of the task that it works for."""
+    served = served_in(call.headers)
+    if served is None:
+        return call
+    if served.priority is not None:
+        call = replace(call, priority=served.priority)
+    return _in_lane(call, served.fair_lane) if served.fair_lane else call
+
+
 def without_secret(policy: TaskPolicy) -> TaskPolicy:
     """Return the policy for a call that is not sent, and so must not need the store that has the secret of digests."""
     lane = None if policy.lane is None else replace(policy.lane, read_secret=bytes)
@@ -89,7 +116,11 @@ def _lane_of_key(policy: TaskPolicy, option: str, key: object, secret: bytes) ->
 
 
 def _with_limit_lane(policy: TaskPolicy, call: Call) -> Call:
-    """Return a call with the keys of its limits, and in their lane. A fair or ordered lane replaces that."""
+    """Return a call with the costs and keys of its limits, and in their lane. A fair or ordered lane replaces that."""
+    if policy.limits is not None and policy.limits.cost_arguments:
+        with suppress(TypeError, ValueError):  # the run fails with that error
+            costs = limit_costs(policy.limits, call.args, call.kwargs)
+            call = replace(call, headers={**call.headers, LIMIT_COSTS_HEADER: costs})
     if policy.limits is not None and policy.limits.key_groups:
         with suppress(Exception):  # the worker then reads the arguments, or warns that it cannot
             keys = limit_keys(policy.limits, call.args, call.kwargs)

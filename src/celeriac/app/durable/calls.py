@@ -76,6 +76,9 @@ class DurableCall(ABC):
     def _value_of(self, step: RecordedStep) -> Any:
         """Decode the call's return value from its record."""
 
+    def _check_unread_values(self) -> None:
+        """In a dry run, fail the task if a value is stored for this unfinished call that it could not read."""
+
     async def perform(self) -> Any:
         """Make the call, and return or raise its outcome."""
         run = self.run
@@ -175,6 +178,7 @@ class DurableCall(ABC):
         try:
             while step is None or step is abandoned_step:
                 if self.run.is_dry:
+                    self._check_unread_values()
                     self._writer.ending = self._writer.ending or Suspended()
                     await self.run.stop(self._driver)
                 await self._advance()
@@ -197,6 +201,9 @@ class DurableCall(ABC):
             self.run.warn(text)
 
     def _check_entry(self) -> None:
+        if self._options.get("limits") and self.kind != "step":
+            text = f"durable.{self.kind} cannot take limits; give them to a step, or to the task that is called"
+            self._writer.fail(ValueError, self.key, text)
         entry = self._writer.step(self.key) or self._writer.open_step(self.key)
         if entry is None and self._writer.step_count >= rules.STEPS_MAX:
             refuse(ValueError(self.describe(f"a task has at most {rules.STEPS_MAX:,} steps; use durable.loop")))

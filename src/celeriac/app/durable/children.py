@@ -258,12 +258,15 @@ class WorkflowCall(WaitCall):
     def _apply(self, node: Node, caller: Caller) -> MemberOutcome:
         writer = self._writer
         node = workflows.with_durable_ids(self._app, node, caller)
+        self.run.eager_caller = caller
         try:
             result: Any = apply_node(node, self._app, (), {}, {"throw": False})
             with allow_join_result():
                 value = [] if result is None else result.get()
         except Exception as error:  # noqa: BLE001 - the outcome of the member
             return MemberOutcome(self.run.now(), caller.attempt, writer.encode_error(self.key, error), is_error=True)
+        finally:
+            self.run.eager_caller = None
         payload = writer.encode(self.key, tuple_if_handle(value), partial(workflows.dump_result, self._app, node))
         return MemberOutcome(self.run.now(), caller.attempt, payload, is_error=False)
 
@@ -278,6 +281,13 @@ class WorkflowCall(WaitCall):
         if until_at is None or not rules.is_due(until_at, self.run.now()):
             return outcomes
         return [outcome if outcome is not None and outcome.at <= until_at else None for outcome in outcomes]
+
+    def _check_unread_values(self) -> None:
+        sent_call = self._progress().sent
+        outcomes = () if sent_call is None else read_outcomes(self._app, sent_call)
+        for node, outcome in zip(self._members, outcomes, strict=False):
+            if outcome is not None and not outcome.is_error:
+                self._writer.decode(self.key, outcome.payload, partial(workflows.result_as_annotated, self._app, node))
 
     def _error_in(self, outcome: MemberOutcome) -> Exception:
         return caught_error_from(self._writer.decode(self.key, outcome.payload))

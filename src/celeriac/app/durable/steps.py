@@ -14,11 +14,14 @@ from celeriac.app.durable.calls import DurableCall
 from celeriac.app.durable.drivers import END, ON_LOOP, Driver
 from celeriac.app.durable.options import warn_of_unused_retries
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension, refuse
+from celeriac.app.durable.step_rates import limited_call_of, take_turn
+from celeriac.client.named_limits import LimitedCall
 from celeriac.core import durable as rules
 from celeriac.core.durable import Payload, RecordedStep
 from celeriac.core.prepare import start_time_of
 from celeriac.execution.coroutine_interrupts import unwrap_interrupt
 from celeriac.execution.step_limits import limit_step
+from celeriac.model.context import under_limits
 from celeriac.model.durable import RetryTerms
 from celeriac.model.errors import Reject, Retry, TaskPredicate
 from celeriac.model.exception_groups import soft_limit_in, ungrouped
@@ -60,7 +63,8 @@ class _Work(DurableCall):
         self._arguments = (args, kwargs)
         _require_function(name, function)
         self._codecs = codecs_of(function)
-        self._has_attempted = False
+        self.attempt_count = 0
+        self._limited_call: LimitedCall | None = None
         self._requested_retry: tuple[float, StepRetry] | None = None
         """The time and the details of the retry that the current attempt has asked for."""
         if options:
@@ -93,7 +97,7 @@ class _Work(DurableCall):
     async def _advance(self) -> None:
         run = self.run
         if await self._is_cancelled():
-            if self._has_attempted or not run.repeats_lost_steps:
+            if self.attempt_count or not run.repeats_lost_steps:
                 await self._record("cancelled")
                 return
             run.signals -= 1  # treat the revocation as unseen, so that it ends any wait for a retry
@@ -102,8 +106,10 @@ class _Work(DurableCall):
             await self._wait_for_retry(retry_at)
         if run.should_pause:
             await run.suspend(self._driver, Suspension())
+        await self._wait_for_limits()
         run.running_keys.add(self.key)
-        self._has_attempted = True
+        self.attempt_count += 1
+        run.restore_states()
         self._requested_retry = None
         try:
             await self._attempt()
@@ -130,6 +136,25 @@ class _Work(DurableCall):
             await self.run.stop(self._driver)
         else:
             await self._retry_or_record(error)
+
+    async def _wait_for_limits(self) -> None:
+        """Take a turn of the step's limits for the next attempt, or suspend the run."""
+        run = self.run
+        try:
+            call = limited_call_of(run, self._options.get("limits", ()), self._function, self._args, self._kwargs)
+        except (TypeError, ValueError) as error:
+            self._writer.fail(type(error), self.key, error)
+        self._limited_call = call
+        if call is None or run.is_eager:
+            return
+        run.running_keys.add(self.key)  # another branch must not end the run between the charge and the attempt
+        try:
+            retry_at = await take_turn(run, self._driver, call, self._started_at)
+        finally:
+            run.running_keys.discard(self.key)
+        if retry_at is not None:
+            self._keep_open(retry_at=None)
+            await run.suspend(self._driver, Suspension("limit", self.key, retry_at))
 
     async def _perform(self, work: Callable[[], Any]) -> Any:
         """Run the user's code, within the step's time limit."""
@@ -176,7 +201,8 @@ class StepCall(_Work):
     kind = "step"
 
     async def _attempt(self) -> None:
-        value = await self._perform(partial(self._function, *self._args, **self._kwargs))
+        with nullcontext() if self._limited_call is None else under_limits([self._limited_call]):
+            value = await self._perform(partial(self._function, *self._args, **self._kwargs))
         if inspect.iscoroutine(value):
             value.close()
             refuse(TypeError(self.describe("its function is a coroutine function; use durable.astep")))
@@ -211,6 +237,9 @@ class LoopCall(_Work):
             await self._driver.close(self._iterator)
         await self._record_value(None)
 
+    def _check_unread_values(self) -> None:
+        self._decode(self._progress().cursor, self._codecs.cursor)
+
     def _next_item(self) -> Any:
         # The iterator starts again at the cursor if a framework rolls an item back and repeats it.
         if self._iterator is None or self._is_in_item:
@@ -221,8 +250,9 @@ class LoopCall(_Work):
 
     def _note_cursor(self, cursor: Any) -> None:
         payload = self._encode(cursor, self._codecs.cursor)
-        if payload != self._progress().cursor:
-            self._keep_open(cursor=payload, retries=0, retry_at=None)
+        progress = self._progress()
+        if payload != progress.cursor:
+            self._keep_open(cursor=payload, item_count=progress.item_count + 1, retries=0, retry_at=None)
             self.run.note_progress()
 
     async def _must_stop(self) -> bool:
