@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 from sqlalchemy.orm import Session
 
-from celeriac import Celeriac, chord, group
+from celeriac import Celeriac, Limit, chord, group
 from celeriac.client import producer as producers
 from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, EncodeError
 from celeriac.testing import Sandbox
@@ -18,6 +18,10 @@ JOBS = """
 from celeriac import Celeriac
 
 app = Celeriac()
+
+@app.task
+def fail():
+    raise ValueError
 
 @app.task(bind=True)
 def where(self, *before):
@@ -108,6 +112,45 @@ def test_commands_and_events_use_the_chosen_broker(sites):
         site.app.control.enable_events(reply=True, timeout=WAIT_S, limit=1)
     here.app.events.Receiver(connection, {"*": events.append}).capture(limit=1, timeout=WAIT_S, wakeup=True)
     assert events[0]["hostname"] == THERE
+
+
+STATE_OF_ONE_BROKER = {
+    "backlog": (
+        lambda app: app.send_task("jobs.where", queue="backlog"),
+        lambda app: any(counts.queue == "backlog" for counts in app.operations.queues.list()),
+    ),
+    "pause": (
+        lambda app: app.operations.queues.pause_task(task_of(app).name),
+        lambda app: app.operations.queues.paused_tasks(),
+    ),
+    "failure": (
+        lambda app: app.send_task("jobs.fail"),
+        lambda app: any(failures.task == "jobs.fail" for failures in app.operations.failures.groups().groups),
+    ),
+}
+
+
+@pytest.mark.parametrize(("create", "exists"), STATE_OF_ONE_BROKER.values(), ids=STATE_OF_ONE_BROKER)
+def test_what_brokers_with_one_result_store_do_not_share(sites, create, exists):
+    here, there = sites
+    create(here.app)
+    eventually(lambda: exists(here.app))
+    assert not exists(there.app)
+
+
+def test_a_call_is_unique_within_one_broker(sites):
+    here, there = (task_of(site.app, unique_for=600, queue="unique") for site in sites)
+    first_id = here.delay().id
+    assert here.delay().id == first_id
+    assert there.delay().id != first_id
+
+
+def test_brokers_with_one_result_store_share_their_limits(sites):
+    here, there = sites
+    for site in sites:
+        task_of(site.app, limits=[Limit("db", max_concurrency=5)])
+    here.app.operations.limits.set("db", max_concurrency=3)
+    assert there.app.operations.limits.reset("db")
 
 
 @pytest.fixture
