@@ -305,7 +305,7 @@ def in_body() -> bool:
     run = get_current_run()
     if run is None or not run.task._celeriac.is_durable or not isinstance(run.durable, DurableRun):
         return False
-    return run.durable.transactions is not None and current_step(run.durable) is None
+    return run.durable.is_in_body and current_step(run.durable) is None
 
 
 def _parts_of(name: str | Step) -> tuple[str, Mapping[str, Any]]:

@@ -5,6 +5,7 @@ import math
 from datetime import date
 
 import pytest
+from cryptography.fernet import Fernet
 
 from celeriac import Celeriac, emit
 from celeriac.console import console_app
@@ -173,6 +174,22 @@ def test_nothing_is_unpickled(tmp_path):
             assert list(events_of(read(http, result.id))) == [("1", "gap", {"reason": "unreadable"}), END]
         with serving(console_app(app)) as console:
             assert console.get("/api/task/output", params={"id": result.id}).json()["parts"] == [{"gap": "unreadable"}]
+
+
+def test_the_console_does_not_decrypt_output(tmp_path):
+    settings = {"result_serializer": "encrypted", "encryption_keys": [Fernet.generate_key()]}
+    with Celeriac("shop", broker=f"sqlite:///{tmp_path}/shop.db", set_as_current=False, **settings) as app:
+
+        @app.task(shared=False, store_eager_result=True)
+        def greet():
+            emit("hello")
+
+        result = greet.apply()
+        assert [event.value for event in result.stream()] == ["hello"]
+        with serving(console_app(app)) as console:
+            assert console.get("/api/task/output", params={"id": result.id}).json()["parts"] == [
+                {"text": "<encrypted>"}
+            ]
 
 
 def test_the_console_shows_the_end_of_the_last_attempt(site, retried):

@@ -27,7 +27,7 @@ class _Part(Struct, omit_defaults=True):
 @query("task/output")
 def output(cluster: Cluster, id: Name) -> dict[str, Any]:  # noqa: A002 - a key of the request
     """Return the end of a task's output, without the values that a repeated attempt has discarded."""
-    reader = cluster.operations.results.stream(id)
+    reader = cluster.operations.results.stream(id, decrypts=False)
     events = reader.read()
     discarded = {offset for event in events for offset in event.discarded}
     kept_events = [

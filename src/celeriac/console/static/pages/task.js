@@ -126,6 +126,7 @@ function logLines(log) {
 const GAPS = {
   outage: "Output was lost while the store was unavailable.",
   limit: "Further output was dropped, because the stream is full.",
+  refused: "The store has refused some output.",
   unreadable: "The console does not decode this output.",
   unfinished: "The last output may be missing, because its process has died.",
 };
