@@ -226,7 +226,7 @@ test-ecosystem: $(STAMP) ## other projects' packages with ours, each installed i
 	$(RUN_FILES) -m '' tests/ecosystem $(if $(ONLY),-k '$(ONLY)')
 
 .PHONY: adapter-table
-adapter-table: adapter-venvs ## rewrite the tables of docs/guides/other-systems.md from the adapters' facts
+adapter-table: adapter-venvs ## rewrite the tables of docs/guides/brokers/other-systems.md from the adapters' facts
 	CELERIAC_WRITE_DOCS=1 .venvs/adapters/bin/python -m pytest -q tests/adapters/test_table.py
 
 .PHONY: interpreters

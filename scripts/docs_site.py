@@ -39,8 +39,18 @@ _ALERT = re.compile(r"^> \[!(\w+)\]\n((?:>.*\n)+)", re.MULTILINE)
 _SESSION = re.compile(r'(<div class="language-console highlight")(>.*?</div>)', re.DOTALL)
 _TAG = re.compile(r"<[^>]+>")
 
-_SEARCH_BOOSTS = {"recipes": 4.0, "learn": 3.0, "guides": 1.0, "reference": 0.5, "features.md": 0.3, "index.md": 0.5}
-"""The weight of a page in the search, by its first folder. Other pages, such as source files, are not indexed."""
+_SEARCH_BOOSTS = {
+    "recipes": 4.0,
+    "learn": 3.0,
+    "guides": 1.0,
+    "reference/api": 0.5,
+    "reference/setup/settings.md": 0.5,
+    "reference/setup/commands.md": 0.5,
+    "reference/celery/features.md": 0.3,
+    "reference": 1.0,
+    "index.md": 0.5,
+}
+"""The weight of a page in the search, by the first prefix that its path has. Other pages are not indexed."""
 
 # ---------------------------------------------------------------- pages
 
@@ -180,7 +190,7 @@ def on_config(config: Any) -> None:
 
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     """Give the page its weight in the search."""
-    boost = _SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0])
+    boost = next((boost for prefix, boost in _SEARCH_BOOSTS.items() if page.file.src_uri.startswith(prefix)), None)
     page.meta["search"] = {"exclude": True} if boost is None else {"boost": boost}
     return markdown
 

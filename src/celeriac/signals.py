@@ -1,6 +1,6 @@
 """Signals: functions that are called when a task is sent or run, or a worker starts or stops.
 
-docs/guides/signals.md lists the sender, the arguments and the process of each.
+docs/reference/behaviour/signals.md lists the sender, the arguments and the process of each.
 """
 
 from celeriac.runtime.dispatch import Signal

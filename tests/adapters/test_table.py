@@ -6,7 +6,7 @@ import re
 
 from adapters.harness import HERE, ROOT, documented_row
 
-PAGE = ROOT / "docs/guides/other-systems.md"
+PAGE = ROOT / "docs/guides/brokers/other-systems.md"
 
 
 def test_the_guide_shows_the_declared_facts():

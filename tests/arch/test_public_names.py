@@ -1,4 +1,4 @@
-"""The names that `docs/guides/stability.md` calls stable or provisional change only on purpose.
+"""The names that `docs/reference/setup/stability.md` calls stable or provisional change only on purpose.
 
 After such a change, run this file with ``CELERIAC_WRITE_DOCS=1``. A name that is removed belongs in the changelog.
 """
@@ -25,7 +25,9 @@ DOCS = ROOT / "docs"
 
 def public_modules() -> dict[str, Path]:
     """Return the file of each module that the page lists."""
-    rows = re.findall(r"(?m)^\| (?:Stable|Provisional) \|.*", (DOCS / "guides" / "stability.md").read_text("utf-8"))
+    rows = re.findall(
+        r"(?m)^\| (?:Stable|Provisional) \|.*", (DOCS / "reference/setup/stability.md").read_text("utf-8")
+    )
     files: list[Path] = []
     for name in re.findall(r"`(celeriac[\w.*]*)`", "".join(rows)):
         pattern = name.replace(".", "/")
@@ -49,10 +51,10 @@ def names_in(file: Path) -> list[str]:
 
 def documented_members() -> Iterator[str]:
     """Yield the attributes of the classes in the API reference that a guide names in its code."""
-    guides = [file for file in DOCS.rglob("*.md") if file.parent.name not in ("adr", "reference")]
+    guides = [file for file in DOCS.rglob("*.md") if file.parent.name not in ("adr", "api")]
     code = [span for file in guides for span in re.findall(r"(?s)```.*?```|``.+?``|`[^`]+`", file.read_text("utf-8"))]
     words = set(re.findall(r"\b[A-Za-z]\w*", " ".join(code)))
-    reference = "".join(file.read_text("utf-8") for file in (DOCS / "reference").glob("*.md") if file.stem != "web")
+    reference = "".join(file.read_text("utf-8") for file in DOCS.glob("reference/api/*.md") if file.stem != "web")
     targets = {name: pkgutil.resolve_name(name) for name in re.findall(r"(?m)^::: (\S+)", reference)}
     for name, target in targets.items():
         for base in getattr(target, "__mro__", ()):

@@ -32,7 +32,7 @@ from conformance.test_redis_bus import LinksProbe
 from support.paths import ROOT
 from support.servers.redis import RedisServer
 
-GUIDE = ROOT / "docs" / "guides" / "redis.md"
+GUIDE = ROOT / "docs/guides/brokers/redis.md"
 
 
 def rights():

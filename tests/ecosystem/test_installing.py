@@ -16,7 +16,7 @@ import pytest
 from ecosystem.conftest import install_python
 from support.paths import ROOT
 
-_GUIDE = (ROOT / "docs/guides/migrate-from-celery.md").read_text()
+_GUIDE = (ROOT / "docs/reference/celery/migrate-from-celery.md").read_text()
 BUILD, PIP_LINES, PIP, UV, POETRY_TABLE, POETRY = re.findall(
     r"```\w+\n(.*?)```", _GUIDE.partition("### Installing it")[2].partition("\n### ")[0], re.DOTALL
 )

@@ -25,9 +25,9 @@ from support.processes import run_python, start_python
 from support.waiting import SCALE
 from support.workers import Site
 
-PAGES = sorted([ROOT / "README.md", *(ROOT / "docs").glob("*.md"), *(ROOT / "docs" / "guides").glob("*.md")])
+PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/guides/*/*.md"), *ROOT.glob("docs/reference/*/*.md")])
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *(path for path in ROOT.glob("docs/**/*.md") if path.parent.name != "adr")])
-SCALING_OUT = ROOT / "docs" / "guides" / "scaling-out.md"
+SCALING_OUT = ROOT / "docs/guides/production/scaling-out.md"
 """Has a test of its own, because it needs several servers and workers."""
 RUN_S = 50 * SCALE
 

@@ -56,8 +56,8 @@ def test_every_link_leads_to_a_page_and_a_heading_of_the_site(site):
 
 
 def test_the_references_have_every_setting_and_command(site):
-    assert [name for name in SETTINGS if f"`{name}`" not in site.pages["reference/settings.md"]] == []
-    commands = site.pages["reference/cli.md"]
+    assert [name for name in SETTINGS if f"`{name}`" not in site.pages["reference/setup/settings.md"]] == []
+    commands = site.pages["reference/setup/commands.md"]
     assert [name for name in [*COMMANDS, "chaos", "queues revive"] if f"Usage: celeriac {name}" not in commands] == []
 
 
@@ -72,7 +72,7 @@ def test_the_page_of_event_types_has_every_event_that_is_sent(site):
     package = ROOT / "src/celeriac"
     sources = [*package.glob("worker/events/*.py"), package / "worker/observers/events.py", package / "app/events.py"]
     sent = {name for path in sources for name in re.findall(r'"((?:task|worker)-[a-z]+)"', path.read_text())}
-    listed = set(re.findall(r"(?m)^\| `(\w+-\w+)` \|", site.pages["guides/event-types.md"]))
+    listed = set(re.findall(r"(?m)^\| `(\w+-\w+)` \|", site.pages["reference/behaviour/event-types.md"]))
     # Elections are Celery's; a worker with --gossip only acknowledges them.
     assert listed == sent - {"worker-elect"}
 
@@ -82,4 +82,4 @@ def test_the_page_of_event_types_has_every_event_that_is_sent(site):
 def test_the_site_builds_without_a_warning(tmp_path: Path):
     done = subprocess.run(["make", "docs", f"SITE={tmp_path}"], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert 'id="celeriac.Task.apply_async"' in (tmp_path / "reference/tasks.html").read_text(encoding="utf-8")
+    assert 'id="celeriac.Task.apply_async"' in (tmp_path / "reference/api/tasks.html").read_text(encoding="utf-8")
