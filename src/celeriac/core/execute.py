@@ -236,12 +236,12 @@ def _report_outcome(
     state = outcome.state
     error = outcome.error
     task_id = run.context.id or ""
-    own = task._celeriac.own_hooks
-    if state == states.SUCCESS and "on_success" in own:
+    hooks = task._celeriac.own_hooks
+    if state == states.SUCCESS and "on_success" in hooks:
         _call(run, "on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
-    elif state == states.FAILURE and "on_failure" in own:
+    elif state == states.FAILURE and "on_failure" in hooks:
         _call(run, "on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
-    elif state == states.RETRY and "on_retry" in own:
+    elif state == states.RETRY and "on_retry" in hooks:
         _call(run, "on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
     # It refers to the run, so dropping it here lets the run be freed without a garbage collection.
     on_outcome = run.on_outcome
@@ -310,17 +310,17 @@ def release(error: BaseException | None) -> None:
 
     This frees the body's local variables immediately instead of at the next garbage collection.
     """
-    seen: set[int] = set()
-    waiting = [error]
-    while waiting and len(seen) < _LINKS_MAX:
-        link = waiting.pop()
-        if link is None or id(link) in seen:
+    seen_ids: set[int] = set()
+    pending_errors = [error]
+    while pending_errors and len(seen_ids) < _LINKS_MAX:
+        link = pending_errors.pop()
+        if link is None or id(link) in seen_ids:
             continue
-        seen.add(id(link))
+        seen_ids.add(id(link))
         traceback.clear_frames(link.__traceback__)
         # A class may forbid assignment to __traceback__, as a frozen dataclass does.
         BaseException.with_traceback(link, None)
-        waiting += (link.__cause__, link.__context__)
-        waiting += members_of(link)
+        pending_errors += (link.__cause__, link.__context__)
+        pending_errors += members_of(link)
         if isinstance(link, Retry) and isinstance(link.exc, BaseException):
-            waiting.append(link.exc)
+            pending_errors.append(link.exc)

@@ -164,17 +164,17 @@ class AsyncioHost:
 
     def recall(self, seqs: frozenset[int] | None) -> None:
         """Return the given jobs (all if None) to the node, unless they have started."""
-        back: list[JobFrame] = []
+        returned_jobs: list[JobFrame] = []
         with self._registry.lock:
             self._receive_locked()
             for waiting in (self._waiting, self._executor.waiting):
-                back += remove_jobs(waiting, seqs)
+                returned_jobs += remove_jobs(waiting, seqs)
             self._executor.wake_all_locked()
             if self._waiting:
                 self._call(self._begin)
-        if back or seqs is not None:
+        if returned_jobs or seqs is not None:
             # Always answer a recall: the node treats the jobs that are not listed as started.
-            self._channel.send_frame(ReturnedFrame(tuple(job.seq for job in back)))
+            self._channel.send_frame(ReturnedFrame(tuple(job.seq for job in returned_jobs)))
 
     def leave(self) -> None:
         """Stop starting jobs, and exit when the running ones have finished."""
@@ -317,7 +317,7 @@ class AsyncioHost:
         job = self._take(loop_slot)
         if job is not None:
             try:
-                performed = await loop_slot.runner.perform_async(job)
+                result = await loop_slot.runner.perform_async(job)
             except GeneratorExit:
                 raise
             except BaseException as exc:  # noqa: BLE001 - the main thread raises it again
@@ -327,8 +327,8 @@ class AsyncioHost:
                 # The task forked and this is the forked process. Only the original reports the outcome.
                 os._exit(0)
             self._registry.waits.forget(job.seq)
-            retiring = self._registry.is_last(job.seq, performed.retires)
-            self._channel.buffer(pack_done(job, performed, retiring, loop_slot.runner.perform))
+            retiring = self._registry.is_last(job.seq, result.retires)
+            self._channel.buffer(pack_done(job, result, retiring, loop_slot.runner.perform))
         if not self._ended:
             # Send after this loop iteration, so that all its outcomes go in one write.
             self._loop.call_soon(self._send_outcomes, context=self._context)

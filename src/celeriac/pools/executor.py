@@ -151,10 +151,10 @@ class ThreadExecutor:
         registry = self._registry
         if registry.is_leaving:
             return 0
-        wanted = (
+        thread_count = (
             min(len(self.waiting), registry.slots - registry.busy, self._threads_max - len(self._busy)) - self._waking
         )
-        return wanted if self._idle or registry.free else 0
+        return thread_count if self._idle or registry.free else 0
 
     def _wake_locked(self, at_most: int) -> None:
         for _ in range(min(at_most, self._wanted_locked())):
@@ -288,17 +288,17 @@ class ThreadExecutor:
         registry = self._registry
         registry.slot_table.begin(slot.record, 0 if job.final_state else job.key, job.seq, time.monotonic())
         try:
-            performed = self.isolate(slot.runner.perform, job)
+            result = self.isolate(slot.runner.perform, job)
         except INTERRUPT_ERRORS as error:
             # A second, late interrupt escaped all handlers.
             slot.guard.close()
             name = type(reported_error(error)).__name__
-            performed = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, (), False, None)))
+            result = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, (), False, None)))
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
         registry.waits.forget(job.seq)
-        self._channel.send(pack_done(job, performed, registry.is_last(job.seq, performed.retires), slot.runner.perform))
+        self._channel.send(pack_done(job, result, registry.is_last(job.seq, result.retires), slot.runner.perform))
 
 
 def _in_new_context(perform: Performer, job: JobFrame) -> JobResult:
@@ -314,7 +314,7 @@ def perform_elsewhere(start: Callable[[Callable[..., None]], None], perform: Cal
 
     def target(*_args: object) -> None:
         # Time limits must reach the task there.
-        own = shield.mine
+        previous_guard = shield.mine
         shield.mine = guard
         if isinstance(guard, ThreadGuard):
             guard.adopt()
@@ -323,7 +323,7 @@ def perform_elsewhere(start: Callable[[Callable[..., None]], None], perform: Cal
         except BaseException as error:  # noqa: BLE001 - raised again in the slot
             results.append(error)
         finally:
-            shield.mine = own
+            shield.mine = previous_guard
             ended.release()
 
     start(target)

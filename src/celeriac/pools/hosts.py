@@ -45,11 +45,11 @@ class ChildLimits(Struct, frozen=True, gc=False):
     tasks_max: int | None = None
     memory_max_kib: int | None = None
 
-    def unchecked_jobs(self, finished_jobs: int, wanted: int) -> int:
-        """Return how many of `wanted` more jobs may run without a call of `is_reached`."""
+    def unchecked_jobs(self, finished_jobs: int, jobs_max: int) -> int:
+        """Return how many of `jobs_max` more jobs may run without a call of `is_reached`."""
         if self.memory_max_kib is not None:
             return 0
-        return wanted if self.tasks_max is None else min(wanted, self.tasks_max - finished_jobs - 1)
+        return jobs_max if self.tasks_max is None else min(jobs_max, self.tasks_max - finished_jobs - 1)
 
     def is_reached(self, seq: int, finished_jobs: int, report: Callable[[OverMemoryFrame], object]) -> bool:
         """Return whether this process has run too many jobs or uses too much memory. The latter is sent to `report`."""
@@ -125,21 +125,21 @@ def remove_jobs(waiting: deque[JobFrame], seqs: frozenset[int] | None) -> list[J
     return out
 
 
-def pack_done(job: JobFrame, performed: JobResult, retiring: bool, perform: Performer) -> bytes:
+def pack_done(job: JobFrame, result: JobResult, retiring: bool, perform: Performer) -> bytes:
     """Pack the outcome of a job, or a failure if the outcome cannot be packed."""
     try:
         return pack(
             DoneFrame(
                 seq=job.seq,
-                state=performed.state,
-                verdict=performed.verdict,
-                runtime_s=performed.runtime_s,
-                records=performed.records,
-                follow_ups=performed.follow_ups,
+                state=result.state,
+                verdict=result.verdict,
+                runtime_s=result.runtime_s,
+                records=result.records,
+                follow_ups=result.follow_ups,
                 retiring=retiring,
-                summary=performed.summary,
-                split=performed.split,
-                usage=performed.usage,
+                summary=result.summary,
+                split=result.split,
+                usage=result.usage,
             )
         )
     except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory

@@ -93,8 +93,8 @@ class Inspector:
     def share_log(self, area: int, seq: int, data: bytes) -> None:
         """Publish the log lines of a job. It is one write, so that an interrupt cannot leave a part of it."""
         if area < self._areas and os.getpid() == self._pid:  # not in a process that the task has forked
-            at = _offset_of(area)
-            self._memory[at : at + _AREA_HEAD.size + len(data)] = _AREA_HEAD.pack(seq, len(data)) + data
+            offset = _offset_of(area)
+            self._memory[offset : offset + _AREA_HEAD.size + len(data)] = _AREA_HEAD.pack(seq, len(data)) + data
 
     def _serve(self) -> None:
         # A time limit's signal must reach the thread that it has to wake.
@@ -144,19 +144,19 @@ class InspectedChild:
 
     def logs(self, seqs: frozenset[int]) -> dict[int, bytes]:
         """Return `LogTail.data` of those of the jobs that have logged. Thread-safe, and never waits."""
-        found: dict[int, bytes] = {}
-        for at in map(_offset_of, range(self._areas if seqs else 0)):
-            if _NUMBER.unpack(read_at(self._fd, _NUMBER.size, at))[0] not in seqs:
+        logs_by_seq: dict[int, bytes] = {}
+        for offset in map(_offset_of, range(self._areas if seqs else 0)):
+            if _NUMBER.unpack(read_at(self._fd, _NUMBER.size, offset))[0] not in seqs:
                 continue
             area = b""
             for _ in range(_READS_MAX):  # until the child has not written in between
                 before = area
-                area = read_at(self._fd, _AREA_BYTES, at)
+                area = read_at(self._fd, _AREA_BYTES, offset)
                 if area == before:
                     break
             seq, length = _AREA_HEAD.unpack_from(area)
-            found[seq] = area[_AREA_HEAD.size : _AREA_HEAD.size + length]
-        return found
+            logs_by_seq[seq] = area[_AREA_HEAD.size : _AREA_HEAD.size + length]
+        return logs_by_seq
 
     def stack(self, seq: int) -> TaskStack | str | None:
         """Ask for the stack of a job, and wait up to about three seconds. Call it on one thread only.

@@ -60,7 +60,7 @@ def records_of(facts: PoolFacts) -> int:
 
 def records_needed(pools: Sequence[PoolPolicy]) -> int:
     """Return how many slot table records the children of these pools may need at once."""
-    return sum(len(each) for ranges in _divide_table(pools).values() for each in ranges)
+    return sum(len(records) for ranges in _divide_table(pools).values() for records in ranges)
 
 
 def _divide_table(pools: Sequence[PoolPolicy]) -> dict[tuple[str, bool], list[range]]:
@@ -279,14 +279,14 @@ class HostedPool:
             connection.out += frame
             return True
         try:
-            sent = connection.data.send(frame)
+            sent_bytes = connection.data.send(frame)
         except (BlockingIOError, InterruptedError):
-            sent = 0
+            sent_bytes = 0
         except OSError:
             return True  # the child is exiting; `ChildExit` will report it
-        if sent < len(frame):
+        if sent_bytes < len(frame):
             self.is_congested = True
-            connection.out += memoryview(frame)[sent:]
+            connection.out += memoryview(frame)[sent_bytes:]
             with suppress(KeyError):  # already unregistered: the child is exiting
                 self.selector.modify(
                     connection.data, selectors.EVENT_READ | selectors.EVENT_WRITE, ("child", connection.child)
@@ -422,13 +422,13 @@ class HostedPool:
             running = self._slot_table.all_running(child_slots.first, child_slots.count)
             if running == child_slots.seen:
                 continue
-            for slot, (seq, seen) in enumerate(zip(running, child_slots.seen, strict=True)):
-                if seq and seq != seen:
-                    now, at = self._slot_table.running(child_slots.first + slot)
-                    if now == seq:
-                        started.append((child, seq, at))
+            for slot, (seq, seen_seq) in enumerate(zip(running, child_slots.seen, strict=True)):
+                if seq and seq != seen_seq:
+                    current_seq, started_at = self._slot_table.running(child_slots.first + slot)
+                    if current_seq == seq:
+                        started.append((child, seq, started_at))
                     else:  # it has ended meanwhile
-                        running[slot] = seen
+                        running[slot] = seen_seq
             child_slots.seen = running
         return started
 

@@ -182,10 +182,10 @@ class PreforkHost:
         self._slot_table.begin(self._record, 0 if job.final_state else job.key, job.seq, started_at)
         self._seq = job.seq
         self._group = job.group
-        performed = self._perform(job)
+        result = self._perform(job)
         self._seq = 0
         # This outcome makes the node look at the slot table again, so it will find what the series holds.
-        if self._report(job, performed):
+        if self._report(job, result):
             return True
         waiting = self._waiting
         if len(waiting) <= 1 or not job.is_plain:
@@ -195,7 +195,7 @@ class PreforkHost:
             has_series = waiting[0].message.task == task == waiting[1].message.task
         except IndexError:  # the other thread has given the jobs back
             return False
-        if has_series and performed.runtime_s < SHORT_S:
+        if has_series and result.runtime_s < SHORT_S:
             return self._run_series(task, started_at + _SERIES_S)
         return False
 
@@ -208,7 +208,7 @@ class PreforkHost:
         slot_table = self._slot_table
         record = self._record
         waiting = self._waiting
-        held = self._held
+        unsent_successes = self._held
         for job in jobs:
             started_at = time.monotonic()
             with self._lock:
@@ -218,13 +218,13 @@ class PreforkHost:
             seq = job.seq
             slot_table.begin(record, job.key, seq, started_at)
             self._seq = seq
-            performed = perform(job)
+            result = perform(job)
             self._seq = 0
-            runtime_s = performed if isinstance(performed, float) else self._bare_runtime_s(performed)  # pyright: ignore[reportArgumentType] - it is never an int
+            runtime_s = result if isinstance(result, float) else self._bare_runtime_s(result)  # pyright: ignore[reportArgumentType] - it is never an int
             if runtime_s < SHORT_S and not self._waits.depths:
-                slot_table.note_success(record, len(held), seq, runtime_s)
-                held[seq] = runtime_s
-            elif self._report(job, JobResult(SUCCESS, ACK, performed) if isinstance(performed, float) else performed):  # pyright: ignore[reportArgumentType]
+                slot_table.note_success(record, len(unsent_successes), seq, runtime_s)
+                unsent_successes[seq] = runtime_s
+            elif self._report(job, JobResult(SUCCESS, ACK, result) if isinstance(result, float) else result):  # pyright: ignore[reportArgumentType]
                 return True
         self._send_held()
         return False
@@ -246,7 +246,7 @@ class PreforkHost:
             return inf
         return result.runtime_s if result.state == SUCCESS and os.getpid() == self._pid else inf
 
-    def _report(self, job: JobFrame, performed: JobResult) -> bool:
+    def _report(self, job: JobFrame, result: JobResult) -> bool:
         """Send the outcome of a job. Return whether the child must exit."""
         seq = job.seq
         if self._waits.depths:  # rare, and this is the path of every task
@@ -257,27 +257,27 @@ class PreforkHost:
         if self._held:
             self._send_held()
         self._count += 1
-        retiring = performed.retires or (self._is_limited and self._limits.is_reached(seq, self._count, self._send))
+        retiring = result.retires or (self._is_limited and self._limits.is_reached(seq, self._count, self._send))
         usage = None
         if self._meter is not None:
             try:
                 next_task = None if retiring else self._waiting[0].message.task
             except IndexError:  # not tested first, because the other thread may give the jobs back
                 next_task = None
-            usage = self._meter.after_run(job.message.task, performed.runtime_s, next_task)
+            usage = self._meter.after_run(job.message.task, result.runtime_s, next_task)
         try:  # `pack_done` with the chord result, inline and positional because most tasks pass here
             frame = pack(
                 DoneFrame(
                     job.seq,
-                    performed.state,
-                    performed.verdict,
-                    performed.runtime_s,
-                    performed.records,
-                    performed.follow_ups,
+                    result.state,
+                    result.verdict,
+                    result.runtime_s,
+                    result.records,
+                    result.follow_ups,
                     retiring,
-                    performed.summary,
+                    result.summary,
                     self._part,
-                    performed.split,
+                    result.split,
                     usage,
                 )
             )
@@ -348,18 +348,18 @@ class PreforkHost:
         except OSError:
             return
 
-    def _give_back(self, wanted: frozenset[int] | None) -> None:
-        """Return those of `wanted` (all, if None) that have not begun."""
+    def _give_back(self, seqs: frozenset[int] | None) -> None:
+        """Return those of `seqs` (all, if None) that have not begun."""
         with self._lock:
             self._receive()
-            back = tuple(job.seq for job in remove_jobs(self._waiting, wanted))
+            returned_seqs = tuple(job.seq for job in remove_jobs(self._waiting, seqs))
         # The node must count a deferred result before the next job of that chord can run elsewhere.
-        if back and self._part_lock.acquire(timeout=_PART_WAIT_S):
+        if returned_seqs and self._part_lock.acquire(timeout=_PART_WAIT_S):
             self._part_lock.release()
-        if back or wanted is not None:
+        if returned_seqs or seqs is not None:
             # Always answer a recall: the node treats the jobs that are not listed as started.
             try:
-                self._send(ReturnedFrame(back))
+                self._send(ReturnedFrame(returned_seqs))
             except OSError:
                 return
 

@@ -65,28 +65,28 @@ class SlotTable:
     def begin(self, record: int, key: int, seq: int, started_at: float) -> None:
         """Record that a slot starts job `seq`."""
         words = self._words
-        at = record * _WORDS
-        words[at] = 0
-        self._floats[at + _STARTED_AT] = started_at
-        words[at + _LAST_SEQ] = seq
-        words[at + _SEQ] = seq
-        words[at] = key
+        offset = record * _WORDS
+        words[offset] = 0
+        self._floats[offset + _STARTED_AT] = started_at
+        words[offset + _LAST_SEQ] = seq
+        words[offset + _SEQ] = seq
+        words[offset] = key
 
     def clear(self, record: int) -> None:
         """Mark a slot as idle."""
         words = self._words
-        at = record * _WORDS
-        words[at] = 0
-        words[at + _SEQ] = 0
-        words[at + _STOP_SEQ] = 0
+        offset = record * _WORDS
+        words[offset] = 0
+        words[offset + _SEQ] = 0
+        words[offset + _STOP_SEQ] = 0
 
     def note_success(self, record: int, index: int, seq: int, runtime_s: float) -> None:
         """Record an unsent success of a single-slot child, after `index` earlier ones."""
-        at = record * _WORDS
-        pair = at + _SUCCESS_PAIRS[index]
+        offset = record * _WORDS
+        pair = offset + _SUCCESS_PAIRS[index]
         self._floats[pair + 1] = runtime_s
         self._words[pair] = seq
-        self._words[at + _SUCCESS_COUNT] = index + 1
+        self._words[offset + _SUCCESS_COUNT] = index + 1
 
     def clear_successes(self, record: int) -> None:
         """Record that a single-slot child has sent its successes."""
@@ -97,9 +97,9 @@ class SlotTable:
 
         The child may send and replace them meanwhile, but it never writes the number of a job that has not succeeded.
         """
-        at = record * _WORDS
-        pairs = _SUCCESS_PAIRS[: self._words[at + _SUCCESS_COUNT]]
-        return {self._words[at + pair]: self._floats[at + pair + 1] for pair in pairs}
+        offset = record * _WORDS
+        pairs = _SUCCESS_PAIRS[: self._words[offset + _SUCCESS_COUNT]]
+        return {self._words[offset + pair]: self._floats[offset + pair + 1] for pair in pairs}
 
     def wipe(self, first: int, count: int) -> None:
         """Reset a range of records, including their last job."""
@@ -119,11 +119,11 @@ class SlotTable:
 
     def running(self, record: int) -> tuple[int, float]:
         """Return (job number, monotonic start time in seconds), or (0, 0.0) if the slot is idle."""
-        at = record * _WORDS
+        offset = record * _WORDS
         words = self._words
-        seq = words[at + _SEQ]
-        started_at = self._floats[at + _STARTED_AT]
-        if not seq or words[at + _SEQ] != seq:
+        seq = words[offset + _SEQ]
+        started_at = self._floats[offset + _STARTED_AT]
+        if not seq or words[offset + _SEQ] != seq:
             return 0, 0.0
         return seq, started_at
 
@@ -147,10 +147,10 @@ class SlotTable:
 
     def is_asked_to_stop(self, record: int, seq: int) -> bool:
         """Return whether job `seq` was asked to stop, and clear the request if so."""
-        at = record * _WORDS + _STOP_SEQ
-        if self._words[at] != seq:
+        offset = record * _WORDS + _STOP_SEQ
+        if self._words[offset] != seq:
             return False
-        self._words[at] = 0
+        self._words[offset] = 0
         return True
 
     def ask_to_stay(self, first: int, *, stays: bool) -> None:
@@ -167,9 +167,9 @@ class SlotTable:
 
     def take_signal(self, record: int) -> int:
         """Return and clear the signal that `name_signal` has set, or 0."""
-        at = record * _WORDS + _REQUEST
-        signum = self._words[at]
-        self._words[at] = 0
+        offset = record * _WORDS + _REQUEST
+        signum = self._words[offset]
+        self._words[offset] = 0
         return signum
 
     def set_stopping(self, is_stopping: bool) -> None:

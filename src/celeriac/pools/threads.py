@@ -69,11 +69,11 @@ class ThreadsHost:
         """Return the given jobs (all if None) to the node, unless they have started."""
         with self._registry.lock:
             self._executor.waiting.extend(self._channel.receive() or ())
-            back = remove_jobs(self._executor.waiting, seqs)
+            returned_jobs = remove_jobs(self._executor.waiting, seqs)
             self._executor.wake_all_locked()
-        if back or seqs is not None:
+        if returned_jobs or seqs is not None:
             # Always answer a recall: the node treats the jobs that are not listed as started.
-            self._channel.send_frame(ReturnedFrame(tuple(job.seq for job in back)))
+            self._channel.send_frame(ReturnedFrame(tuple(job.seq for job in returned_jobs)))
 
     def leave(self) -> None:
         """Stop starting jobs, and exit when the running ones have finished."""

@@ -171,7 +171,7 @@ class SqlChords(ChordStore):
 
 def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None:
     """Record the sizes of chord headers."""
-    for header in sorted(headers, key=lambda each: each.group_id):
+    for header in sorted(headers, key=lambda header: header.group_id):
         state = _lock(conn, header.group_id)
         _update(conn, header.group_id, state, header.expires_s, expected=header.size, saved=header.saved)
 
@@ -252,26 +252,28 @@ def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]
     state = _lock(conn, group_id)
     if state.completed_by is not None:
         return [state.completed_by] if state.completed_by in by_id else []
-    known = _rows_of(conn, group_id, [*by_id])
-    if failed := [task_id for task_id, kind in known if kind == _FAILED]:
+    kinds = _rows_of(conn, group_id, [*by_id])
+    if failed := [task_id for task_id, kind in kinds if kind == _FAILED]:
         state = _withdraw(conn, group_id, state, failed)
-        known = _rows_of(conn, group_id, [*by_id])
-    held = [task_id for task_id, kind in known if kind == _HELD]
-    new = [part for task_id, part in by_id.items() if (task_id, _RESULT) not in known and task_id not in held]
-    room = len(new) if state.expected is None else max(0, state.expected + state.added - state.counted - 1)
+        kinds = _rows_of(conn, group_id, [*by_id])
+    holder_ids = [task_id for task_id, kind in kinds if kind == _HELD]
+    new_parts = [
+        part for task_id, part in by_id.items() if (task_id, _RESULT) not in kinds and task_id not in holder_ids
+    ]
+    room = len(new_parts) if state.expected is None else max(0, state.expected + state.added - state.counted - 1)
     row = {"chord_id": group_id, "kind": _RESULT}
     if rows := [
-        {**row, "task_id": part.task_id, "header_index": part.index, "entry": part.entry} for part in new[:room]
+        {**row, "task_id": part.task_id, "header_index": part.index, "entry": part.entry} for part in new_parts[:room]
     ]:
         conn.execute(chord_part.insert(), rows)
     _update(conn, group_id, state, parts[0].expires_s, counted=state.counted + len(rows))
-    return held + [part.task_id for part in new[room:]]
+    return holder_ids + [part.task_id for part in new_parts[room:]]
 
 
 def _rows_of(conn: sa.Connection, group_id: str, task_ids: Sequence[str]) -> set[tuple[str, int]]:
     """Return the task id and the kind of each row that these tasks have in a chord."""
-    found = (conn.execute(_KINDS, {"group_id": group_id, "ids": ids}) for ids in batched(task_ids, BATCH_ROWS))
-    return {(task_id, kind) for rows in found for task_id, kind in rows}
+    batches = (conn.execute(_KINDS, {"group_id": group_id, "ids": ids}) for ids in batched(task_ids, BATCH_ROWS))
+    return {(task_id, kind) for rows in batches for task_id, kind in rows}
 
 
 def _read_failed(conn: sa.Connection, group_id: str) -> CompletedHeader:
@@ -288,20 +290,20 @@ def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHe
     ttl_s = held_ttl_s(completed.keep_s)
     _update(conn, group_id, state, None, counted=state.counted, added=state.added + 1, expires_at=state.now + ttl_s)
     _update(conn, HOLD_LOG_ID, _lock(conn, HOLD_LOG_ID), ttl_s)
-    last = conn.scalar(sa.select(sa.func.max(columns.task_id)).where(_OF_CHORD), log)
-    offset, displaced = (f"{each:020}" for each in next_offsets(part, completed.entries, int(last or 0)))
+    last_offset = conn.scalar(sa.select(sa.func.max(columns.task_id)).where(_OF_CHORD), log)
+    offset, displaced = (f"{number:020}" for number in next_offsets(part, completed.entries, int(last_offset or 0)))
     _add_part(conn, chord_id=HOLD_LOG_ID, task_id=offset, kind=_ADDED, entry=group_id.encode())
     _add_part(conn, chord_id=group_id, task_id=part.task_id, kind=_HELD, entry=offset.encode())
     oldest = sa.select(columns.task_id, columns.entry).where(_OF_CHORD, columns.task_id <= displaced)
-    for old, entry in conn.execute(oldest.order_by(columns.task_id).limit(DROPS_MAX), log).all():
-        other = {"group_id": entry.decode()}
-        conn.execute(chord_part.delete().where(_OF_CHORD, columns.task_id == old), log)
+    for old_offset, entry in conn.execute(oldest.order_by(columns.task_id).limit(DROPS_MAX), log).all():
+        old_chord = {"group_id": entry.decode()}
+        conn.execute(chord_part.delete().where(_OF_CHORD, columns.task_id == old_offset), log)
         if (
-            conn.execute(_LOCK, other).first()
-            and conn.scalar(sa.select(columns.entry).where(_IS_HOLD), other) == old.encode()
+            conn.execute(_LOCK, old_chord).first()
+            and conn.scalar(sa.select(columns.entry).where(_IS_HOLD), old_chord) == old_offset.encode()
         ):
-            conn.execute(_UPDATE, {**other, "expires_at": 0.0})
-            _expire(conn, [other["group_id"]])
+            conn.execute(_UPDATE, {**old_chord, "expires_at": 0.0})
+            _expire(conn, [old_chord["group_id"]])
             dropped += 1
     return replace(completed, dropped=dropped)
 

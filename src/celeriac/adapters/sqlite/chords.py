@@ -111,9 +111,9 @@ class SqliteChords(ChordStore):
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Count a header result. Return all header results if this task completed the chord, else None."""
         connection = self._handle.connection()
-        found = connection.write(_add_result, part)
+        key_or_header = connection.write(_add_result, part)
         # Read outside the write transaction: there may be many results, and they no longer change.
-        return connection.read(_read_results, found) if isinstance(found, int) else found
+        return connection.read(_read_results, key_or_header) if isinstance(key_or_header, int) else key_or_header
 
     def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
         """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
@@ -139,8 +139,8 @@ class _Row(Struct):
 
 
 def _find(conn: ClockedConnection, chord_id: str, now: Clocks) -> _Row | None:
-    found = conn.execute(_FIND, {**now, "id": chord_id}).fetchone()
-    return None if found is None else _Row(*found)
+    columns = conn.execute(_FIND, {**now, "id": chord_id}).fetchone()
+    return None if columns is None else _Row(*columns)
 
 
 def _register_chords(conn: ClockedConnection, headers: Sequence[ChordHeader]) -> None:
@@ -211,16 +211,16 @@ def _hold(conn: ClockedConnection, row: _Row, part: HeaderResult, keep_s: float,
     completed = _read_results(conn, row.key)
     ttl_s = held_ttl_s(keep_s)
     log = _get_or_create(conn, HOLD_LOG_ID, ttl_s, now).key
-    (last,) = conn.execute("select max(task_id) from chord_part where chord=?", (log,)).fetchone()
-    offset, displaced = next_offsets(part, completed.entries, int(last or 0))
+    (last_offset,) = conn.execute("select max(task_id) from chord_part where chord=?", (log,)).fetchone()
+    offset, displaced = next_offsets(part, completed.entries, int(last_offset or 0))
     conn.execute(_MARK, {"key": log, "mark": f"{offset:020}", "position": row.key})
     conn.execute(_MARK, {"key": row.key, "mark": _HELD + part.task_id, "position": offset})
     conn.execute(_ADD_TO_SIZE, {"key": row.key, "added": 1})
     conn.execute(_SET_LIFE, {**now, "key": row.key, "ttl": ttl_s})
     dropped = 0
-    for old, key in conn.execute(_DISPLACED, (log, f"{displaced:020}", DROPS_MAX)).fetchall():
-        conn.execute(_UNMARK, {"key": log, "mark": old})
-        dropped += conn.execute(_DROP, {**now, "key": key, "mark": _HELD, "offset": int(old)}).rowcount
+    for old_offset, key in conn.execute(_DISPLACED, (log, f"{displaced:020}", DROPS_MAX)).fetchall():
+        conn.execute(_UNMARK, {"key": log, "mark": old_offset})
+        dropped += conn.execute(_DROP, {**now, "key": key, "mark": _HELD, "offset": int(old_offset)}).rowcount
     return replace(completed, keep_s=keep_s, dropped=dropped)
 
 
@@ -231,14 +231,14 @@ def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list
         return [part.task_id for part in parts if part.task_id == row.completed_by]
     added = 0
     refused: list[str] = []
-    held = None
+    hold_mark = None
     if _first_mark(conn, row, _FAILED) is not None:
         for part in parts:
             _withdraw(conn, row, part.task_id)
-        held = _first_mark(conn, row, _HELD)
+        hold_mark = _first_mark(conn, row, _HELD)
     for part in parts:
         params = {"key": row.key, "task": part.task_id, "position": part.index, "entry": part.entry}
-        if held == _HELD + part.task_id:
+        if hold_mark == _HELD + part.task_id:
             refused.append(part.task_id)
         elif row.size is None or row.counted + added + 1 < row.size:
             added += conn.execute(_ADD_RESULT, params).rowcount
@@ -259,19 +259,23 @@ def _withdraw_failures(
     if row.size is None or row.completed_by is not None:
         return None
     key = {"key": row.key}
-    held = _first_mark(conn, row, _HELD)
-    counted = frozenset(each for each in task_ids if conn.execute(_IS_COUNTED, {**key, "task": each}).fetchall())
-    failed = frozenset(each for each in counted if conn.execute(_IS_MARKED, {**key, "mark": _FAILED + each}).fetchall())
+    hold_mark = _first_mark(conn, row, _HELD)
+    counted = frozenset(
+        task_id for task_id in task_ids if conn.execute(_IS_COUNTED, {**key, "task": task_id}).fetchall()
+    )
+    failed = frozenset(
+        task_id for task_id in counted if conn.execute(_IS_MARKED, {**key, "mark": _FAILED + task_id}).fetchall()
+    )
     (total,) = conn.execute(f"select count(*) {_MARKS}", {**key, "mark": _FAILED}).fetchone()
     if not dry_run:
-        if held is not None:
+        if hold_mark is not None:
             if len(failed) == total:
                 conn.execute(_RENEW, {**now, **key, "ttl": REOPENED_CHORD_TTL_S})
-            if held.removeprefix(_HELD) in failed:  # its next run is no repetition
-                conn.execute("update chord_part set task_id=? where chord=? and task_id=?", (_HELD, row.key, held))
+            if hold_mark.removeprefix(_HELD) in failed:  # its next run is no repetition
+                conn.execute("update chord_part set task_id=? where chord=? and task_id=?", (_HELD, row.key, hold_mark))
         for task_id in failed:
             _withdraw(conn, row, task_id)
-    return ChordFailures(total, held is not None, failed, counted - failed)
+    return ChordFailures(total, hold_mark is not None, failed, counted - failed)
 
 
 def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
@@ -284,9 +288,9 @@ def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
     row.counted -= 1
     if _first_mark(conn, row, _FAILED) is not None:
         return True
-    held = _first_mark(conn, row, _HELD)
-    if held is not None:
-        conn.execute(_UNMARK, {**key, "mark": held})
+    hold_mark = _first_mark(conn, row, _HELD)
+    if hold_mark is not None:
+        conn.execute(_UNMARK, {**key, "mark": hold_mark})
         conn.execute(_ADD_TO_SIZE, {**key, "added": -1})
         assert row.size is not None
         row.size -= 1
@@ -294,8 +298,8 @@ def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
 
 
 def _first_mark(conn: ClockedConnection, row: _Row, prefix: str) -> str | None:
-    found = conn.execute(f"select task_id {_MARKS} limit 1", {"key": row.key, "mark": prefix}).fetchone()
-    return None if found is None else str(found[0])
+    columns = conn.execute(f"select task_id {_MARKS} limit 1", {"key": row.key, "mark": prefix}).fetchone()
+    return None if columns is None else str(columns[0])
 
 
 def _read_results(conn: ClockedConnection, key: int) -> CompletedHeader:
@@ -311,8 +315,8 @@ def read_stored(conn: ClockedConnection, key: int, row_id: str, size: int, left_
     group_id = row_id.removesuffix(_RESULTS)
     (saved,) = conn.execute("select max(saved) from chord_header where chord=?", (key,)).fetchone()
     (completed_by,) = conn.execute("select max(completed_by) from chord where id=?", (group_id,)).fetchone()
-    if (held := _first_mark(conn, _Row(key), _HELD)) is not None:
-        completed_by = held.removeprefix(_HELD)
+    if (hold_mark := _first_mark(conn, _Row(key), _HELD)) is not None:
+        completed_by = hold_mark.removeprefix(_HELD)
     keep_s_by_mark = dict(conn.execute(f"select task_id, position {_MARKS}", {"key": key, "mark": _FAILED}).fetchall())
     parts = conn.execute("select task_id, position, announced, entry from chord_part where chord=?", (key,)).fetchall()
     results = [

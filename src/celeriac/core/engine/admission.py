@@ -63,30 +63,30 @@ _TICKET = attrgetter("ticket")
 
 def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
     """Hold newly delivered jobs of limited tasks, and return those whose turn is far away to the broker."""
-    t = now.monotonic
+    now_s = now.monotonic
     limits = state.limits
-    if t >= limits.sweep_at:
-        _sweep(state, t)
+    if now_s >= limits.sweep_at:
+        _sweep(state, now_s)
     limits.is_active = True
     counts = Counter(job.limiter for job in state.limited)
     for job in jobs:
-        limiter = _limiter_of(state, job, t)
+        limiter = _limiter_of(state, job, now_s)
         job.limiter = limiter
         if limiter.buckets and limiter.limits.cost_arguments:
             _read_costs(state, job, limiter)
         limits.paused_arrivals += limiter.limits.is_paused
         if limits.has_lanes:
-            is_held = _admit_with_lanes(state, job, limiter, counts, t, out)
+            is_held = _admit_with_lanes(state, job, limiter, counts, now_s, out)
         else:
-            is_held = _admit_or_defer(state, job, limiter, counts[limiter], t, out)
+            is_held = _admit_or_defer(state, job, limiter, counts[limiter], now_s, out)
         if is_held:
-            job.held_at = t
-            job.release_at = t + HOLD_MAX_S
+            job.held_at = now_s
+            job.release_at = now_s + HOLD_MAX_S
             insort(state.limited, job, key=_TICKET)
             counts[limiter] += 1
 
 
-def _limiter_of(state: EngineState, job: InFlightJob, t: float) -> Limiter:
+def _limiter_of(state: EngineState, job: InFlightJob, now_s: float) -> Limiter:
     task = job.task.name
     limits = job.task.limits
     assert limits is not None, "only the job of a limited task has a limiter"
@@ -95,7 +95,7 @@ def _limiter_of(state: EngineState, job: InFlightJob, t: float) -> Limiter:
     keys = state.limits.keys_of(job.arrival.delivery.message, limits) if has_keys else {}
     limiter = state.limits.limiters.get(limiter_name(task, keys))
     if limiter is None:
-        limiter = Limiter(task, keys, t)
+        limiter = Limiter(task, keys, now_s)
         state.limits.limiters[limiter.name] = limiter
     if limiter.limits is not limits:
         state.limits.set_limits(limiter, limits)
@@ -109,45 +109,58 @@ def _read_costs(state: EngineState, job: InFlightJob, limiter: Limiter) -> None:
             bucket.observe_cost(job.costs[bucket.limit.name])
 
 
-def _sweep(state: EngineState, t: float) -> None:
+def _sweep(state: EngineState, now_s: float) -> None:
     """Forget the messages that went to other nodes, and the limiters that have no effect any more."""
-    state.limits.sweep_at = t + _SWEEP_S
-    first_held = {job.limiter: job.ticket for job in reversed(state.limited)}
-    running = {job.limiter for child in state.children.values() for job in child.in_flight.values()}
-    running.update(state.first_calls)
+    state.limits.sweep_at = now_s + _SWEEP_S
+    first_tickets = {job.limiter: job.ticket for job in reversed(state.limited)}
+    running_limiters = {job.limiter for child in state.children.values() for job in child.in_flight.values()}
+    running_limiters.update(state.first_calls)
     for name, limiter in list(state.limits.limiters.items()):
-        limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry.due_at > t - _SWEEP_S}
+        limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry.due_at > now_s - _SWEEP_S}
         first_deferred = min((entry.ticket for entry in limiter.deferred.values()), default=limiter.tickets)
-        limiter.front = min(first_deferred, first_held.get(limiter, first_deferred))
-        is_used = limiter.deferred or limiter.asked or limiter.is_skipped or limiter in first_held or limiter in running
+        limiter.front = min(first_deferred, first_tickets.get(limiter, first_deferred))
+        is_used = (
+            limiter.deferred
+            or limiter.asked
+            or limiter.is_skipped
+            or limiter in first_tickets
+            or limiter in running_limiters
+        )
         # One whose lanes have just reopened is about to receive their messages.
-        if not is_used and limiter.closed_until <= t - (_SWEEP_S if limiter.lanes else 0.0):
+        if not is_used and limiter.closed_until <= now_s - (_SWEEP_S if limiter.lanes else 0.0):
             del state.limits.limiters[name]
             state.limits.refilling.discard(limiter)
-    state.limits.buckets = {bucket.id: bucket for each in state.limits.limiters.values() for bucket in each.buckets}
+    state.limits.buckets = {
+        bucket.id: bucket for limiter in state.limits.limiters.values() for bucket in limiter.buckets
+    }
 
 
 # With lanes.
 
 
 def _admit_with_lanes(
-    state: EngineState, job: InFlightJob, limiter: Limiter, counts: Counter[Limiter | None], t: float, out: StepOutput
+    state: EngineState,
+    job: InFlightJob,
+    limiter: Limiter,
+    counts: Counter[Limiter | None],
+    now_s: float,
+    out: StepOutput,
 ) -> bool:
     """Return whether a job is held. If not, it goes to a lane of its limiter, or stays first in its ordered lane."""
     limits = state.limits
     delivery = job.arrival.delivery
     message = delivery.message
-    held = counts[limiter]
+    held_count = counts[limiter]
     is_in_lane = message.ordered or message.lane.startswith(limiter.lane)
     if not is_in_lane and not _may_move(delivery):
-        return _admit_or_defer(state, job, limiter, held, t, out)
+        return _admit_or_defer(state, job, limiter, held_count, now_s, out)
     own_lane = pause_lane(limiter.task) if limiter.limits == _ONLY_PAUSED else limiter.lane
     lane = message.lane if is_in_lane else lane_within(own_lane, message.lane)
     if is_in_lane and lane in limiter.lanes:
         limits.passed -= 1
     limits.changed.add(limiter)
     is_next_in_line = is_in_lane or lane not in limiter.lanes
-    if job.acked or (is_next_in_line and held < _held_max(state, limiter, held, t)):
+    if job.acked or (is_next_in_line and held_count < _held_max(state, limiter, held_count, now_s)):
         job.ticket = limiter.take_ticket()
         if message.ordered and not limiter.is_skipped:  # its next message may be of another task
             limiter.lanes.discard(lane)
@@ -155,7 +168,7 @@ def _admit_with_lanes(
     if is_in_lane:
         hand_back(out, job)
     else:
-        if held and lane not in limiter.lanes:
+        if held_count and lane not in limiter.lanes:
             counts[limiter] -= _move_held(state, limiter, lane, out)
         move_to_lane(out, delivery, lane)
     _add_lane(state, limiter, lane)
@@ -184,7 +197,7 @@ def _move_held(state: EngineState, limiter: Limiter, lane: str, out: StepOutput)
 
     Otherwise one that is handed back later would join the lane behind the whole backlog.
     """
-    moved = [
+    moved_jobs = [
         job
         for job in state.limited
         if job.limiter is limiter
@@ -192,19 +205,19 @@ def _move_held(state: EngineState, limiter: Limiter, lane: str, out: StepOutput)
         and _may_move(job.arrival.delivery)
         and lane_within(limiter.lane, job.arrival.delivery.message.lane) == lane
     ]
-    for job in moved:
+    for job in moved_jobs:
         state.limited.remove(job)
         move_to_lane(out, job.arrival.delivery, lane)
-    return len(moved)
+    return len(moved_jobs)
 
 
-def _held_max(state: EngineState, limiter: Limiter, held: int, t: float) -> int:
-    """Return how many jobs of a limiter may be held now, when `held` already are."""
-    closed_s = max(0.0, limiter.closed_until - t - EPSILON_S)
-    pace_s = limiter.pace_s(t)
-    if closed_s > _HOLD_S or (len(state.limited) >= _HELD_MAX and closed_s + held):
+def _held_max(state: EngineState, limiter: Limiter, held_count: int, now_s: float) -> int:
+    """Return how many jobs of a limiter may be held now, when `held_count` already are."""
+    closed_s = max(0.0, limiter.closed_until - now_s - EPSILON_S)
+    pace_s = limiter.pace_s(now_s)
+    if closed_s > _HOLD_S or (len(state.limited) >= _HELD_MAX and closed_s + held_count):
         return 0
-    if not held and _overcrowded_bucket(state, limiter) is not None:
+    if not held_count and _overcrowded_bucket(state, limiter) is not None:
         return 0
     if _bucket_with_suspended(state, limiter) is not None:
         return 1
@@ -233,21 +246,21 @@ def note_claim(state: EngineState, event: Delivered) -> None:
     limits.is_active = True
     if len(event.arrivals) < state.asked:
         # Messages without a lane may be younger than those that came from it.
-        taken = {arrival.delivery.message.lane for arrival in event.arrivals}
+        claimed_lanes = {arrival.delivery.message.lane for arrival in event.arrivals}
         for limiter in limits.refilling:
-            limiter.lanes &= taken if "" in taken else set()
+            limiter.lanes &= claimed_lanes if "" in claimed_lanes else set()
         limits.refilling = {limiter for limiter in limits.refilling if limiter.lanes}
 
 
 def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
     """Skip the lanes of limiters that hold enough jobs, reopen them at half of that, and size the next claim."""
-    t = now.monotonic
+    now_s = now.monotonic
     limits = state.limits
     counts = Counter(job.limiter for job in state.limited if job.limiter is not None)
     # Only these can have changed, of perhaps many thousands.
     changed = limits.changed.union(counts)
     limits.changed = set(counts)
-    while limits.reopenings and limits.reopenings[0].at <= t + EPSILON_S:
+    while limits.reopenings and limits.reopenings[0].at <= now_s + EPSILON_S:
         limiter = limits.limiters.get(heapq.heappop(limits.reopenings).limiter)
         if limiter is not None:
             limiter.reopen_at = inf
@@ -256,9 +269,9 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
         if not (limiter.lanes or limiter.is_skipped):
             limits.refilling.discard(limiter)
         elif counts[limiter] or not _suspend_if_crowded(state, limiter):
-            _skip_or_reopen(state, limiter, counts[limiter], t)
+            _skip_or_reopen(state, limiter, counts[limiter], now_s)
     if limits.suspended:
-        _resume_next(state, counts, t)
+        _resume_next(state, counts, now_s)
     if limits.has_new_skips:
         limits.has_new_skips = False
         out.effects.append(SkipLanes(frozenset(limits.skipped)))
@@ -268,7 +281,7 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
     # that a lane that has turned out to be empty does not slow them down.
     limits.claim_max = state.policy.batch_max
     if limits.refilling and max(len(limits.refilling), limits.passed) < limits.claim_max:
-        room = min(_held_max(state, each, counts[each], t) - counts[each] for each in limits.refilling)
+        room = min(_held_max(state, limiter, counts[limiter], now_s) - counts[limiter] for limiter in limits.refilling)
         limits.claim_max = min(limits.claim_max, max(1, room) * len(limits.refilling) + max(0, limits.passed))
 
 
@@ -281,25 +294,25 @@ def _suspend_if_crowded(state: EngineState, limiter: Limiter) -> bool:
     return bucket is not None
 
 
-def _resume_next(state: EngineState, counts: Counter[Limiter], t: float) -> None:
+def _resume_next(state: EngineState, counts: Counter[Limiter], now_s: float) -> None:
     """Resume the oldest suspended limiters of each bucket that is about to allow starts, and has room in its crowd."""
     limits = state.limits
-    is_due = t + EPSILON_S >= limits.resume_at
+    is_due = now_s + EPSILON_S >= limits.resume_at
     for bucket, waiting in list(limits.suspended.items()):
         room = _crowd_wanted(bucket) - limits.crowds[bucket]
         if room <= 0:
             continue
-        if bucket.ask_at - _HOLD_S > t + EPSILON_S:
+        if bucket.ask_at - _HOLD_S > now_s + EPSILON_S:
             limits.wake_at = min(limits.wake_at, bucket.ask_at - _HOLD_S)
             continue
         if is_due:
-            limits.resume_at = t + _RESUME_S
+            limits.resume_at = now_s + _RESUME_S
             resumed = list(islice(waiting, room))
             if len(resumed) == len(waiting):
                 del limits.suspended[bucket]
             for limiter in resumed:
                 del waiting[limiter]
-                _skip_or_reopen(state, limiter, counts[limiter], t)
+                _skip_or_reopen(state, limiter, counts[limiter], now_s)
         limits.wake_at = min(limits.wake_at, limits.resume_at)
 
 
@@ -312,10 +325,10 @@ def _skip(state: EngineState, limiter: Limiter) -> None:
         limits.has_new_skips = True
 
 
-def _skip_or_reopen(state: EngineState, limiter: Limiter, held: int, t: float) -> None:
+def _skip_or_reopen(state: EngineState, limiter: Limiter, held_count: int, now_s: float) -> None:
     limits = state.limits
-    held_max = _held_max(state, limiter, held, t)
-    if held < held_max and (not limiter.is_skipped or held <= held_max // 2):
+    held_max = _held_max(state, limiter, held_count, now_s)
+    if held_count < held_max and (not limiter.is_skipped or held_count <= held_max // 2):
         if limiter.is_skipped:
             limits.skipped -= limiter.lanes
             limiter.is_skipped = False
@@ -324,35 +337,35 @@ def _skip_or_reopen(state: EngineState, limiter: Limiter, held: int, t: float) -
         limits.refilling.add(limiter)
         return
     _skip(state, limiter)
-    until = limiter.closed_until
-    at = until - _HOLD_S if until - _HOLD_S > t + EPSILON_S else until
-    if not held and at < limiter.reopen_at:
-        limiter.reopen_at = at
-        heapq.heappush(limits.reopenings, Reopening(at, limiter.name))
+    closed_until = limiter.closed_until
+    reopen_at = closed_until - _HOLD_S if closed_until - _HOLD_S > now_s + EPSILON_S else closed_until
+    if not held_count and reopen_at < limiter.reopen_at:
+        limiter.reopen_at = reopen_at
+        heapq.heappush(limits.reopenings, Reopening(reopen_at, limiter.name))
 
 
 # Without lanes.
 
 
 def _admit_or_defer(
-    state: EngineState, job: InFlightJob, limiter: Limiter, held: int, t: float, out: StepOutput
+    state: EngineState, job: InFlightJob, limiter: Limiter, held_count: int, now_s: float, out: StepOutput
 ) -> bool:
     """Return whether a job is held. If not, it returns to the broker until shortly before its turn."""
-    known = limiter.deferred.pop(job.head.id, None)
-    position = held + len(limiter.deferred)
-    if known is None:
+    deferral = limiter.deferred.pop(job.head.id, None)
+    position = held_count + len(limiter.deferred)
+    if deferral is None:
         job.ticket = limiter.take_ticket()
     else:
-        job.ticket = known.ticket
+        job.ticket = deferral.ticket
         position = min(position, max(0, job.ticket - limiter.front))
-    closed_s = max(0.0, limiter.closed_until - t)
-    if not held and any(state.limits.crowds[bucket] >= _CROWD_MAX_WITHOUT_LANES for bucket in limiter.buckets):
+    closed_s = max(0.0, limiter.closed_until - now_s)
+    if not held_count and any(state.limits.crowds[bucket] >= _CROWD_MAX_WITHOUT_LANES for bucket in limiter.buckets):
         closed_s = max(closed_s, 2 * _HOLD_S, len(state.limits.limiters) / _RECHECKS_PER_S)
-    pace_s = limiter.pace_s(t)
+    pace_s = limiter.pace_s(now_s)
     turn_s = closed_s + position * pace_s
-    line_s = closed_s + held * pace_s
+    line_s = closed_s + held_count * pace_s
     is_near = line_s <= _REFILL_S or (turn_s <= _HOLD_S and line_s <= 2 * _HOLD_S)
-    has_capacity = held < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held)
+    has_capacity = held_count < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held_count)
     if job.acked or (is_near and has_capacity):
         return True
     # It returns early, in case another worker is free.
@@ -362,7 +375,7 @@ def _admit_or_defer(
     is_known = limiter.limits.is_paused or all(bucket.is_known for bucket in limiter.buckets)
     recheck_s = _RECHECK_S if is_known else _RECHECK_UNKNOWN_S
     delay_s = max(_DEFER_MIN_S, min(early_s, max(recheck_s, position / _RECHECKS_PER_S)))
-    keep_ticket(limiter, job, t + delay_s)
+    keep_ticket(limiter, job, now_s + delay_s)
     out.items.append(SettleItem(job.receipt, Release(delay_s)))
     return False
 

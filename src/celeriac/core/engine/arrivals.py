@@ -165,20 +165,20 @@ def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, ou
 
 
 def _learn_once_mixed(state: EngineState, pool: PoolState, first_seq: int) -> None:
-    new = [job.once or job.needs_start_record for job in pool.backlog if job.seq >= first_seq]
-    once = sum(new)
-    if once or (new and pool.once_share):
-        _learn_once(state, pool, once, len(new), first_seq)
+    idle_slot_needs = [job.once or job.needs_start_record for job in pool.backlog if job.seq >= first_seq]
+    once_count = sum(idle_slot_needs)
+    if once_count or (idle_slot_needs and pool.once_share):
+        _learn_once(state, pool, once_count, len(idle_slot_needs), first_seq)
 
 
-def _learn_once(state: EngineState, pool: PoolState, once: int, arrivals: int, first_seq: int) -> None:
-    """Update a pool's share of jobs that need an idle slot, after `once` of them among `arrivals` new messages."""
-    if not arrivals:
+def _learn_once(state: EngineState, pool: PoolState, once_count: int, arrival_count: int, first_seq: int) -> None:
+    """Update a pool's share of jobs that need an idle slot, after `once_count` of them among `arrival_count` new messages."""
+    if not arrival_count:
         return
     share = pool.once_share
-    share += (once / arrivals - share) * arrivals / (arrivals + _ONCE_MEMORY)
+    share += (once_count / arrival_count - share) * arrival_count / (arrival_count + _ONCE_MEMORY)
     pool.once_share = share if share > _ONCE_RARE else 0.0
-    if once and not state.pinned:
+    if once_count and not state.pinned:
         # At-most-once jobs need an empty slot and delay the rest of their batch, so hold all for `reserve_s` longer.
         for job in pool.backlog:
             if job.seq >= first_seq and not job.is_failure_path:
@@ -224,19 +224,19 @@ def _fail_at_crash_limit(state: EngineState, job: InFlightJob, now: Now, out: St
 
 def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: StepOutput) -> None:
     name = head.task
-    shown = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
+    shown_name = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
     if state.policy.task_unknown == "fail":
         final = FinalState(FAILURE, "NotRegistered", (name,), discard_reason="unregistered")
         _end(state, arrival, head, TaskPolicy(name), final, now, out)
     else:
-        reason = f"no task {shown!r} is registered in this worker"
+        reason = f"no task {shown_name!r} is registered in this worker"
         out.items.append(SettleItem(arrival.delivery.receipt, Bury(reason, parked=True), head=head))
-    noted = state.unknown_noted
-    if now.monotonic - noted.get(shown, -inf) >= UNKNOWN_NOTE_S:
-        if len(noted) >= UNKNOWN_NAMES_MAX:
-            noted.clear()
-        noted[shown] = now.monotonic
-        fields = {"task": shown, "id": head.id[:_NAME_CHARS_MAX], "queue": arrival.delivery.message.queue}
+    logged_at = state.unknown_noted
+    if now.monotonic - logged_at.get(shown_name, -inf) >= UNKNOWN_NOTE_S:
+        if len(logged_at) >= UNKNOWN_NAMES_MAX:
+            logged_at.clear()
+        logged_at[shown_name] = now.monotonic
+        fields = {"task": shown_name, "id": head.id[:_NAME_CHARS_MAX], "queue": arrival.delivery.message.queue}
         disposition = "fail" if state.policy.task_unknown == "fail" else "are parked until a worker registers it"
-        text = f"Received an unregistered task {shown}[{fields['id']}]; its messages {disposition}."
+        text = f"Received an unregistered task {shown_name}[{fields['id']}]; its messages {disposition}."
         out.effects.append(LogMessage("warning", "task_unknown", text, fields))

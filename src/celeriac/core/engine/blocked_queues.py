@@ -90,8 +90,8 @@ def block_or_delay(state: EngineState, job: InFlightJob, now: Now) -> float:
         pool.delayed_until = now.monotonic + delay_s
         return delay_s
     queue = _queue_of(job)
-    earlier = state.blocks.get(queue)
-    since_at = now.monotonic if earlier is None else earlier.since_at
+    earlier_block = state.blocks.get(queue)
+    since_at = now.monotonic if earlier_block is None else earlier_block.since_at
     recheck_s = _clamp(now.monotonic - since_at, _RECHECK_MIN_S, _RECHECK_MAX_S)
     state.blocks[queue] = QueueBlock(pool, since_at, recheck_at=now.monotonic + recheck_s)
     return 0.0

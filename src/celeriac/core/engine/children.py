@@ -28,11 +28,11 @@ _DOUBLINGS_MAX = 20
 """Keeps the power of two finite."""
 
 
-def respawn_delay_s(failures: int, most_s: float) -> float:
+def respawn_delay_s(failures: int, delay_max_s: float) -> float:
     """Return the restart delay in seconds after `failures` failed starts: 0, 0.5, 1, 2, ..."""
     if failures <= 1:
         return 0.0
-    return min(most_s, _RESPAWN_FIRST_S * 2.0 ** min(failures - 2, _DOUBLINGS_MAX))
+    return min(delay_max_s, _RESPAWN_FIRST_S * 2.0 ** min(failures - 2, _DOUBLINGS_MAX))
 
 
 def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 0, *, alone: bool = False) -> None:
@@ -52,9 +52,9 @@ def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 
 
 def spawn_due(state: EngineState, now: Now, out: StepOutput) -> None:
     """Start the children whose restart delay has passed."""
-    due = [start for start in state.spawns if start.at <= now.monotonic]
+    due_starts = [start for start in state.spawns if start.at <= now.monotonic]
     state.spawns = [start for start in state.spawns if start.at > now.monotonic]
-    for start in due:
+    for start in due_starts:
         spawn(state, out, start.pool, start.failures, alone=start.alone)
 
 
@@ -77,9 +77,9 @@ def mark_for_kill(state: EngineState, child: ChildState, now: Now, out: StepOutp
     child.marked_for_kill = True
     child.leaving = True
     _replace_early(state, child, out)
-    in_flight = unstarted_jobs(child)
-    if in_flight:
-        recall(child, in_flight, out)
+    unstarted = unstarted_jobs(child)
+    if unstarted:
+        recall(child, unstarted, out)
     state.alarm(now.monotonic + NEIGHBOURS_S, END, child.id)
 
 
@@ -101,9 +101,9 @@ def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepO
     if not child.pool_state.shared:
         return
     # The child returns the jobs that it had when it decided. Those still in transit must be recalled.
-    in_flight = unstarted_jobs(child)
-    if in_flight:
-        recall(child, in_flight, out)
+    unstarted = unstarted_jobs(child)
+    if unstarted:
+        recall(child, unstarted, out)
     if child.in_flight:
         _replace_early(state, child, out)
 

@@ -62,15 +62,15 @@ def _replace_child(
 ) -> None:
     """Schedule the successor of a dead child if one is needed. `failures` counts the consecutive failed starts."""
     pool = child.pool_state
-    again_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
+    respawn_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
     if child.alone:
         if failures and pool.suspects:
-            state.spawns.append(PendingSpawn(again_at, pool, failures, alone=True))
+            state.spawns.append(PendingSpawn(respawn_at, pool, failures, alone=True))
     elif was_host and child.replace and count_missing(state, pool) > 0:
         if pool.spares:
             adjust_children(state, pool, now, out)
         else:
-            state.spawns.append(PendingSpawn(again_at, pool, failures))
+            state.spawns.append(PendingSpawn(respawn_at, pool, failures))
 
 
 def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
@@ -115,18 +115,18 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
     if job.final is not None:
         finish_interrupted(state, out, now, job, job.final)
         return f"it was being stopped ({'shutdown' if job.final is SHUTDOWN_FINAL else job.final.error})"
-    lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
+    worker_lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
     if job.acked:
-        schedule_failure_path(state, out, now, job, ACK, lost)
+        schedule_failure_path(state, out, now, job, ACK, worker_lost)
         return "it fails, because it was already acknowledged"
     if is_blameless:
         cause = Cause.SHUTDOWN if state.is_grace_over else Cause.NEIGHBOUR
         out.items.append(SettleItem(job.receipt, Release(cause=cause), head=job.head))
         return "requeued without counting an attempt"
     if task.acks_late is True and task.reject_on_worker_lost is False:
-        schedule_failure_path(state, out, now, job, ACK, lost)
+        schedule_failure_path(state, out, now, job, ACK, worker_lost)
         return "it fails, because reject_on_worker_lost is off"
-    return count_crash(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
+    return count_crash(state, out, now, job, Bury(str(worker_lost.args[0]), crashed=True), worker_lost)
 
 
 def _crash_failure_path(
@@ -157,22 +157,22 @@ def _note_death(
     now: Now,
     out: StepOutput,
 ) -> None:
-    lost = [job for job in child.in_flight.values() if job.lost and job.seq in event.running]
+    lost_jobs = [job for job in child.in_flight.values() if job.lost and job.seq in event.running]
     # The signal that stops a job ends a process of its own, even if the job has just finished.
     was_stopped = not child.pool_state.shared and (
-        _died_of_interrupt(child, now) or any(job.interrupted for job in lost)
+        _died_of_interrupt(child, now) or any(job.interrupted for job in lost_jobs)
     )
-    expected = child.retired or child.killed or was_stopped or (child.leaving and not crashed)
-    if not expected:
-        crashed = [*crashed, *lost]
-        dispositions = [*dispositions, *("its lease was already lost" for _ in lost)]
+    is_expected = child.retired or child.killed or was_stopped or (child.leaving and not crashed)
+    if not is_expected:
+        crashed = [*crashed, *lost_jobs]
+        dispositions = [*dispositions, *("its lease was already lost" for _ in lost_jobs)]
     fields = {
         "child": child.id,
         "reason": event.reason,
         "running": [job.head.id for job in crashed],
         "tasks": sorted({job.head.task for job in crashed}),
     }
-    if expected and not crashed:
+    if is_expected and not crashed:
         out.effects.append(LogMessage("debug", "child_ended", "A child process exited.", fields))
     elif child.up and _was_intended(child, crashed):
         text = _describe_death(event.reason, crashed, dispositions)

@@ -55,33 +55,37 @@ def refill_budget(state: EngineState, now: Now) -> float:
 
     The budget covers half a second, so that no full second exceeds `deferrals_per_s_max`.
     """
-    most = state.policy.deferrals_per_s_max / 2
-    state.deferral_budget = min(most, state.deferral_budget + max(0.0, now.monotonic - state.deferral_budget_at) * most)
+    budget_max = state.policy.deferrals_per_s_max / 2
+    state.deferral_budget = min(
+        budget_max, state.deferral_budget + max(0.0, now.monotonic - state.deferral_budget_at) * budget_max
+    )
     state.deferral_budget_at = now.monotonic
     return state.deferral_budget
 
 
-def limit_request(state: EngineState, now: Now, total: int, least: int, surplus: int, *, has_demand: bool) -> int:
+def limit_request(
+    state: EngineState, now: Now, total_capacity: int, least_capacity: int, surplus: int, *, has_demand: bool
+) -> int:
     """Return how many messages to request.
 
-    `total` is the free capacity of all pools, `least` that of the fullest pool, and `surplus` the number of held jobs
+    `total_capacity` is the free capacity of all pools, `least_capacity` that of the fullest pool, and `surplus` the number of held jobs
     beyond capacity.
     """
     state.refill_at = inf
-    t = now.monotonic
-    if not total or not can_take_messages(state):
+    now_s = now.monotonic
+    if not total_capacity or not can_take_messages(state):
         return 0
     budget = refill_budget(state, now) - surplus - sum(len(pool.suspects) for pool in state.pools.values())
-    if least:
-        return _within_lane_search(state, min(total, least + max(0, int(budget))))
-    at = state.rest_at
+    if least_capacity:
+        return _within_lane_search(state, min(total_capacity, least_capacity + max(0, int(budget))))
+    search_at = state.rest_at
     if surplus <= 0:
         # Start a new search with the full budget, so that it reaches as far as possible.
-        most = state.policy.deferrals_per_s_max / 2
-        at = max(at, t + (most - state.deferral_budget) / most)
-    if at > t:
+        budget_max = state.policy.deferrals_per_s_max / 2
+        search_at = max(search_at, now_s + (budget_max - state.deferral_budget) / budget_max)
+    if search_at > now_s:
         if has_demand:
-            state.refill_at = at
+            state.refill_at = search_at
         return 0
     # Most messages may be for the full pool, so the capacity of the other pools is not the limit here.
     return _within_lane_search(state, max(0, int(budget)))
@@ -92,31 +96,31 @@ def can_take_messages(state: EngineState) -> bool:
     return state.default_pool.dormant or any(child.up for child in state.children.values())
 
 
-def _within_lane_search(state: EngineState, wanted: int) -> int:
+def _within_lane_search(state: EngineState, wanted_count: int) -> int:
     """Reduce a request that would only go deeper into the lanes of one pool than that has room for."""
     search = state.lane_search
     if search is None:
-        return wanted
+        return wanted_count
     room = search.pool.capacity  # negative while its messages are set aside
     if room > 0 and not search.has_found_others:
-        return min(wanted, room)
-    return min(wanted, max(0, room + search.size))
+        return min(wanted_count, room)
+    return min(wanted_count, max(0, room + search.size))
 
 
 def learn_lanes(state: EngineState, arrivals: Sequence[Arrival]) -> None:
     """Learn from a claim where the backlog is: in the lanes that have delivered more than one message."""
-    seen: set[str] = set()
+    seen_lanes: set[str] = set()
     pools: set[PoolState | None] = set()
     with_backlog: set[PoolState | None] = set()
     for arrival in arrivals:
         pool = _only_pool_of_lane(state, arrival)
         lane = "" if pool is None else arrival.delivery.message.lane
-        if lane in seen:
+        if lane in seen_lanes:
             with_backlog.add(pool)
-        seen.add(lane)
+        seen_lanes.add(lane)
         pools.add(pool)
     search = state.lane_search
-    size = 2 * len(seen) + _NEW_LANES
+    size = 2 * len(seen_lanes) + _NEW_LANES
     if with_backlog:
         pool = with_backlog.pop()
         search = None if pool is None or with_backlog else LaneSearch(pool, size)
@@ -134,23 +138,23 @@ def _only_pool_of_lane(state: EngineState, arrival: Arrival) -> PoolState | None
     return None if frozenset(task.lane.names) in state.shared_lanes else state.pool_of(task)
 
 
-def postpone_search(state: EngineState, now: Now, taken: float) -> None:
-    """Postpone the next search after every full pool has just been refilled with at least `taken` messages.
+def postpone_search(state: EngineState, now: Now, taken_count: float) -> None:
+    """Postpone the next search after every full pool has just been refilled with at least `taken_count` messages.
 
     The queue has advanced by that much, which a search would have needed part of its budget for.
     """
     if state.lane_search is not None:  # its size does not depend on how far the lanes have advanced
         return
-    saved_s = taken / (state.policy.deferrals_per_s_max / 2)
+    saved_s = taken_count / (state.policy.deferrals_per_s_max / 2)
     state.rest_at = min(max(state.rest_at, now.monotonic - _POSTPONE_MIN_S) + saved_s, now.monotonic + _POSTPONE_MAX_S)
 
 
 def expected_capacity(pool: PoolState, now: Now) -> int:
     """Return the capacity that an on-demand pool with no ready child is about to have."""
-    coming = now.monotonic < pool.started_at + START_WAIT_S and any(
+    is_starting = now.monotonic < pool.started_at + START_WAIT_S and any(
         not child.failures and not child.leaving for child in pool.hosts
     )
-    return pool.target * pool.policy.slots if pool.dormant or coming else 0
+    return pool.target * pool.policy.slots if pool.dormant or is_starting else 0
 
 
 def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: Now) -> None:
@@ -181,7 +185,7 @@ def _release_due(
         return
     if state.mixed and state.policy.searches and not alone:
         _note_skipped(state, queue, now.monotonic)
-    kept: list[InFlightJob] = []
+    remaining_jobs: list[InFlightJob] = []
     is_behind_released = False
     for job in queue:
         # A job that stayed would overtake the one that went back from in front of it.
@@ -191,28 +195,28 @@ def _release_due(
             if not alone and not job.is_failure_path:
                 is_behind_released = True
         else:
-            kept.append(job)
+            remaining_jobs.append(job)
     queue.clear()
-    queue.extend(kept)
+    queue.extend(remaining_jobs)
 
 
-def _note_skipped(state: EngineState, jobs: Sequence[InFlightJob], t: float) -> None:
+def _note_skipped(state: EngineState, jobs: Sequence[InFlightJob], now_s: float) -> None:
     """Remember the size of a search, so that the counts of a queue need not drop while it lasts."""
     for queue, messages in Counter(job.arrival.delivery.message.queue for job in jobs).items():
-        known = state.skipped.get(queue, Skipped())
-        if t > known.since_at + _SKIPPED_PERIOD_S:
-            known = Skipped(since_at=t, earlier=known.messages if _is_recent(known, t) else 0)
-        state.skipped[queue] = known._replace(messages=max(known.messages, messages))
+        skipped = state.skipped.get(queue, Skipped())
+        if now_s > skipped.since_at + _SKIPPED_PERIOD_S:
+            skipped = Skipped(since_at=now_s, earlier=skipped.messages if _is_recent(skipped, now_s) else 0)
+        state.skipped[queue] = skipped._replace(messages=max(skipped.messages, messages))
 
 
-def skipped_counts(state: EngineState, t: float) -> Counter[str]:
+def skipped_counts(state: EngineState, now_s: float) -> Counter[str]:
     """Return the size of the largest recent search in each queue. Any thread may call this."""
-    recent = {queue: known for queue, known in state.skipped.copy().items() if _is_recent(known, t)}
-    return Counter({queue: max(known.messages, known.earlier) for queue, known in recent.items()})
+    recent = {queue: skipped for queue, skipped in state.skipped.copy().items() if _is_recent(skipped, now_s)}
+    return Counter({queue: max(skipped.messages, skipped.earlier) for queue, skipped in recent.items()})
 
 
-def _is_recent(skipped: Skipped, t: float) -> bool:
-    return t < skipped.since_at + 2 * _SKIPPED_PERIOD_S
+def _is_recent(skipped: Skipped, now_s: float) -> bool:
+    return now_s < skipped.since_at + 2 * _SKIPPED_PERIOD_S
 
 
 def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *, alone: bool) -> None:

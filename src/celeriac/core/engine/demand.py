@@ -56,16 +56,16 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         pool.capacity = room.capacity
         if room.idle_slots > 0:
             idle_slots += room.idle_slots
-    wanted = total_capacity
+    wanted_count = total_capacity
     if state.mixed:
         if 0 < least_refill < inf:
             postpone_search(state, now, least_refill)
-        wanted = limit_request(state, now, total_capacity, least_capacity, surplus_jobs, has_demand=has_demand)
+        wanted_count = limit_request(state, now, total_capacity, least_capacity, surplus_jobs, has_demand=has_demand)
         # The budget refills continuously, so the request would otherwise be enlarged at every step.
         idle_slots //= 2
-    if wanted:
-        wanted += state.limits.paused_arrivals
-    limit = min(wanted, state.limits.claim_max)
+    if wanted_count:
+        wanted_count += state.limits.paused_arrivals
+    limit = min(wanted_count, state.limits.claim_max)
     if _needs_request(state.asked, limit, idle_slots, has_demand=has_demand):
         state.asked = limit
         out.take = RequestMessages(limit)
@@ -91,8 +91,8 @@ def _request_without_search(state: EngineState, now: Now, out: StepOutput) -> No
     blocked_queues = update_blocks(state, now)
     limit = 0
     if has_demand and can_take_messages(state):
-        wanted = request_size(state, min(room.capacity for room in rooms)) + state.limits.paused_arrivals
-        limit = min(wanted, state.limits.claim_max)
+        wanted_count = request_size(state, min(room.capacity for room in rooms)) + state.limits.paused_arrivals
+        limit = min(wanted_count, state.limits.claim_max)
     if limit != state.asked or (limit and blocked_queues != state.blocked_queues):
         state.asked = limit
         state.blocked_queues = blocked_queues
@@ -109,41 +109,41 @@ def _needs_request(open_request: int, limit: int, idle_slots: int, *, has_demand
 
 
 def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
-    waiting = len(pool.backlog) + pool.limited_ready
-    capacity = -waiting
-    idle_slots = -waiting
+    waiting_count = len(pool.backlog) + pool.limited_ready
+    capacity = -waiting_count
+    idle_slots = -waiting_count
     needs_refill = pool.dormant
     has_ready_child = False
     for child in pool.hosts:
         if not child.up or child.leaving:
             continue
         has_ready_child = True
-        held = len(child.in_flight)
+        job_count = len(child.in_flight)
         slots = child.slots
         depth = slots if child.blocked or child.depth < slots else child.depth
         if pool.limited_ready:
             depth = min(depth, slots * _LIMITED_PER_SLOT + pool.limited_reserve // len(pool.hosts))
-        if slots > held:
-            idle_slots += slots - held
+        if slots > job_count:
+            idle_slots += slots - job_count
             needs_refill = True
-        if depth > held:
-            capacity += depth - held
-            if held * 2 < depth or held < slots + child.lead:
+        if depth > job_count:
+            capacity += depth - job_count
+            if job_count * 2 < depth or job_count < slots + child.lead:
                 needs_refill = True
     if not has_ready_child:
         capacity += expected_capacity(pool, now)
     elif pool.prefetch_extra is not None:
-        return _room_under_count(state, pool, waiting)
+        return _room_under_count(state, pool, waiting_count)
     elif pool.once_share and not state.pinned:
         capacity = min(capacity, _capacity_for_at_most_once(idle_slots, pool.once_share))
     return _Room(capacity, idle_slots, needs_refill)
 
 
-def _room_under_count(state: EngineState, pool: PoolState, waiting: int) -> _Room:
+def _room_under_count(state: EngineState, pool: PoolState, waiting_count: int) -> _Room:
     """Return the room under a prefetch that user code has set."""
     # A job that waits for other tasks does not count, or it could keep those from being claimed.
-    held = sum(len(child.in_flight) - child.waits for child in pool.hosts)
-    capacity = prefetch_count(state, pool.prefetch_extra) - held - waiting
+    job_count = sum(len(child.in_flight) - child.waits for child in pool.hosts)
+    capacity = prefetch_count(state, pool.prefetch_extra) - job_count - waiting_count
     return _Room(capacity, idle_slots=capacity, needs_refill=True)
 
 

@@ -19,11 +19,11 @@ Runs = dict[int, list[InFlightJob]]
 def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     """Dispatch a pool's backlog evenly to idle slots first, and then up to each child's prefetch depth."""
     runs: Runs = {}
-    ready = [child for child in pool.hosts if child.up and not child.leaving]
-    _fill_slots(state, pool, ready, runs, now, out)
+    ready_children = [child for child in pool.hosts if child.up and not child.leaving]
+    _fill_slots(state, pool, ready_children, runs, now, out)
     if pool.backlog and not pool.limited_ready:
         # A job that is sent during a recall would overtake those that are on their way back.
-        unblocked = [child for child in ready if not (child.blocked or child.awaiting or child.recalls)]
+        unblocked = [child for child in ready_children if not (child.blocked or child.awaiting or child.recalls)]
         _fill_prefetch(state, pool, unblocked, runs, now)
     for child_id, jobs in runs.items():
         out.effects.append(RunJobs(child_id, tuple(jobs)))
@@ -34,17 +34,17 @@ def _fill_slots(
 ) -> None:
     """Give each child one job in turn until its slots are full."""
     backlog = pool.backlog
-    idle = [child for child in children if len(child.in_flight) < child.slots]
-    if len(idle) > 1:
-        idle.sort(key=_load)
-    turns = deque(idle)
+    idle_children = [child for child in children if len(child.in_flight) < child.slots]
+    if len(idle_children) > 1:
+        idle_children.sort(key=_load)
+    turns = deque(idle_children)
     while turns and backlog:
         child = turns.popleft()
-        held = backlog.popleft()
+        job = backlog.popleft()
         child.progress_at = now.monotonic
         child.blocked = False
-        if _assign(state, child, held, now, out):
-            runs.setdefault(child.id, []).append(held)
+        if _assign(state, child, job, now, out):
+            runs.setdefault(child.id, []).append(job)
         if len(child.in_flight) < child.slots:
             turns.append(child)
 
@@ -74,10 +74,10 @@ def queue_in_child(state: EngineState, child: ChildState, jobs: list[InFlightJob
 def _pop_for_prefetch(backlog: deque[InFlightJob], count: int) -> list[InFlightJob]:
     """Remove up to `count` jobs. Stop at one that needs an idle slot, which later jobs must not overtake."""
     jobs: list[InFlightJob] = []
-    for held in islice(backlog, count):
-        if held.once or held.needs_start_record:
+    for job in islice(backlog, count):
+        if job.once or job.needs_start_record:
             break
-        jobs.append(held)
+        jobs.append(job)
     if len(jobs) == len(backlog):
         backlog.clear()
     else:
@@ -86,23 +86,23 @@ def _pop_for_prefetch(backlog: deque[InFlightJob], count: int) -> list[InFlightJ
     return jobs
 
 
-def dispatch_to_idle(state: EngineState, child: ChildState, held: InFlightJob, now: Now, out: StepOutput) -> None:
+def dispatch_to_idle(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
     """Dispatch one job to a child that has an idle slot."""
     child.progress_at = now.monotonic
     child.blocked = False
-    if _assign(state, child, held, now, out):
-        out.effects.append(RunJobs(child.id, (held,)))
+    if _assign(state, child, job, now, out):
+        out.effects.append(RunJobs(child.id, (job,)))
 
 
-def _assign(state: EngineState, child: ChildState, held: InFlightJob, now: Now, out: StepOutput) -> bool:
+def _assign(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> bool:
     """Make a job one of the child's. Return whether it can be sent now, without a confirmation from the broker."""
-    child.in_flight[held.seq] = held
-    held.sent_at = now.monotonic
+    child.in_flight[job.seq] = job
+    job.sent_at = now.monotonic
     check_at = now.monotonic + state.policy.overrun_s
     if check_at < child.check_at:  # noqa: PLR1730 - once per job: no call
         child.check_at = check_at
-    if held.needs_start_record or (held.once and not held.acked):
-        _request_confirmation(state, child, held, out)
+    if job.needs_start_record or (job.once and not job.acked):
+        _request_confirmation(state, child, job, out)
         return False
     return True
 
@@ -112,14 +112,14 @@ def _load(child: ChildState) -> float:
     return len(child.in_flight) / child.slots
 
 
-def _request_confirmation(state: EngineState, child: ChildState, held: InFlightJob, out: StepOutput) -> None:
+def _request_confirmation(state: EngineState, child: ChildState, job: InFlightJob, out: StepOutput) -> None:
     """Reserve the slot until the broker confirms the job's early acknowledgement, or has recorded its start."""
-    held.confirming = True
+    job.confirming = True
     child.awaiting += 1
-    receipt = held.arrival.delivery.receipt
+    receipt = job.arrival.delivery.receipt
     assert receipt not in state.confirming, "a message must not await two confirmations"
-    state.confirming[receipt] = held
-    if held.needs_start_record:
+    state.confirming[receipt] = job
+    if job.needs_start_record:
         out.effects.append(RecordStart(receipt))
     else:
         out.items.append(SettleItem(receipt, ACK, confirm=True))
@@ -128,63 +128,65 @@ def _request_confirmation(state: EngineState, child: ChildState, held: InFlightJ
 def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput) -> None:
     """Run the jobs that the broker has acknowledged early or recorded as starting, and drop the stale ones."""
     for receipt in event.stale:
-        held = state.confirming.pop(receipt, None)
-        if held is not None:
-            _stop_awaiting(state, held, keep=False)
+        job = state.confirming.pop(receipt, None)
+        if job is not None:
+            _stop_awaiting(state, job, keep=False)
     for receipt in event.done:
-        held = state.confirming.pop(receipt, None)
-        if held is None:
+        job = state.confirming.pop(receipt, None)
+        if job is None:
             continue
-        held.acked = held.once
-        held.needs_start_record = False
-        is_too_late = state.is_grace_over if held.acked else state.stopping
-        runs = held.cancel is None and not is_too_late
-        child = _stop_awaiting(state, held, keep=runs)
-        if held.cancel is not None:
-            revoke(state, out, now, held)
-        elif state.is_grace_over or (child is None and not held.acked):
-            hand_back(out, held)
+        job.acked = job.once
+        job.needs_start_record = False
+        is_too_late = state.is_grace_over if job.acked else state.stopping
+        may_run = job.cancel is None and not is_too_late
+        child = _stop_awaiting(state, job, keep=may_run)
+        if job.cancel is not None:
+            revoke(state, out, now, job)
+        elif state.is_grace_over or (child is None and not job.acked):
+            hand_back(out, job)
         elif child is None:
-            held.release_at = inf
-            state.backlog_of(held).appendleft(held)
+            job.release_at = inf
+            state.backlog_of(job).appendleft(job)
         else:
-            held.sent_at = now.monotonic
+            job.sent_at = now.monotonic
             child.progress_at = now.monotonic
             child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
-            out.effects.append(RunJobs(child.id, (held,)))
+            out.effects.append(RunJobs(child.id, (job,)))
 
 
-def _stop_awaiting(state: EngineState, held: InFlightJob, *, keep: bool) -> ChildState | None:
+def _stop_awaiting(state: EngineState, job: InFlightJob, *, keep: bool) -> ChildState | None:
     """Return the child that reserved a slot for the job. If it cannot run the job, free the slot and return None."""
-    held.confirming = False
+    job.confirming = False
     for child in state.children.values():
-        if held.seq in child.in_flight:
+        if job.seq in child.in_flight:
             child.awaiting -= 1
             if keep and not child.leaving:
                 return child
-            del child.in_flight[held.seq]
+            del child.in_flight[job.seq]
             return None
     return None
 
 
-def recall(child: ChildState, in_flight: Sequence[InFlightJob], out: StepOutput) -> None:
+def recall(child: ChildState, jobs: Sequence[InFlightJob], out: StepOutput) -> None:
     """Ask a child to return those of these jobs that it has not started."""
-    for held in in_flight:
-        held.recalled = True
-    seqs = tuple(held.seq for held in in_flight)
+    for job in jobs:
+        job.recalled = True
+    seqs = tuple(job.seq for job in jobs)
     child.recalls.append(seqs)
     out.effects.append(RecallJobs(child.id, seqs))
 
 
 def unstarted_jobs(child: ChildState) -> list[InFlightJob]:
     """Return the jobs that were sent to the child and are neither known to have started nor recalled."""
-    return [f for f in child.in_flight.values() if f.started_at is None and not f.recalled and not f.confirming]
+    return [
+        job for job in child.in_flight.values() if job.started_at is None and not job.recalled and not job.confirming
+    ]
 
 
 def queued_jobs(child: ChildState) -> list[InFlightJob]:
     """Return the jobs that are queued in a child beyond its slots and can still be recalled."""
     return [
-        held
-        for held in islice(child.in_flight.values(), child.slots, None)
-        if held.started_at is None and not held.recalled and not held.confirming
+        job
+        for job in islice(child.in_flight.values(), child.slots, None)
+        if job.started_at is None and not job.recalled and not job.confirming
     ]

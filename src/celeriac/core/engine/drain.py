@@ -45,22 +45,22 @@ def on_stop(state: EngineState, event: StopRequested, now: Now, out: StepOutput)
             kill(child, out)
             continue
         # An acknowledged job cannot return to the broker. It was given an idle slot and starts immediately.
-        in_flight = [f for f in unstarted_jobs(child) if not f.acked and not f.is_failure_path]
-        if in_flight:
-            recall(child, in_flight, out)
+        jobs = [job for job in unstarted_jobs(child) if not job.acked and not job.is_failure_path]
+        if jobs:
+            recall(child, jobs, out)
     _empty_backlogs(state, out)
 
 
 def drain(state: EngineState, now: Now, out: StepOutput) -> None:
     """Advance the shutdown as far as is possible now."""
-    t = now.monotonic
-    if t >= state.ends_at:
+    now_s = now.monotonic
+    if now_s >= state.ends_at:
         _end_grace(state, now, out)
     _empty_backlogs(state, out)
-    _warn_of_waits(state, t, out)
+    _warn_of_waits(state, now_s, out)
     deadlines = (state.waits_note_at, state.ends_at, state.ends_at + CONFIRM_WAIT_S, state.ends_at + EXIT_WAIT_S)
-    state.drain_at = min((at for at in deadlines if at > t), default=inf)
-    if state.confirming and t < state.ends_at + CONFIRM_WAIT_S:
+    state.drain_at = min((deadline for deadline in deadlines if deadline > now_s), default=inf)
+    if state.confirming and now_s < state.ends_at + CONFIRM_WAIT_S:
         return
     if any(state.backlogs) or any(_has_sent_jobs(child) for child in state.children.values()):
         return
@@ -146,7 +146,7 @@ def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
                     hand_back(out, job)
 
 
-def _warn_of_waits(state: EngineState, t: float, out: StepOutput) -> None:
+def _warn_of_waits(state: EngineState, now_s: float, out: StepOutput) -> None:
     """Warn once if all remaining jobs are waiting for the results of other tasks.
 
     They are not interrupted: another worker may be running those tasks, and a job that is handed back would send them
@@ -155,12 +155,12 @@ def _warn_of_waits(state: EngineState, t: float, out: StepOutput) -> None:
     if state.waits_noted or state.is_grace_over:
         state.waits_note_at = inf
         return
-    left = [child for child in state.children.values() if child.in_flight]
-    if not left or any(child.waits < len(child.in_flight) for child in left):
+    busy_children = [child for child in state.children.values() if child.in_flight]
+    if not busy_children or any(child.waits < len(child.in_flight) for child in busy_children):
         state.waits_note_at = inf
         return
-    state.waits_note_at = min(state.waits_note_at, t + _WAITS_NOTE_S)
-    if t < state.waits_note_at:
+    state.waits_note_at = min(state.waits_note_at, now_s + _WAITS_NOTE_S)
+    if now_s < state.waits_note_at:
         return
     state.waits_noted = True
     state.waits_note_at = inf
@@ -168,8 +168,8 @@ def _warn_of_waits(state: EngineState, t: float, out: StepOutput) -> None:
         "All remaining tasks are waiting for results of other tasks, and this worker starts no new ones. Unless another "
         "worker runs those, the waiting tasks are requeued when the grace period ends."
     )
-    in_flight = [job for child in left for job in child.in_flight.values()]
-    fields: dict[str, object] = {"running": len(in_flight), "tasks": sorted({job.head.task for job in in_flight})}
+    jobs = [job for child in busy_children for job in child.in_flight.values()]
+    fields: dict[str, object] = {"running": len(jobs), "tasks": sorted({job.head.task for job in jobs})}
     if state.ends_at < inf:
-        fields["grace_left_s"] = round(state.ends_at - t, 1)
+        fields["grace_left_s"] = round(state.ends_at - now_s, 1)
     out.effects.append(LogMessage("warning", "shutdown_waiting", text, fields))

@@ -13,20 +13,22 @@ _BATCH_SLACK_S = 2.0
 """The time that a batch may take besides its body: to unwind it, and to encode the outcomes."""
 
 
-def mark_started(state: EngineState, child: ChildState, job: InFlightJob, at: float, now: Now, out: StepOutput) -> None:
-    """Record that a job started at monotonic time `at`, and set the alarms for its time limits."""
-    job.started_at = at
+def mark_started(
+    state: EngineState, child: ChildState, job: InFlightJob, started_at: float, now: Now, out: StepOutput
+) -> None:
+    """Record that a job started at monotonic time `started_at`, and set the alarms for its time limits."""
+    job.started_at = started_at
     child.seen += 1
     if job.lost:
         interrupt_job(state, child, job, now, out)
         return
     if job.cancel and not job.is_failure_path:
         terminate(state, child, job, job.cancel, now, out)
-    soft, hard = limits_of(state, job)
-    if soft is not None:
-        state.alarm(at + soft, SOFT, child.id, job.seq)
-    if hard is not None:
-        state.alarm(at + hard, HARD, child.id, job.seq)
+    soft_s, hard_s = limits_of(state, job)
+    if soft_s is not None:
+        state.alarm(started_at + soft_s, SOFT, child.id, job.seq)
+    if hard_s is not None:
+        state.alarm(started_at + hard_s, HARD, child.id, job.seq)
 
 
 def limits_of(state: EngineState, job: Job) -> tuple[float | None, float | None]:
@@ -35,13 +37,13 @@ def limits_of(state: EngineState, job: Job) -> tuple[float | None, float | None]
     task = job.task
     policy = state.policy
     # Celery's clients send 0 for "not set".
-    soft = head.soft_time_limit_s or task.soft_time_limit_s or policy.soft_time_limit_s
-    hard = head.time_limit_s or task.time_limit_s or policy.time_limit_s
+    soft_s = head.soft_time_limit_s or task.soft_time_limit_s or policy.soft_time_limit_s
+    hard_s = head.time_limit_s or task.time_limit_s or policy.time_limit_s
     if task.batch is not None and task.pool in state.pools:  # without its pool, each call runs alone
         # The child limits the body itself. This limit covers the wait and three batches: a small one that is
         # running, a full one that waits in front of the job, and the job's own.
-        return None, hard and task.batch.wait_s + 3 * (hard + _BATCH_SLACK_S)
-    return soft, hard
+        return None, hard_s and task.batch.wait_s + 3 * (hard_s + _BATCH_SLACK_S)
+    return soft_s, hard_s
 
 
 def enforce_hard_limit(

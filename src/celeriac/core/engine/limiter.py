@@ -97,9 +97,9 @@ class Bucket:
         self.due_at = -inf
         self.refused_since = inf
 
-    def pace_s(self, t: float) -> float:
+    def pace_s(self, now_s: float) -> float:
         """Return the least time to expect between two starts on this node."""
-        return max(self.interval_s, (t - self.refused_since) / max(1, self.limit.concurrency_max))
+        return max(self.interval_s, (now_s - self.refused_since) / max(1, self.limit.concurrency_max))
 
 
 class Limiter:
@@ -132,14 +132,14 @@ class Limiter:
         "tickets",
     )
 
-    def __init__(self, task: str, keys: LimitKeys, t: float) -> None:
+    def __init__(self, task: str, keys: LimitKeys, now_s: float) -> None:
         self.name = limiter_name(task, keys)
         self.task = task
         self.keys = keys
         self.limits = TaskLimits()
         self.buckets: tuple[Bucket, ...] = ()
         """One for each of `limits.shared`. `LimitState.set_limits` sets both."""
-        self.served_at = t - _HEAD_START_S
+        self.served_at = now_s - _HEAD_START_S
         """When it last got a permit. Of the limiters that share a bucket, the one that has waited longest asks first."""
         self.started_at = -inf
         """When the last job started."""
@@ -159,7 +159,7 @@ class Limiter:
         """The jobs whose costs were in the last request. No other job can use their permits."""
         self.has_reserve = False
         """Whether the last answer granted any of those."""
-        self.asked_at = t
+        self.asked_at = now_s
         self.answer_s = 0.0
         """How long the state store took to answer the last request."""
         self.is_blocked = False
@@ -191,16 +191,16 @@ class Limiter:
         """The earliest start that the rate limit of this worker allows. It is infinite during a pause."""
         return inf if self.limits.is_paused else self.started_at + self.limits.interval_s
 
-    def pace_s(self, t: float) -> float:
+    def pace_s(self, now_s: float) -> float:
         """Return the expected time between two starts on this node."""
         if not self.buckets:
             return self.limits.interval_s
-        return max(self.limits.interval_s, self.observed_s, *(bucket.pace_s(t) for bucket in self.buckets))
+        return max(self.limits.interval_s, self.observed_s, *(bucket.pace_s(now_s) for bucket in self.buckets))
 
-    def awaited_bucket(self, t: float) -> Bucket | None:
+    def awaited_bucket(self, now_s: float) -> Bucket | None:
         """Return the scarce bucket that opens last. Of several open ones, one without a key is shared by more limiters."""
         scarce = [bucket for bucket in self.buckets if bucket.is_scarce]
-        return max(scarce, key=lambda bucket: (max(t, bucket.ask_at), not bucket.key.digest), default=None)
+        return max(scarce, key=lambda bucket: (max(now_s, bucket.ask_at), not bucket.key.digest), default=None)
 
     @property
     def concurrency_max(self) -> float:

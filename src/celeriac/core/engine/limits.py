@@ -73,9 +73,9 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     for limiter in sorted(without_permit, key=attrgetter("served_at")):
         jobs = without_permit[limiter]
         pool = state.pool_of(jobs[0].task)
-        wanted = _permits_wanted(limiter, len(jobs), unused_permits[limiter])
-        if wanted > 0 and not limiter.asked and _is_open(state, limiter, now.monotonic):
-            _request_permits(state, jobs[:wanted], limiter, kept_slots[pool], now, out)
+        wanted_count = _permits_wanted(limiter, len(jobs), unused_permits[limiter])
+        if wanted_count > 0 and not limiter.asked and _is_open(state, limiter, now.monotonic):
+            _request_permits(state, jobs[:wanted_count], limiter, kept_slots[pool], now, out)
         if now.monotonic + EPSILON_S < limiter.keeps_slots_until:
             state.limits.wake_at = min(state.limits.wake_at, limiter.keeps_slots_until)
             kept_slots[pool] += min(limiter.asked, max(0, _idle_slots(pool) - kept_slots[pool]))
@@ -95,19 +95,19 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
         state.limits.wake_at = inf  # a lane has reopened early, and no step would come here to remove its timer
 
 
-def _follow_first_calls(state: EngineState, t: float) -> None:
+def _follow_first_calls(state: EngineState, now_s: float) -> None:
     """Count each prefetched call as starting now, until it has started, finished, or left without using its turn."""
-    gone = _not_held(state, {job.seq for job in state.first_calls.values()})
+    gone_seqs = _not_held(state, {job.seq for job in state.first_calls.values()})
     for limiter, job in list(state.first_calls.items()):
-        limiter.started_at = t if job.started_at is None else job.started_at
-        if job.seq in gone or job.started_at is not None:
+        limiter.started_at = now_s if job.started_at is None else job.started_at
+        if job.seq in gone_seqs or job.started_at is not None:
             del state.first_calls[limiter]
-        if job.seq in gone and not job.sent_at:
+        if job.seq in gone_seqs and not job.sent_at:
             limiter.started_at = -inf
             state.limits.changed.add(limiter)
-            for later in state.limited:
-                if later.limiter is limiter:
-                    later.release_at = t  # it would overtake the first call
+            for later_job in state.limited:
+                if later_job.limiter is limiter:
+                    later_job.release_at = now_s  # it would overtake the first call
 
 
 def _advance_line(
@@ -118,7 +118,7 @@ def _advance_line(
     Returns:
         By limiter, the remaining jobs that need a permit, and the number of those that have one.
     """
-    kept: list[InFlightJob] = []
+    remaining_jobs: list[InFlightJob] = []
     without_permit: dict[Limiter, list[InFlightJob]] = {}
     unused_permits: Counter[Limiter] = Counter()
     overdue: set[Limiter] = set()
@@ -139,10 +139,10 @@ def _advance_line(
         elif job.permit_at is not None:
             unused_permits[limiter] += 1
             state.limits.wake_at = min(state.limits.wake_at, job.permit_at + _PERMIT_VALID_S)
-        kept.append(job)
-    if len(kept) < len(state.limited):
+        remaining_jobs.append(job)
+    if len(remaining_jobs) < len(state.limited):
         state.limited.clear()
-        state.limited.extend(kept)
+        state.limited.extend(remaining_jobs)
     for child_id, jobs in runs.items():
         out.effects.append(RunJobs(child_id, tuple(jobs)))
     return without_permit, unused_permits
@@ -155,44 +155,46 @@ def _hand_back_if_due(
 
     `overdue` collects the limiters whose later jobs must go back too.
     """
-    t = now.monotonic
+    now_s = now.monotonic
     expires_at = job.head.expires_at
     # An expired message is recorded as such on its next delivery, and so does not use a turn.
     is_expired = expires_at is not None and expires_at <= now.wall and not job.task.is_durable
-    is_overdue = limiter in overdue or (job.release_at <= t + EPSILON_S and not _holds_longer(state, job, limiter, t))
+    is_overdue = limiter in overdue or (
+        job.release_at <= now_s + EPSILON_S and not _holds_longer(state, job, limiter, now_s)
+    )
     if not (state.stopping or is_expired or is_overdue):
         return False
     if not state.limits.has_lanes:
-        keep_ticket(limiter, job, t)
+        keep_ticket(limiter, job, now_s)
     elif is_overdue and not limiter.buckets:
         overdue.add(limiter)  # a later job that stayed would overtake this one
     hand_back(out, job)
     return True
 
 
-def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, t: float) -> bool:
+def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, now_s: float) -> bool:
     """Extend the hold of an overdue job that waits for a permit, because it would come straight back from its lane."""
     is_refused = limiter.is_contended or limiter.is_blocked
-    if not (state.limits.has_lanes and is_refused and t < job.held_at + _REFUSED_HOLD_MAX_S):
+    if not (state.limits.has_lanes and is_refused and now_s < job.held_at + _REFUSED_HOLD_MAX_S):
         return False
-    job.release_at = t + HOLD_MAX_S
+    job.release_at = now_s + HOLD_MAX_S
     return True
 
 
 def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Runs, now: Now, out: StepOutput) -> bool:
     """Dispatch a job if its limit allows that now and a child can take it. `runs` collects the jobs of a reserve."""
-    t = now.monotonic
-    at = limiter.next_at if job.permit_at is None else max(limiter.next_at, job.permit_at)
-    if at > t + EPSILON_S:
-        state.limits.wake_at = min(state.limits.wake_at, at)
+    now_s = now.monotonic
+    start_at = limiter.next_at if job.permit_at is None else max(limiter.next_at, job.permit_at)
+    if start_at > now_s + EPSILON_S:
+        state.limits.wake_at = min(state.limits.wake_at, start_at)
         return False
     pool = state.pool_of(job.task)
-    idle = [host for host in pool.hosts if host.up and not host.leaving and len(host.in_flight) < host.slots]
+    idle_children = [host for host in pool.hosts if host.up and not host.leaving and len(host.in_flight) < host.slots]
     if state.is_suspect(job, pool):
-        job.release_at = t + ALONE_WAIT_S
+        job.release_at = now_s + ALONE_WAIT_S
         pool.suspects.append(job)
-    elif idle:
-        dispatch_to_idle(state, min(idle, key=lambda host: len(host.in_flight)), job, now, out)
+    elif idle_children:
+        dispatch_to_idle(state, min(idle_children, key=lambda host: len(host.in_flight)), job, now, out)
     elif child := child_for_reserve(state, pool, job, limiter):
         queue_in_child(state, child, [job], runs, now)
     elif state.limits.has_lanes and _may_prefetch(limiter, pool):
@@ -201,9 +203,9 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
     else:
         _await_slot(state, pool, count=1, now=now, out=out)
         return False
-    _observe_pace(limiter, waited_s=t - max(limiter.started_at, job.held_at))
-    due_at = max(at, job.held_at)
-    limiter.started_at = due_at if 0 <= t - due_at <= _CATCH_UP_S else t
+    _observe_pace(limiter, waited_s=now_s - max(limiter.started_at, job.held_at))
+    due_at = max(start_at, job.held_at)
+    limiter.started_at = due_at if 0 <= now_s - due_at <= _CATCH_UP_S else now_s
     limiter.front += 1
     return True
 
@@ -250,108 +252,108 @@ def _permits_max(limiter: Limiter) -> float:
     return min(limiter.concurrency_max, max(1, turns))
 
 
-def _is_open(state: EngineState, limiter: Limiter, t: float) -> bool:
+def _is_open(state: EngineState, limiter: Limiter, now_s: float) -> bool:
     """Return whether a limiter may ask for permits now. If it may at a known time, wake the node then."""
-    at = limiter.closed_until
-    if at > t + EPSILON_S:
-        state.limits.wake_at = min(state.limits.wake_at, at)
+    opens_at = limiter.closed_until
+    if opens_at > now_s + EPSILON_S:
+        state.limits.wake_at = min(state.limits.wake_at, opens_at)
     limiter.is_blocked = any(
-        bucket.ask_at > t + EPSILON_S or (bucket.is_scarce and bucket.asked) for bucket in limiter.buckets
+        bucket.ask_at > now_s + EPSILON_S or (bucket.is_scarce and bucket.asked) for bucket in limiter.buckets
     )
-    return at <= t + EPSILON_S and not limiter.is_blocked
+    return opens_at <= now_s + EPSILON_S and not limiter.is_blocked
 
 
 def _request_permits(
-    state: EngineState, jobs: Sequence[InFlightJob], limiter: Limiter, taken: int, now: Now, out: StepOutput
+    state: EngineState, jobs: Sequence[InFlightJob], limiter: Limiter, kept_slots: int, now: Now, out: StepOutput
 ) -> None:
-    """Request permits for these jobs, or wait for a slot. `taken` idle slots are kept for others."""
-    t = now.monotonic
-    first = jobs[0]
-    wanted = len(jobs)
-    pool = state.pool_of(first.task)
-    idle = _idle_slots(pool) - taken
+    """Request permits for these jobs, or wait for a slot. `kept_slots` idle slots are kept for others."""
+    now_s = now.monotonic
+    first_job = jobs[0]
+    wanted_count = len(jobs)
+    pool = state.pool_of(first_job.task)
+    idle_slots = _idle_slots(pool) - kept_slots
     if not limiter.is_contended or limiter.shared_interval_s >= _RARE_S:
-        if idle <= 0:
+        if idle_slots <= 0:
             limiter.is_contended = False
-            _await_slot(state, pool, wanted, now, out)
+            _await_slot(state, pool, wanted_count, now, out)
             return
-        limiter.keeps_slots_until = t + _ANSWER_WAIT_S
+        limiter.keeps_slots_until = now_s + _ANSWER_WAIT_S
     # A place that waits for a slot is lost to other nodes. The turns of a rate come one by one, and may share a slot.
-    limiter.asked = wanted if limiter.concurrency_max == inf else min(wanted, max(1, idle))
-    without_slot = 0 if limiter.is_contended else wanted - limiter.asked
+    limiter.asked = wanted_count if limiter.concurrency_max == inf else min(wanted_count, max(1, idle_slots))
+    without_slot = 0 if limiter.is_contended else wanted_count - limiter.asked
     limiter.asked_reserve = min(without_slot, reserve_max(state, pool)) if without_slot else 0
-    limiter.asked_at = t
+    limiter.asked_at = now_s
     limiter.charged_seqs = [job.seq for job in jobs if job.costs]
     requests: list[BucketRequest] = []
     for limit, bucket in zip(limiter.limits.shared, limiter.buckets, strict=True):
         bucket.asked += 1
         bucket.has_released = False
         costs = () if limit.cost is None else tuple(job.costs[limit.name] for job in jobs if job.costs)
-        requests.append(BucketRequest(limit, bucket.key, waited_s=max(0.0, t - bucket.refused_since), costs=costs))
+        requests.append(BucketRequest(limit, bucket.key, waited_s=max(0.0, now_s - bucket.refused_since), costs=costs))
     request = RequestPermits(
         limiter.name,
         limiter.asked,
         tuple(requests),
-        held_s=t - first.held_at,
+        held_s=now_s - first_job.held_at,
         reserve=limiter.asked_reserve,
-        queue=first.arrival.delivery.message.queue,
+        queue=first_job.arrival.delivery.message.queue,
     )
     out.effects.append(request)
 
 
 def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOutput) -> None:
     """Give the granted permits to the first jobs in line, and note when each bucket may be asked again."""
-    t = now.monotonic
+    now_s = now.monotonic
     limiter = state.limits.limiters[event.limiter]
     limiter.has_reserve = len(event.starts) > limiter.asked
     limiter.asked = 0
-    limiter.answer_s = t - limiter.asked_at
+    limiter.answer_s = now_s - limiter.asked_at
     limiter.keeps_slots_until = -inf
     limiter.is_contended = not event.starts
-    counted: list[Bucket] = []
+    counting_buckets: list[Bucket] = []
     for answer in event.buckets:
         bucket = state.limits.buckets.get(answer.id) or Bucket(answer.limit, NO_KEY)  # the task may have lost it since
         _note_answer(bucket, answer, now)
         if answer.limit.concurrency_max:
-            counted.append(bucket)
+            counting_buckets.append(bucket)
     if not event.starts:
         return
-    limiter.served_at = t
+    limiter.served_at = now_s
     state.limits.resume_at = -inf
     jobs = {job.seq: job for job in state.limited if job.limiter is limiter and job.permit_at is None}
     starts = zip(limiter.charged_seqs or jobs, event.starts, strict=False)
-    permits = [(jobs[seq], at) for seq, at in starts if seq in jobs]
-    for job, at in permits:
-        job.permit_at = max(t, t + at - now.wall)
+    permits = [(jobs[seq], start_at) for seq, start_at in starts if seq in jobs]
+    for job, start_at in permits:
+        job.permit_at = max(now_s, now_s + start_at - now.wall)
         job.release_at = max(job.release_at, job.permit_at + _PERMIT_VALID_S)
-        if counted:
-            state.limits.permits[job.seq] = tuple(counted)
+        if counting_buckets:
+            state.limits.permits[job.seq] = tuple(counting_buckets)
     if len(event.starts) > len(permits):
-        _release_places(counted, len(event.starts) - len(permits), out)
+        _release_places(counting_buckets, len(event.starts) - len(permits), out)
 
 
 def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:
-    t = now.monotonic
+    now_s = now.monotonic
     bucket.asked = max(0, bucket.asked - 1)
     bucket.limit = answer.limit
     bucket.is_known = True
-    bucket.refused_since = min(bucket.refused_since, t) if answer.has_refused else inf
-    bucket.due_at = t + answer.due_at - now.wall
+    bucket.refused_since = min(bucket.refused_since, now_s) if answer.has_refused else inf
+    bucket.due_at = now_s + answer.due_at - now.wall
     bucket.ask_at = -inf
     if answer.retry_at is not None:
-        bucket.used_up_at = t
-        bucket.ask_at = bucket.due_at if bucket.has_released else t + answer.retry_at - now.wall
-    bucket.is_scarce = t < bucket.used_up_at + _SCARCE_S
+        bucket.used_up_at = now_s
+        bucket.ask_at = bucket.due_at if bucket.has_released else now_s + answer.retry_at - now.wall
+    bucket.is_scarce = now_s < bucket.used_up_at + _SCARCE_S
 
 
 def _not_held(state: EngineState, seqs: set[int]) -> set[int]:
     """Return those of the jobs that have left the node, in whatever way."""
-    gone = set(seqs)
+    gone_seqs = set(seqs)
     for child in state.children.values():
-        gone = gone.difference(child.in_flight)
-    if gone:
-        gone.difference_update(job.seq for job in (*state.backlog, *state.confirming.values()))
-    return gone
+        gone_seqs = gone_seqs.difference(child.in_flight)
+    if gone_seqs:
+        gone_seqs.difference_update(job.seq for job in (*state.backlog, *state.confirming.values()))
+    return gone_seqs
 
 
 def _release_permits(state: EngineState, seqs: Iterable[int], out: StepOutput) -> None:
@@ -386,25 +388,27 @@ def _reconsider(state: EngineState, limiter: Limiter) -> None:
 
 def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: StepOutput) -> None:
     """Change the rate limit of a task, also for its jobs that are waiting."""
-    known = state.tasks.get(event.task)
-    if known is None:
+    old_policy = state.tasks.get(event.task)
+    if old_policy is None:
         return
-    policy = _change_limits(state, known, with_task_rate(known.limits or TaskLimits(), event.task, event.rate))
+    policy = _change_limits(
+        state, old_policy, with_task_rate(old_policy.limits or TaskLimits(), event.task, event.rate)
+    )
     backlog = state.pool_of(policy).backlog
-    waiting = [job for job in backlog if job.task.name == event.task and not (job.is_failure_path or job.limiter)]
-    if policy.limits is not None and waiting:
-        for job in waiting:
+    waiting_jobs = [job for job in backlog if job.task.name == event.task and not (job.is_failure_path or job.limiter)]
+    if policy.limits is not None and waiting_jobs:
+        for job in waiting_jobs:
             backlog.remove(job)
             job.task = policy
-        admit(state, waiting, now, out)
+        admit(state, waiting_jobs, now, out)
 
 
 def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: StepOutput) -> None:
     """Give paused tasks a limit that allows no start, and hand back their unstarted jobs. Lift it from the others."""
     for name in sorted(event.tasks ^ state.limits.paused):
-        if known := state.tasks.get(name):
+        if old_policy := state.tasks.get(name):
             is_paused = name in event.tasks
-            _change_limits(state, known, replace(known.limits or TaskLimits(), is_paused=is_paused))
+            _change_limits(state, old_policy, replace(old_policy.limits or TaskLimits(), is_paused=is_paused))
             word = "paused" if is_paused else "resumed"
             out.effects.append(LogMessage("warning", f"task_{word}", f"Task {name} is {word}.", {"task": name}))
     state.limits.paused = event.tasks
@@ -422,12 +426,12 @@ def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: StepOutp
             recall(child, unstarted, out)
 
 
-def _change_limits(state: EngineState, known: TaskPolicy, limits: TaskLimits) -> TaskPolicy:
+def _change_limits(state: EngineState, old_policy: TaskPolicy, limits: TaskLimits) -> TaskPolicy:
     """Give a task and its limiters other limits, and return its new policy."""
-    policy = replace(known, limits=None if limits == TaskLimits() else limits)
-    state.override_policy(known.name, policy)
+    policy = replace(old_policy, limits=None if limits == TaskLimits() else limits)
+    state.override_policy(old_policy.name, policy)
     for limiter in state.limits.limiters.values():
-        if limiter.task == known.name:
+        if limiter.task == old_policy.name:
             state.limits.set_limits(limiter, limits)
             _reconsider(state, limiter)
     return policy

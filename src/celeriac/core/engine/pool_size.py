@@ -15,15 +15,15 @@ from celeriac.core.engine.state import ALONE_MAX, LINGER_S, SPARE, ChildState, E
 
 def count_missing(state: EngineState, pool: PoolState) -> int:
     """Return how many children the pool lacks, negative if it has too many. Spare and leaving ones do not count."""
-    staying = 0
-    waiting = 0
+    staying_count = 0
+    waiting_count = 0
     for child in pool.hosts:
         if child.replace:
-            staying += 1
-            waiting += child.waits > 0
-    coming = sum(1 for start in state.spawns if start.pool is pool and not start.alone)
-    stand_ins = 0 if pool.shared else min(state.policy.extra_max, waiting)
-    return pool.target + stand_ins - staying - coming
+            staying_count += 1
+            waiting_count += child.waits > 0
+    pending_count = sum(1 for start in state.spawns if start.pool is pool and not start.alone)
+    stand_ins = 0 if pool.shared else min(state.policy.extra_max, waiting_count)
+    return pool.target + stand_ins - staying_count - pending_count
 
 
 def adjust_children(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
@@ -33,45 +33,45 @@ def adjust_children(state: EngineState, pool: PoolState, now: Now, out: StepOutp
     # A spare does not help if its own job is waiting too, so count again after each one.
     while pool.spares and count_missing(state, pool) > 0:
         pool.hosts.append(pool.spares.pop())
-    lacking = count_missing(state, pool)
-    for _ in range(lacking):
+    missing_count = count_missing(state, pool)
+    for _ in range(missing_count):
         spawn(state, out, pool)
-    if lacking >= 0:
+    if missing_count >= 0:
         return
-    lacking += _cancel_spawns(state, pool, -lacking)
+    missing_count += _cancel_spawns(state, pool, -missing_count)
     # The least busy children go first. A child with a waiting job stays.
     idle_first = sorted(
         (child for child in pool.hosts if child.replace and not child.waits), key=lambda child: len(child.in_flight)
     )
-    for child in idle_first[: max(0, -lacking)]:
+    for child in idle_first[: max(0, -missing_count)]:
         pool.hosts.remove(child)
         pool.spares.append(child)
         start_idle_timer(state, child, now)
-        in_flight = unstarted_jobs(child)
-        if in_flight:
-            recall(child, in_flight, out)
+        unstarted = unstarted_jobs(child)
+        if unstarted:
+            recall(child, unstarted, out)
 
 
 def swap_with_spare(state: EngineState, child: ChildState, now: Now) -> None:
     """Swap an idle child with a busy spare of its pool, so that concurrency does not exceed the target."""
     pool = child.pool_state
-    busy = next((spare for spare in pool.spares if spare.in_flight and not spare.waits), None)
-    if busy is None or child not in pool.hosts or child.leaving or not child.replace:
+    busy_spare = next((spare for spare in pool.spares if spare.in_flight and not spare.waits), None)
+    if busy_spare is None or child not in pool.hosts or child.leaving or not child.replace:
         return
-    pool.spares.remove(busy)
+    pool.spares.remove(busy_spare)
     pool.hosts.remove(child)
-    pool.hosts.append(busy)
+    pool.hosts.append(busy_spare)
     pool.spares.append(child)
     start_idle_timer(state, child, now)
 
 
-def _cancel_spawns(state: EngineState, pool: PoolState, most: int) -> int:
-    """Cancel up to `most` pending starts of children, and return how many were cancelled."""
-    dropped = 0
-    for start in [start for start in state.spawns if start.pool is pool and not start.alone][:most]:
+def _cancel_spawns(state: EngineState, pool: PoolState, count_max: int) -> int:
+    """Cancel up to `count_max` pending starts of children, and return how many were cancelled."""
+    cancelled_count = 0
+    for start in [start for start in state.spawns if start.pool is pool and not start.alone][:count_max]:
         state.spawns.remove(start)
-        dropped += 1
-    return dropped
+        cancelled_count += 1
+    return cancelled_count
 
 
 def retire_spare(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
@@ -79,10 +79,10 @@ def retire_spare(state: EngineState, child: ChildState, now: Now, out: StepOutpu
     child.has_idle_alarm = False
     if child not in child.pool_state.spares and not child.alone:
         return
-    goes_at = max(child.progress_at, child.idle_since) + LINGER_S
-    if child.in_flight or not child.up or goes_at > now.monotonic:
+    retire_at = max(child.progress_at, child.idle_since) + LINGER_S
+    if child.in_flight or not child.up or retire_at > now.monotonic:
         child.has_idle_alarm = True
-        state.alarm(goes_at if goes_at > now.monotonic else now.monotonic + LINGER_S, SPARE, child.id)
+        state.alarm(retire_at if retire_at > now.monotonic else now.monotonic + LINGER_S, SPARE, child.id)
     else:
         child.replace = False
         child.leaving = True
@@ -115,21 +115,21 @@ def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: StepOut
 def _resize(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     if state.stopping:
         return
-    lacking = count_missing(state, pool)
-    if lacking >= 0:
+    missing_count = count_missing(state, pool)
+    if missing_count >= 0:
         adjust_children(state, pool, now, out)
         return
-    lacking += _cancel_spawns(state, pool, -lacking)
-    staying = [child for child in pool.hosts if child.replace and not child.waits]
-    staying.sort(key=lambda child: (child.up, len(child.in_flight)))
-    for child in staying[: max(0, -lacking)]:
+    missing_count += _cancel_spawns(state, pool, -missing_count)
+    staying_children = [child for child in pool.hosts if child.replace and not child.waits]
+    staying_children.sort(key=lambda child: (child.up, len(child.in_flight)))
+    for child in staying_children[: max(0, -missing_count)]:
         child.replace = False
         child.leaving = True
-        in_flight = unstarted_jobs(child)
+        unstarted = unstarted_jobs(child)
         if not child.up:
             kill(child, out)
-        elif in_flight:
-            recall(child, in_flight, out)
+        elif unstarted:
+            recall(child, unstarted, out)
         leave_if_empty(state, child, now, out)
 
 
@@ -147,8 +147,8 @@ def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out
     Other jobs continue. Those that a suspect takes with it have an attempt left, or they would be suspects too.
     """
     for child in pool.hosts:
-        others = (job for job in child.in_flight.values() if not (job.is_failure_path or job.waiting))
-        if child.up and not child.leaving and not any(state.is_suspect(job, pool) for job in others):
+        active_jobs = (job for job in child.in_flight.values() if not (job.is_failure_path or job.waiting))
+        if child.up and not child.leaving and not any(state.is_suspect(job, pool) for job in active_jobs):
             dispatch_to_idle(state, child, pool.suspects.popleft(), now, out)
             return
 
@@ -168,9 +168,9 @@ def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: StepOu
 
 def _spawn_for_suspects(state: EngineState, pool: PoolState, out: StepOutput) -> None:
     # A child whose job waits is not counted, because the awaited task may be a suspect too.
-    waiting = min(state.policy.extra_max, sum(1 for child in pool.alone if child.waits))
-    present = sum(1 for child in pool.alone if not child.leaving) - waiting
-    present += sum(1 for start in state.spawns if start.pool is pool and start.alone)
-    busy = sum(1 for child in pool.alone if child.in_flight and not child.waits)
-    for _ in range(min(ALONE_MAX, busy + len(pool.suspects)) - present):
+    waiting_count = min(state.policy.extra_max, sum(1 for child in pool.alone if child.waits))
+    child_count = sum(1 for child in pool.alone if not child.leaving) - waiting_count
+    child_count += sum(1 for start in state.spawns if start.pool is pool and start.alone)
+    busy_count = sum(1 for child in pool.alone if child.in_flight and not child.waits)
+    for _ in range(min(ALONE_MAX, busy_count + len(pool.suspects)) - child_count):
         spawn(state, out, pool, alone=True)

@@ -57,33 +57,33 @@ def on_prefetch(state: EngineState, event: PrefetchChanged, _now: Now, _out: Ste
 def least_time_s(job: InFlightJob, event: RunReport, follow_ups: Sequence[Message] = ()) -> float:
     """Return the time of a finished job as far as it is known without the node's clock."""
     size = len(job.arrival.delivery.message.body) + sum(len(record.payload) for record in event.records)
-    return event.runtime_s + (size + sum(len(each.body) for each in follow_ups)) / _BYTES_PER_S
+    return event.runtime_s + (size + sum(len(message.body) for message in follow_ups)) / _BYTES_PER_S
 
 
 def update_prefetch(state: EngineState, now: Now) -> None:
     """Update the average job time and the prefetch depth of the children that finished jobs in this step."""
-    t = now.monotonic
+    now_s = now.monotonic
     policy = state.policy
     for child in state.progressed:
-        elapsed_s = max(0.0, t - child.progress_at)
+        elapsed_s = max(0.0, now_s - child.progress_at)
         if now.busy_s > policy.overrun_s:
             # If a slow commit counted as the jobs' time, the slowest brokers would get the smallest batches.
             elapsed_s = min(elapsed_s, max(elapsed_s - now.busy_s, child.done_s / min(child.slots, child.done)))
-        sample = elapsed_s / child.done
-        average = child.avg_s
-        if average is None:
-            average = sample
+        sample_s = elapsed_s / child.done
+        average_s = child.avg_s
+        if average_s is None:
+            average_s = sample_s
         else:
-            average += (sample - average) * (_SLOWER if sample > average else _FASTER)
-        child.avg_s = average
+            average_s += (sample_s - average_s) * (_SLOWER if sample_s > average_s else _FASTER)
+        child.avg_s = average_s
         child.done = 0
         child.done_s = 0.0
         child.blocked = False
-        child.progress_at = t
+        child.progress_at = now_s
         if policy.prefetch_multiplier is None:
-            _set_depth(state, child, average)
+            _set_depth(state, child, average_s)
         if child.in_flight:
-            child.check_at = min(child.check_at, t + policy.overrun_s)
+            child.check_at = min(child.check_at, now_s + policy.overrun_s)
     state.progressed.clear()
 
 
@@ -96,8 +96,8 @@ def _set_depth(state: EngineState, child: ChildState, average_s: float) -> None:
     reserve = state.policy.reserve_s / average_s
     if child.slots + lead <= reserve / 2:
         lead = 0  # a refill at half of the reserve comes in time, and makes larger batches
-    wanted = max(reserve, child.slots + lead)
-    child.depth = max(child.slots, int(min(wanted, child.depth * 2, state.policy.depth_max)))
+    wanted_depth = max(reserve, child.slots + lead)
+    child.depth = max(child.slots, int(min(wanted_depth, child.depth * 2, state.policy.depth_max)))
     child.lead = min(lead, child.depth - child.slots)
 
 
@@ -110,36 +110,36 @@ def _allowance_s(state: EngineState, child: ChildState) -> float:
 
 def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
     """Find children whose jobs run longer than expected, and recall the jobs queued behind those."""
-    t = now.monotonic
+    now_s = now.monotonic
     overrun_s = state.policy.overrun_s
     for child in state.children.values():
-        if child.check_at > t + EPSILON_S:
+        if child.check_at > now_s + EPSILON_S:
             continue
-        held = len(child.in_flight)
+        job_count = len(child.in_flight)
         allowance_s = _allowance_s(state, child)
-        if not held:
+        if not job_count:
             child.check_at = inf
-        elif t - child.progress_at >= overrun_s + allowance_s - EPSILON_S:
-            child.blocked = held >= child.slots
-            recall_queued(state, child, t, out)
+        elif now_s - child.progress_at >= overrun_s + allowance_s - EPSILON_S:
+            child.blocked = job_count >= child.slots
+            recall_queued(state, child, now_s, out)
             # A job has no time limit until it is seen to start. The node checks for starts before each Tick.
-            child.check_at = t + overrun_s if child.seen < min(held, child.slots) else inf
+            child.check_at = now_s + overrun_s if child.seen < min(job_count, child.slots) else inf
         else:
-            first = next(islice(child.in_flight.values(), child.slots, None), None)
+            first_queued = next(islice(child.in_flight.values(), child.slots, None), None)
             wait_max_s = _WAIT_FACTOR_MAX * state.policy.reserve_s + allowance_s
-            if first is not None and t - first.sent_at >= wait_max_s - EPSILON_S:
-                recall_queued(state, child, t, out)
-            child.check_at = min(child.progress_at + allowance_s, t) + overrun_s
+            if first_queued is not None and now_s - first_queued.sent_at >= wait_max_s - EPSILON_S:
+                recall_queued(state, child, now_s, out)
+            child.check_at = min(child.progress_at + allowance_s, now_s) + overrun_s
 
 
-def recall_queued(state: EngineState, child: ChildState, t: float, out: StepOutput) -> None:
+def recall_queued(state: EngineState, child: ChildState, now_s: float, out: StepOutput) -> None:
     """Recall the jobs that are queued behind a child's running jobs."""
-    in_flight = queued_jobs(child)
-    if not in_flight or child.killed:
+    jobs = queued_jobs(child)
+    if not jobs or child.killed:
         return
     if not state.pinned:
-        release_at = max(t, child.progress_at + state.policy.hand_back_s)
-        for job in in_flight:
+        release_at = max(now_s, child.progress_at + state.policy.hand_back_s)
+        for job in jobs:
             if not job.is_failure_path and not job.acked:
                 job.release_at = release_at
-    recall(child, in_flight, out)
+    recall(child, jobs, out)

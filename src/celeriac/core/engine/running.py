@@ -183,8 +183,8 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
     child = state.children.get(event.child)
     if child is None:
         return
-    asked = child.recalls.popleft() if child.recalls else ()
-    back: list[InFlightJob] = []
+    recalled_seqs = child.recalls.popleft() if child.recalls else ()
+    returned_jobs: list[InFlightJob] = []
     for seq in event.seqs:
         job = child.in_flight.get(seq)
         if job is None or job.confirming:
@@ -195,9 +195,9 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
             job.started_at = None
             if job.waiting:
                 stop_waiting(state, child, job, now, out)
-        back.append(job)
-    requeue_jobs(state, out, now, back)
-    for seq in () if child.retired else asked:
+        returned_jobs.append(job)
+    requeue_jobs(state, out, now, returned_jobs)
+    for seq in () if child.retired else recalled_seqs:
         job = child.in_flight.get(seq)
         if job is not None:
             job.recalled = False
@@ -249,16 +249,16 @@ def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now
 def _drop_stale_alarms(state: EngineState) -> None:
     """Remove the alarms of finished jobs. With long limits and short jobs they would accumulate for hours."""
     children = state.children
-    live = sum(len(child.in_flight) for child in children.values()) + len(children)
-    if len(state.alarms) < _STALE_PER_LIVE * live:
+    live_count = sum(len(child.in_flight) for child in children.values()) + len(children)
+    if len(state.alarms) < _STALE_PER_LIVE * live_count:
         return
-    kept = [
+    live_alarms = [
         alarm
         for alarm in state.alarms
         if alarm.child in children and (alarm.kind in (END, SPARE) or alarm.seq in children[alarm.child].in_flight)
     ]
-    heapq.heapify(kept)
-    state.alarms = kept
+    heapq.heapify(live_alarms)
+    state.alarms = live_alarms
 
 
 def _end(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
@@ -288,18 +288,18 @@ def _cancel_in_child(
     state: EngineState, child: ChildState, ids: set[str], signal: str, now: Now, out: StepOutput
 ) -> None:
     """Recall a child's cancelled jobs that were not seen to start, and terminate the others if there is a `signal`."""
-    unseen: list[InFlightJob] = []
+    jobs_to_recall: list[InFlightJob] = []
     for job in child.in_flight.values():
         if job.head.id not in ids or job.is_failure_path or job.lost or job.confirming:
             continue
         if job.started_at is None:
             job.cancel = signal
             if not job.recalled:
-                unseen.append(job)
+                jobs_to_recall.append(job)
         elif signal:
             terminate(state, child, job, signal, now, out)
-    if unseen:
-        recall(child, unseen, out)
+    if jobs_to_recall:
+        recall(child, jobs_to_recall, out)
 
 
 def on_terminated_to_keep(state: EngineState, event: TasksTerminatedToKeep, now: Now, out: StepOutput) -> None:
@@ -312,10 +312,10 @@ def on_terminated_to_keep(state: EngineState, event: TasksTerminatedToKeep, now:
 
 def on_limits(state: EngineState, event: TimeLimitsChanged, now: Now, out: StepOutput) -> None:  # noqa: ARG001 - nothing is done at once
     """Change a task's time limits. Running jobs keep the limits that they started with."""
-    known = state.tasks.get(event.task)
-    if known is None:
+    old_policy = state.tasks.get(event.task)
+    if old_policy is None:
         return
-    policy = replace(known, soft_time_limit_s=event.soft_s, time_limit_s=event.hard_s)
+    policy = replace(old_policy, soft_time_limit_s=event.soft_s, time_limit_s=event.hard_s)
     state.override_policy(event.task, policy)
     for job in chain(state.backlog, *(child.in_flight.values() for child in state.children.values())):
         if job.task.name == event.task and job.started_at is None:
@@ -333,7 +333,7 @@ def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: StepOutpu
         for job in [job for job in queue if job.receipt in receipts]:
             queue.remove(job)
     for child in state.children.values():
-        unseen: list[InFlightJob] = []
+        jobs_to_recall: list[InFlightJob] = []
         for job in child.in_flight.values():
             if job.confirming or job.lost or job.receipt not in receipts:
                 continue
@@ -341,6 +341,6 @@ def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: StepOutpu
             if job.started_at is not None:
                 interrupt_job(state, child, job, now, out)
             elif not job.recalled:
-                unseen.append(job)
-        if unseen:
-            recall(child, unseen, out)
+                jobs_to_recall.append(job)
+        if jobs_to_recall:
+            recall(child, jobs_to_recall, out)

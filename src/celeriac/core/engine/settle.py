@@ -105,8 +105,8 @@ def settle_final(out: StepOutput, job: InFlightJob, verdict: Verdict, final: Fin
 def _item(
     receipt: Receipt | None, verdict: Verdict, final: FinalState, head: Head, task: TaskPolicy | None, reply_to: str
 ) -> SettleItem:
-    kept = final if should_store(final, head, task) else None
-    return SettleItem(receipt, verdict, final=kept, head=head, reply_to=reply_to, ended=final)
+    stored_final = final if should_store(final, head, task) else None
+    return SettleItem(receipt, verdict, final=stored_final, head=head, reply_to=reply_to, ended=final)
 
 
 def hand_back(out: StepOutput, job: InFlightJob) -> None:
@@ -163,7 +163,7 @@ def schedule_failure_path(
     other tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
     would end the same way (`again`), after a timeout.
     """
-    waits = job.head.linked and (job.acked or not again)
+    waits_forever = job.head.linked and (job.acked or not again)
     has_user_code = final.state == FAILURE or job.task.is_durable
     may_give_up = again and (needs_failure_path(job) or not has_user_code)
     wait_s = FAILURE_PATH_SHORT_WAIT_S if may_give_up else FAILURE_PATH_WAIT_S
@@ -173,7 +173,7 @@ def schedule_failure_path(
         job.head,
         job.task,
         acked=job.acked,
-        release_at=inf if waits else now.monotonic + wait_s,
+        release_at=inf if waits_forever else now.monotonic + wait_s,
         final=final,
         verdict=verdict,
         tries=job.tries,
@@ -243,21 +243,21 @@ def count_crash(
     cause: Cause = Cause.NONE,
 ) -> str:
     """Requeue a job with one more crash, or fail and bury it at the crash limit. Return what was done, for the log."""
-    before = job.arrival.delivery.crashes
+    crashes = job.arrival.delivery.crashes
     limit = state.policy.crash_limit
     delays = state.policy.crash_delays_s
-    if before + 1 >= limit:
+    if crashes + 1 >= limit:
         schedule_failure_path(state, out, now, job, bury, final)
-        return f"it fails and becomes a dead letter after attempt {before + 1} of {limit}"
-    after_s = delays[min(before, len(delays) - 1)] if delays else 0.0
+        return f"it fails and becomes a dead letter after attempt {crashes + 1} of {limit}"
+    after_s = delays[min(crashes, len(delays) - 1)] if delays else 0.0
     out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True, cause=cause)))
-    return f"retrying, attempt {before + 2} of {limit}"
+    return f"retrying, attempt {crashes + 2} of {limit}"
 
 
-def requeue_jobs(state: EngineState, out: StepOutput, now: Now, in_flight: Sequence[InFlightJob]) -> None:
+def requeue_jobs(state: EngineState, out: StepOutput, now: Now, jobs: Sequence[InFlightJob]) -> None:
     """Put unstarted jobs that have left their child back in the backlog, in their original order."""
     policy = state.policy
-    for job in reversed(in_flight):
+    for job in reversed(jobs):
         job.recalled = False
         job.sent_at = 0.0
         if job.lost:

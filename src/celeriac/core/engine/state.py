@@ -412,7 +412,8 @@ class EngineState:
         self.pinned = policy.prefetch_multiplier is not None
         # The default pool is never started on demand, because its demand is what brings in the first messages.
         self.pools = {
-            pool.name: PoolState(pool, on_demand=pool.on_demand and n > 0) for n, pool in enumerate(policy.pools)
+            pool.name: PoolState(pool, on_demand=pool.on_demand and index > 0)
+            for index, pool in enumerate(policy.pools)
         }
         assert len(self.pools) == len(policy.pools) > 0, (
             "a worker needs at least one pool, and pool names must be unique"
@@ -506,7 +507,7 @@ class EngineState:
         for task in self.tasks.values():
             if task.lane is not None and not task.lane.is_ordered:
                 pools.setdefault(frozenset(task.lane.names), set()).add(self.pool_of(task).name)
-        return frozenset(names for names, its_pools in pools.items() if len(its_pools) > 1)
+        return frozenset(names for names, pool_names in pools.items() if len(pool_names) > 1)
 
     def backlog_of(self, job: InFlightJob) -> deque[InFlightJob]:
         """Return the queue in which a job waits for a child."""
@@ -536,8 +537,8 @@ class EngineState:
 
     def idle(self) -> bool:
         """Return whether the node holds no jobs."""
-        held = any(self.backlogs) or any(child.in_flight for child in self.children.values())
-        return not held and not self.confirming
+        has_jobs = any(self.backlogs) or any(child.in_flight for child in self.children.values())
+        return not has_jobs and not self.confirming
 
 
 class StepOutput(Struct):

@@ -150,22 +150,22 @@ def wake_at(state: EngineState, now: Now) -> float | None:
 
     Before that `Tick`, the node must read its children's slot table and report new starts as `JobStarted`.
     """
-    at = state.wake_at
-    return None if at is None else max(at, now.monotonic)
+    due_at = state.wake_at
+    return None if due_at is None else max(due_at, now.monotonic)
 
 
 def _handle_due(state: EngineState, now: Now, out: StepOutput) -> None:
     """Handle the timers and limits that are due after the events of a step."""
     # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.
-    t = now.monotonic
+    now_s = now.monotonic
     alarms = state.alarms
     if state.progressed:
         update_prefetch(state, now)
-    if alarms and (alarms[0].at <= t or len(alarms) > ALARMS_MANY):
+    if alarms and (alarms[0].at <= now_s or len(alarms) > ALARMS_MANY):
         fire_alarms(state, now, out)
     if state.spawns:
         spawn_due(state, now, out)
-    if state.check_at <= t + EPSILON_S:
+    if state.check_at <= now_s + EPSILON_S:
         check_overruns(state, now, out)
     if state.limited or state.limits.is_active:
         apply_limits(state, now, out)
@@ -201,11 +201,11 @@ def _next_wake(state: EngineState) -> float | None:
     state.check_at = check_at
     if state.exited:
         return None
-    at = min(check_at, state.alarms[0].at) if state.alarms else check_at
+    due_at = min(check_at, state.alarms[0].at) if state.alarms else check_at
     for queue in state.backlogs:
         for job in queue:
-            at = min(at, job.release_at)
-    for due in state.spawns:
-        at = min(at, due.at)
-    at = min(at, state.refill_at, state.limits.wake_at, state.drain_at)
-    return None if at == inf else at
+            due_at = min(due_at, job.release_at)
+    for pending_spawn in state.spawns:
+        due_at = min(due_at, pending_spawn.at)
+    due_at = min(due_at, state.refill_at, state.limits.wake_at, state.drain_at)
+    return None if due_at == inf else due_at

@@ -32,14 +32,14 @@ def on_waits(state: EngineState, event: JobWaiting, now: Now, out: StepOutput) -
     pool = child.pool_state
     if pool.shared:
         update_slots(state, child)
-        bounded = child.slots < child.base + child.waits
+        is_over_bound = child.slots < child.base + child.waits
     else:
         # The awaited task may be queued behind this job in the same child.
         child.blocked = True
         recall_queued(state, child, now.monotonic, out)
         adjust_children(state, pool, now, out)
-        bounded = sum(1 for host in pool.hosts if host.waits) > state.policy.extra_max
-    if bounded:
+        is_over_bound = sum(1 for host in pool.hosts if host.waits) > state.policy.extra_max
+    if is_over_bound:
         _note(pool, now, out)
 
 

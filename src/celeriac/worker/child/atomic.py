@@ -39,14 +39,16 @@ class AtomicRun:
     def encode(self, value: Any, dump: DumpResult | None) -> Record:
         """Return the record of the value, the tasks that were sent, and the changes to the workflow."""
         env = self._env
-        own = vars(self._context)
+        attributes = vars(self._context)
         children = [*map(tuple_if_handle, self._context.children)]
         head = RecordHead(self.call.task_id, children=children, serializer=env.serializer)
         value = tuple_if_handle(value) if self._needs_value else None
         try:
             if dump is not None and self._needs_value:
                 value = dump(value, env.serializer)
-            record = encode_success(head, [value, {name: own[name] for name in LINKS & own.keys()}], env.clock.wall())
+            record = encode_success(
+                head, [value, {name: attributes[name] for name in LINKS & attributes.keys()}], env.clock.wall()
+            )
         except EncodeError:
             raise
         except Exception as error:  # serializers call user code

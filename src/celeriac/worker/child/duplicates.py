@@ -168,14 +168,14 @@ def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
 def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, duplicate: Duplicate) -> JobResult:
     """Give the second call of a durable task, and the steps after it, their outcome. Raises BackendUnavailable."""
     value = restore_result(builder.run, duplicate.value)
-    own = Outcome(states.SUCCESS, value) if duplicate.error is None else raised_outcome(duplicate.error)
+    outcome = Outcome(states.SUCCESS, value) if duplicate.error is None else raised_outcome(duplicate.error)
     if duplicate.workflow == "same" and isinstance(duplicate.error, TaskRevokedError):
-        builder.store_error(own, states.REVOKED)
+        builder.store_error(outcome, states.REVOKED)
     elif duplicate.workflow == "same":
-        builder.finalize(own)
+        builder.finalize(outcome)
     elif duplicate.workflow == "of_caller":
         _open_workflow(tasks, builder)
-        builder.end_workflow(builder.finalize(own) if duplicate.error is None else own)
+        builder.end_workflow(builder.finalize(outcome) if duplicate.error is None else outcome)
     else:
         fields = builder.fields
         # Nothing has failed that the callbacks could handle.

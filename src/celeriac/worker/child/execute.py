@@ -205,9 +205,13 @@ def _warn_of_changed_arguments(message: Message, builder: OutcomeBuilder) -> Non
         return dict([*enumerate(fields.args), *fields.kwargs.items()])
 
     with suppress(Exception):  # advice must not fail the task; a body in the blob store is not downloaded again
-        sent = as_sent()
-        changed = [key for key, value in builder.run.inherited_arguments if not is_same(sent.get(key, value), value)]
-        if any(is_same(sent[key], as_sent()[key]) for key in changed):  # some values never equal their own copy
+        sent_arguments = as_sent()
+        changed = [
+            key for key, value in builder.run.inherited_arguments if not is_same(sent_arguments.get(key, value), value)
+        ]
+        if any(
+            is_same(sent_arguments[key], as_sent()[key]) for key in changed
+        ):  # some values never equal their own copy
             log_tasks.arguments_changed(builder.fields)
 
 
@@ -464,8 +468,8 @@ class JobSlot(ExecutionSlot):
         guard = TickGuard(self._tasks, job)
         result = None
         try:
-            instead = guard.admit(final_state)
-            result = instead if isinstance(instead, JobResult) else self._perform_as(job, instead)
+            decision = guard.admit(final_state)
+            result = decision if isinstance(decision, JobResult) else self._perform_as(job, decision)
             return result
         finally:
             guard.release(result)
@@ -474,13 +478,13 @@ class JobSlot(ExecutionSlot):
         guard = TickGuard(self._tasks, job)
         result = None
         try:
-            instead = await run_in_thread(guard.admit, None)
-            if instead is None:
+            decision = await run_in_thread(guard.admit, None)
+            if decision is None:
                 result = await perform_async(self._tasks, job.message, self, history=job.history)
-            elif isinstance(instead, JobResult):
-                result = instead
+            elif isinstance(decision, JobResult):
+                result = decision
             else:
-                result = await run_in_thread(partial(self._perform_as, job), instead)
+                result = await run_in_thread(partial(self._perform_as, job), decision)
             return result
         finally:
             await run_in_thread(guard.release, result)
@@ -582,16 +586,16 @@ def _prepare_run(
     fields = builder.fields
     if policy.unique is not None or policy.debounce is not None:
         builder.gate = builder.run.task._celeriac.open_gate(fields)
-        decided = final_state or pass_gate(tasks, message, builder, slot, history)
-        if isinstance(decided, JobResult):
-            return decided
-        final_state = decided
+        gate_decision = final_state or pass_gate(tasks, message, builder, slot, history)
+        if isinstance(gate_decision, JobResult):
+            return gate_decision
+        final_state = gate_decision
     # The timers of a durable task outlive the removal of the option.
     if policy.is_durable or policy.is_atomic or COPY_PROPERTY in fields.properties:
-        known = _consult_store(tasks, builder, slot, history, final_state)
-        if isinstance(known, JobResult):
-            return known
-        final_state = known
+        store_decision = _consult_store(tasks, builder, slot, history, final_state)
+        if isinstance(store_decision, JobResult):
+            return store_decision
+        final_state = store_decision
     _attach_hooks(builder, slot)
     if fields.is_linked:
         refused = _open_workflow(tasks, message, builder, slot, final_state)

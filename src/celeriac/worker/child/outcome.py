@@ -425,11 +425,14 @@ class OutcomeBuilder(Struct, eq=False):
 
     def has_large_payloads(self) -> bool:
         """Return whether `performed` may block by writing to the blob store."""
-        least = self.env.results.blob_bytes_min
-        if least is None:
+        blob_bytes_min = self.env.results.blob_bytes_min
+        if blob_bytes_min is None:
             return False
-        sizes = (*(len(each.payload) for each in self.records()), *(len(each.body) for each in self.messages()))
-        return max(sizes, default=0) >= least
+        sizes = (
+            *(len(record.payload) for record in self.records()),
+            *(len(message.body) for message in self.messages()),
+        )
+        return max(sizes, default=0) >= blob_bytes_min
 
     def _offload_blobs(
         self, records: tuple[Record, ...], messages: tuple[Message, ...]
@@ -493,8 +496,8 @@ class OutcomeBuilder(Struct, eq=False):
 
     def records(self) -> tuple[Record, ...]:
         """Return all records that are committed with the outcome."""
-        own = () if self.run.record is None else (self.run.record,)
-        return own if self.workflow is None else (*own, *self.workflow.records)
+        own_records = () if self.run.record is None else (self.run.record,)
+        return own_records if self.workflow is None else (*own_records, *self.workflow.records)
 
     def messages(self) -> tuple[Message, ...]:
         """Return all messages that are committed with the outcome."""
@@ -579,7 +582,7 @@ def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str |
     """Return the value of a task's `stats_by` in a call, or None if it is not text or its sender has hidden it."""
     if hides_all(fields):
         return None
-    shown = fields.argsrepr + fields.kwargsrepr
+    arguments_text = fields.argsrepr + fields.kwargsrepr
     is_complete = 0 < max(len(fields.argsrepr), len(fields.kwargsrepr)) < _REPR_CUT_CHARS
     try:
         values = argument_values(stats_by, fields.args, fields.kwargs)
@@ -590,7 +593,12 @@ def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str |
         text = text_of(value)
         if text is None:
             return None
-        if is_complete and value is not argument.default and text not in shown and repr(value) not in shown:
+        if (
+            is_complete
+            and value is not argument.default
+            and text not in arguments_text
+            and repr(value) not in arguments_text
+        ):
             return None  # the sender has replaced `argsrepr` or `kwargsrepr`
         texts.append(text)
     return writable(",".join(texts)[:_SPLIT_CHARS_MAX])

@@ -119,16 +119,16 @@ class TickGuard:
             and result is not None
         ):
             key = self._lock.key + _SUSPENDED
-            own = self._message.id.encode()
+            own_id = self._message.id.encode()
             is_waiting = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
             with suppress(BackendError, ImproperlyConfigured):  # runs may then overlap, or the mark expires
                 kv = self._task._celeriac.open_state_store("periodic tasks")
                 if result.state in (states.SUSPENDED, states.RETRY) or (
                     is_waiting and isinstance(result.verdict, Release)
                 ):
-                    _claim(kv, key, own, 2 * TIMER_S_MAX)
+                    _claim(kv, key, own_id, 2 * TIMER_S_MAX)
                 elif result.state in states.READY_STATES or result.state == states.IGNORED:
-                    kv.compare_and_set(key, own, None, None)
+                    kv.compare_and_set(key, own_id, None, None)
         if self._held_in is not None and self._lock is not None:
             with suppress(BackendError):  # the node tries again
                 self._held_in.compare_and_set(self._lock.key, self._lock.value, None, None)
@@ -138,8 +138,10 @@ def _claim(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:
     """Set a key unless its value begins with another word, and return whether it has this value now."""
     if kv.add_if_absent(key, value, ttl_s):
         return True
-    (held,) = kv.get_many([key])
-    if held is not None and held.partition(b" ")[0] != value.partition(b" ")[0]:
+    (old_value,) = kv.get_many([key])
+    if old_value is not None and old_value.partition(b" ")[0] != value.partition(b" ")[0]:
         return False
     # It may have been released in between.
-    return (held is not None and kv.compare_and_set(key, held, value, ttl_s)) or kv.add_if_absent(key, value, ttl_s)
+    return (old_value is not None and kv.compare_and_set(key, old_value, value, ttl_s)) or kv.add_if_absent(
+        key, value, ttl_s
+    )

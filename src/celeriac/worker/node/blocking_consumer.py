@@ -51,16 +51,16 @@ class WakeupAdapter(Wakeups):
     def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
         """Return up to `limit` messages: first the buffered ones, then others from the broker."""
         with self._state:
-            got = self._buffer[:limit]
+            deliveries = self._buffer[:limit]
             del self._buffer[:limit]
             self._state.notify_all()
-        if len(got) == limit:
-            return got
+        if len(deliveries) == limit:
+            return deliveries
         try:
-            return [*got, *self._broker.take(queues, limit - len(got), wait_s)]
+            return [*deliveries, *self._broker.take(queues, limit - len(deliveries), wait_s)]
         except UNAVAILABLE_ERRORS:
-            if got:
-                return got  # these are already claimed; the next call raises the error
+            if deliveries:
+                return deliveries  # these are already claimed; the next call raises the error
             raise
 
     # ---------------------------------------------------------------- Wakeups
@@ -111,14 +111,14 @@ class WakeupAdapter(Wakeups):
                 self._hand_back()
                 continue
             try:
-                got = self._broker.take(queues, 1, _TAKE_S)
+                deliveries = self._broker.take(queues, 1, _TAKE_S)
             except Exception:  # noqa: BLE001 - if this thread died, nothing would be consumed
                 self._wakeup.notify()  # the node polls, gets the same error and logs it
                 time.sleep(_RETRY_S)
                 continue
-            if got:
+            if deliveries:
                 with self._state:
-                    self._buffer += got
+                    self._buffer += deliveries
                 self._wakeup.notify()
 
     def _wanted(self) -> tuple[str, ...]:
@@ -146,7 +146,7 @@ class WakeupAdapter(Wakeups):
         if not unwanted:
             return
         try:
-            self._broker.settle([Settlement(one.receipt, Release()) for one in unwanted])
+            self._broker.settle([Settlement(delivery.receipt, Release()) for delivery in unwanted])
         except UNAVAILABLE_ERRORS:
             if self._closed:
                 return  # its lease ends with this process

@@ -166,7 +166,7 @@ def _make_context(
     facts = broker.facts
     state = new_state(policy_for_broker(config.policy, facts), host.policies)
     configure_limits(state.limits, facts, config.results.accept)
-    broker.report_slots(sum(each.target * each.policy.slots for each in state.pools.values()))
+    broker.report_slots(sum(pool_state.target * pool_state.policy.slots for pool_state in state.pools.values()))
     return NodeContext(config, tasks, broker, backend, pool, state, SystemClock())
 
 

@@ -51,10 +51,10 @@ class PendingHeaderResults:
         """
         self._count()
         if self._refused:
-            for at, one in enumerate(settlements):
-                if one.receipt is not None and one.receipt in self._refused:
-                    self._refused.remove(one.receipt)
-                    settlements[at] = Settlement(one.receipt, Release(cause=Cause.NOT_STORED))
+            for position, settlement in enumerate(settlements):
+                if settlement.receipt is not None and settlement.receipt in self._refused:
+                    self._refused.remove(settlement.receipt)
+                    settlements[position] = Settlement(settlement.receipt, Release(cause=Cause.NOT_STORED))
         self.is_due = bool(self._refused)
 
     def _count(self) -> None:

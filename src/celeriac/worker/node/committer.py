@@ -100,9 +100,9 @@ class _Refusal(Struct, frozen=True, gc=False):
 
 def log_dropped(settlements: Sequence[Settlement], reason: str) -> None:
     """Log each outcome among settlements that are not committed."""
-    for one in settlements:
-        if one.head is not None and not (isinstance(one.verdict, Bury) and one.verdict.parked):
-            tasks.outcome_dropped(one.head, reason)
+    for settlement in settlements:
+        if settlement.head is not None and not (isinstance(settlement.verdict, Bury) and settlement.verdict.parked):
+            tasks.outcome_dropped(settlement.head, reason)
 
 
 def _not_stored(exc: OperationalError) -> FinalState:
@@ -114,8 +114,13 @@ def _is_full(error: Exception) -> bool:
 
 
 def _are_bare_acks(settlements: Sequence[Settlement]) -> bool:
-    for one in settlements:
-        if one.records or one.follow_ups or type(one.verdict) is not Ack or one.receipt is None:
+    for settlement in settlements:
+        if (
+            settlement.records
+            or settlement.follow_ups
+            or type(settlement.verdict) is not Ack
+            or settlement.receipt is None
+        ):
             return False
     return True
 
@@ -173,15 +178,19 @@ class Committer:
                 return self._commit_around_full_queues(settlements, claim, exc)
             return self._commit_around_refusal(settlements, claim, exc)
         if settled.stale:
-            log_dropped([one for one in settlements if one.receipt in settled.stale], tasks.LEASE_LOST)
-        failures = [one for one in settlements if type(one.verdict) is Bury and one.verdict.failed]
+            log_dropped(
+                [settlement for settlement in settlements if settlement.receipt in settled.stale], tasks.LEASE_LOST
+            )
+        failures = [
+            settlement for settlement in settlements if type(settlement.verdict) is Bury and settlement.verdict.failed
+        ]
         if failures and self._trimmer is not None:
             self._trimmer.trim()
         return Commit(settled)
 
     def full_queues(self, settlements: Sequence[Settlement]) -> set[str]:
         """Return the queues that have yet to accept follow-ups of settlements in `Commit.left`."""
-        return {message.queue for one in settlements for message in self._unpublished(one)}
+        return {message.queue for settlement in settlements for message in self._unpublished(settlement)}
 
     def _commit_around_refusal(
         self, settlements: Sequence[Settlement], claim: Claim | None, error: OperationalError
@@ -201,45 +210,47 @@ class Committer:
         full: set[str] = set()
         waiting: list[Settlement] = []
         ready: list[Settlement] = []
-        for one in settlements:
-            queues = self.full_queues([one])
+        for settlement in settlements:
+            queues = self.full_queues([settlement])
             is_waiting = bool(queues) and queues <= full
             if not is_waiting:
                 try:
-                    self._publish_follow_ups([one])
+                    self._publish_follow_ups([settlement])
                 except BrokerRejected:
                     pass  # `commit` deals with it
                 except BrokerUnavailable as exc:
                     if not exc.is_queue_full:
                         raise
                     error = exc
-                    full |= self.full_queues([one])
+                    full |= self.full_queues([settlement])
                     is_waiting = True
-            (waiting if is_waiting else ready).append(one)
-        done = self.commit(ready, claim)
+            (waiting if is_waiting else ready).append(settlement)
+        commit = self.commit(ready, claim)
         if not waiting:
-            return done
-        return replace(done, left=(*waiting, *done.left), error=done.error or error)
+            return commit
+        return replace(commit, left=(*waiting, *commit.left), error=commit.error or error)
 
     def _one_by_one(self, settlements: Sequence[Settlement], claim: Claim | None) -> Commit:
         """Commit a rejected batch one settlement at a time, so that the acceptable ones succeed."""
         stale: list[Receipt] = []
         refused: list[Settlement] = []
         errors: list[Exception] = []
-        for at, settlement in enumerate(settlements):
+        for position, settlement in enumerate(settlements):
             try:
-                done = self.commit((settlement,), None)
+                commit = self.commit((settlement,), None)
             except UNAVAILABLE_ERRORS as exc:
                 # Report the progress so far. A committed settlement would look stale if it were retried.
-                return Commit(SettleResult(tuple(stale)), (*refused, *settlements[at:]), exc, is_unavailable=True)
-            if done.is_unavailable:
+                return Commit(SettleResult(tuple(stale)), (*refused, *settlements[position:]), exc, is_unavailable=True)
+            if commit.is_unavailable:
                 return replace(
-                    done, settled=SettleResult(tuple(stale)), left=(*refused, *done.left, *settlements[at + 1 :])
+                    commit,
+                    settled=SettleResult(tuple(stale)),
+                    left=(*refused, *commit.left, *settlements[position + 1 :]),
                 )
-            stale.extend(done.settled.stale)
-            refused.extend(done.left)
-            if done.error is not None:
-                errors.append(done.error)
+            stale.extend(commit.settled.stale)
+            refused.extend(commit.left)
+            if commit.error is not None:
+                errors.append(commit.error)
         try:
             deliveries = () if claim is None else self._broker.settle((), claim).deliveries
         except UNAVAILABLE_ERRORS as exc:
@@ -254,10 +265,10 @@ class Committer:
         lost = self._lost(settlements)
         if lost:
             # Another worker owns these messages now, so none of their effects may be written.
-            for one in settlements:
-                if one.receipt in lost:
-                    self._published.pop(id(one), None)
-            settlements = [one for one in settlements if one.receipt not in lost]
+            for settlement in settlements:
+                if settlement.receipt in lost:
+                    self._published.pop(id(settlement), None)
+            settlements = [settlement for settlement in settlements if settlement.receipt not in lost]
         if not self._sends_with_ack:
             self._publish_follow_ups(settlements)
         failures = self._broker.failures
@@ -265,12 +276,16 @@ class Committer:
         self._write([record for settlement in settlements for record in settlement.records])
         if self._sends_with_ack:
             bare = [
-                Settlement(s.receipt, s.verdict, (), s.follow_ups)
-                for s in remaining
-                if s.receipt or s.follow_ups or type(s.verdict) is Bury
+                Settlement(settlement.receipt, settlement.verdict, (), settlement.follow_ups)
+                for settlement in remaining
+                if settlement.receipt or settlement.follow_ups or type(settlement.verdict) is Bury
             ]
         else:
-            bare = [Settlement(s.receipt, s.verdict) for s in remaining if s.receipt is not None]
+            bare = [
+                Settlement(settlement.receipt, settlement.verdict)
+                for settlement in remaining
+                if settlement.receipt is not None
+            ]
         settled = self._broker.settle(bare, claim)
         for settlement in settlements:
             self._published.pop(id(settlement), None)
@@ -279,16 +294,16 @@ class Committer:
     def _publish_follow_ups(self, settlements: Sequence[Settlement]) -> None:
         """Publish the follow-ups that no earlier attempt has published, and keep track of those that an error leaves."""
         of_deliveries: list[tuple[Receipt, list[Message]]] = []
-        for one in settlements:
-            if not one.follow_ups:
+        for settlement in settlements:
+            if not settlement.follow_ups:
                 continue
-            _, messages = self._published.setdefault(id(one), (one, list(one.follow_ups)))
+            _, messages = self._published.setdefault(id(settlement), (settlement, list(settlement.follow_ups)))
             if not messages:
                 continue
-            if one.receipt is None:
+            if settlement.receipt is None:
                 publish_and_clear(self._broker, messages)
             else:
-                of_deliveries.append((one.receipt, messages))
+                of_deliveries.append((settlement.receipt, messages))
         if of_deliveries:
             self._broker.publish_follow_ups(of_deliveries)
 
@@ -297,8 +312,8 @@ class Committer:
             self._backend.write(records)
 
     def _unpublished(self, settlement: Settlement) -> Sequence[Message]:
-        known = self._published.get(id(settlement))
-        return settlement.follow_ups if known is None else known[1]
+        progress = self._published.get(id(settlement))
+        return settlement.follow_ups if progress is None else progress[1]
 
     def _commit_rejected(self, settlement: Settlement, exc: OperationalError) -> Commit:
         """Commit the acceptable parts of an individually rejected settlement, and fail the tasks of the others.
@@ -370,7 +385,7 @@ class Committer:
         refused: list[Message] = []
         reason = ""
         are_denied = True
-        for at, message in enumerate(messages):
+        for position, message in enumerate(messages):
             try:
                 # The refused attempt may have stored it. Alone, it would pass for a copy of another with the same id.
                 if settlement.receipt is not None and count_by_id[message.id] == 1:
@@ -379,7 +394,7 @@ class Committer:
                     self._broker.publish([confirmed(message)])
             except UNAVAILABLE_ERRORS as exc:
                 if not isinstance(exc, BrokerRejected):
-                    self._published[id(settlement)] = settlement, [*refused, *messages[at:]]
+                    self._published[id(settlement)] = settlement, [*refused, *messages[position:]]
                     raise
                 refused.append(message)
                 are_denied = are_denied and isinstance(exc, AccessDenied)
@@ -409,6 +424,12 @@ class Committer:
 
     def _lost(self, settlements: Sequence[Settlement]) -> tuple[Receipt, ...]:
         """Return the receipts known to be stale, if the broker can check that before anything is written."""
-        if self._broker.facts.atomic_commit or not any(one.records or one.follow_ups for one in settlements):
+        if self._broker.facts.atomic_commit or not any(
+            settlement.records or settlement.follow_ups for settlement in settlements
+        ):
             return ()
-        return tuple(self._broker.stale_receipts([one.receipt for one in settlements if one.receipt is not None]))
+        return tuple(
+            self._broker.stale_receipts(
+                [settlement.receipt for settlement in settlements if settlement.receipt is not None]
+            )
+        )

@@ -276,10 +276,10 @@ class BrokerConsumer:
 
     def record_pending_starts(self) -> Committed:
         """Record the start of all `pending_start_records`, and return which of them may run."""
-        asked = self.pending_start_records
+        receipts = self.pending_start_records
         self.pending_start_records = []
-        stale = tuple(self._broker.record_start(asked))
-        return Committed(done=tuple(receipt for receipt in asked if receipt not in stale), stale=stale)
+        stale = tuple(self._broker.record_start(receipts))
+        return Committed(done=tuple(receipt for receipt in receipts if receipt not in stale), stale=stale)
 
     def count_chords(self) -> None:
         """Count the header results that children have left to the node now, if the store is available."""
@@ -292,8 +292,8 @@ class BrokerConsumer:
         An at-most-once task must not be acknowledged when no child is left to run it.
         """
         self._open_request = 0
-        self._pending = [one for one in self._pending if one.receipt not in self._confirm]
-        self._rejected = [one for one in self._rejected if one.receipt not in self._confirm]
+        self._pending = [settlement for settlement in self._pending if settlement.receipt not in self._confirm]
+        self._rejected = [settlement for settlement in self._rejected if settlement.receipt not in self._confirm]
         self._confirm.clear()
 
     def commit_last(self) -> None:
@@ -416,12 +416,12 @@ class BrokerConsumer:
     def _confirmed(self, commit: Commit) -> Committed:
         """Return which acknowledgements of at-most-once tasks are committed, so that these may start."""
         stale = commit.settled.stale
-        left = {one.receipt for one in (*self._rejected, *commit.left)}
-        done = tuple(receipt for receipt in self._confirm if receipt not in stale and receipt not in left)
-        self._confirm = {receipt for receipt in self._confirm if receipt in left}
-        if done:
+        uncommitted = {settlement.receipt for settlement in (*self._rejected, *commit.left)}
+        committed = tuple(receipt for receipt in self._confirm if receipt not in stale and receipt not in uncommitted)
+        self._confirm = {receipt for receipt in self._confirm if receipt in uncommitted}
+        if committed:
             self._broker.flush_acks()
-        return Committed(done, stale)
+        return Committed(committed, stale)
 
     def _keep_rejected(self, commit: Commit) -> None:
         """Keep the settlements that the store has rejected for a later retry."""
@@ -475,8 +475,8 @@ class BrokerConsumer:
         """Return whether a commit claims from drained queues. That delays its results, but may spare a wakeup."""
         if not self._can_claim_in_commit():
             return False
-        first = self._pending[0]
-        is_lone_ack = len(self._pending) == 1 and type(first.verdict) is Ack and not first.follow_ups
+        settlement = self._pending[0]
+        is_lone_ack = len(self._pending) == 1 and type(settlement.verdict) is Ack and not settlement.follow_ups
         return not (is_lone_ack and self.wakeups.is_claiming())
 
     def _may_claim_selectively(self) -> bool:
@@ -490,7 +490,7 @@ class BrokerConsumer:
     def _likely_queues(self, woken: Collection[str]) -> tuple[str, ...]:
         """Return the queues that may have messages, given that all were empty and that no poll is due."""
         self._recent_queues = woken or self._recent_queues
-        follow_ups = (message.queue for one in self._pending for message in one.follow_ups)
+        follow_ups = (message.queue for settlement in self._pending for message in settlement.follow_ups)
         likely = {*self._recent_queues, *follow_ups}
         return tuple(filter(likely.__contains__, self._queues)) or self._queues[:1]
 
@@ -521,7 +521,7 @@ class BrokerConsumer:
             return
         if self._take_max == sys.maxsize and len(deliveries[-1].message.body) <= _SMALL_BODY_BYTES:
             return
-        body_bytes = sum([len(one.message.body) for one in deliveries], 1)
+        body_bytes = sum([len(delivery.message.body) for delivery in deliveries], 1)
         if body_bytes <= _SMALL_BODY_BYTES * len(deliveries):
             self._take_max = sys.maxsize
         else:

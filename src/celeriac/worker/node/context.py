@@ -101,8 +101,10 @@ class NodeContext:
         jobs = [job for child in list(state.children.values()) for job in list(child.in_flight.values())]
         claimed.update(job.arrival.delivery.message.queue for job in jobs if job.acked)
         limited = Counter(job.arrival.delivery.message.queue for job in list(state.limited))
-        deferrals = (each for one in list(state.limits.limiters.values()) for each in list(one.deferred.values()))
-        deferred = Counter(each.queue for each in deferrals if each.due_at > now)
+        deferrals = (
+            deferral for limiter in list(state.limits.limiters.values()) for deferral in list(limiter.deferred.values())
+        )
+        deferred = Counter(deferral.queue for deferral in deferrals if deferral.due_at > now)
         skipped = skipped_counts(state, now)
         waiting = (job.arrival.delivery.message.queue for pool in state.pools.values() for job in list(pool.backlog))
         claimed -= Counter(queue for queue in waiting if queue in skipped)
@@ -129,6 +131,6 @@ class NodeContext:
         """Return the node's state, from another thread. Raises TimeoutError if the node's thread does not answer."""
         if not self.is_running:
             return self.take_snapshot()
-        asked: Future[NodeSnapshot] = Future()
-        self.mailbox.post(asked)
-        return asked.result(_SNAPSHOT_S)
+        future: Future[NodeSnapshot] = Future()
+        self.mailbox.post(future)
+        return future.result(_SNAPSHOT_S)

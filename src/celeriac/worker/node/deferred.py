@@ -39,15 +39,15 @@ class DeferredOutcomes:
     def set_aside(self, settlements: Sequence[Settlement], uncounted: Container[Receipt | None]) -> list[Settlement]:
         """Keep the settlements that need the store, as do the `uncounted` members of chords. Return the others."""
         was_full = self.is_full
-        others: list[Settlement] = []
+        committable: list[Settlement] = []
         for settlement in settlements:
             if _needs_store(settlement) or settlement.receipt in uncounted:
                 self.settlements.append(settlement)
                 self._size_bytes += _size_bytes(settlement)
             else:
-                others.append(settlement)
+                committable.append(settlement)
         self._report_if_full(was_full)
-        return others
+        return committable
 
     def withhold(self, delivery: Delivery) -> None:
         """Keep a delivery without starting its task, which would run again if the worker stopped before the store is back."""

@@ -39,12 +39,12 @@ class Gathering:
             has_idle = False
             has_busy = False
             for child in pool.hosts:
-                held = len(child.in_flight)
-                if held >= _DEPTH_MIN and (gathered >= _EVENTS_MIN or not pool.shared):
+                job_count = len(child.in_flight)
+                if job_count >= _DEPTH_MIN and (gathered >= _EVENTS_MIN or not pool.shared):
                     has_busy = True
-                    longest_s = min(longest_s, 0.0 if pool.shared else _SHARE * held * (child.avg_s or 0.0))
+                    longest_s = min(longest_s, 0.0 if pool.shared else _SHARE * job_count * (child.avg_s or 0.0))
                     pause_s = max(longest_s, PAUSE_MIN_S)
-                elif held:
+                elif job_count:
                     return 0.0
                 elif child.up:
                     has_idle = True

@@ -83,7 +83,7 @@ class MessageKeys:
                 return rule_lane(rule, fields.args, fields.kwargs)
         with suppress(Exception):
             lane: str = json.loads(message.headers)[LANE_HEADER]
-            if is_lane_of(rule, lane) and len(lane) <= LANE_CHARS_MAX and all("!" <= each <= "~" for each in lane):
+            if is_lane_of(rule, lane) and len(lane) <= LANE_CHARS_MAX and all("!" <= char <= "~" for char in lane):
                 return lane
         text = f"ordered_by cannot read its key, so all such messages share one lane; send it with {example}"
         self._warn(message, "order_key_unknown", text)

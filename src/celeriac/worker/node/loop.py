@@ -216,7 +216,7 @@ class Node:
     def _collect_events(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         """Add the events of the ready descriptors, the engine's timer and an outage of the broker."""
         now = self._context.turn_started_at
-        watching = [each for each in self._observers.all if each.watches_tasks]
+        watching = [observer for observer in self._observers.all if observer.watches_tasks]
         if watching != self._observers.watching:
             self._observers.set_watching(watching)
         self._gathered = 0
@@ -294,15 +294,17 @@ class Node:
 
     def _poll_started(self, events: Sequence[ev.Event]) -> list[ev.Event]:
         """Poll the slot table for starts, which children do not report, and for successes that wait behind a slow job."""
-        seen = self._pool.newly_started()
+        starts = self._pool.newly_started()
         successes: list[ev.Event] = []
         for child, frames in self._pool.newly_succeeded():
             self._from_child(child, frames, successes)
         if self._observers.watching:
             # A child clears its slot after it has sent the outcome, which the engine may not have seen yet.
             finished = {outcome.seq for outcome in _outcomes_in([*events, *successes])}
-            self._observers.started([(child, seq, at) for child, seq, at in seen if seq not in finished])
-        return [*successes, *(ev.JobStarted(child, seq, at) for child, seq, at in seen)]
+            self._observers.started(
+                [(child, seq, started_at) for child, seq, started_at in starts if seq not in finished]
+            )
+        return [*successes, *(ev.JobStarted(child, seq, started_at) for child, seq, started_at in starts)]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         uncommitted = self._services.refusals.uncommitted
@@ -347,8 +349,8 @@ class Node:
             events.append(event)
 
     def _from_child(self, child: int, frames: Sequence[FromChild], events: list[ev.Event]) -> None:
-        known = self._state.children.get(child)
-        in_flight = {} if known is None else known.in_flight
+        child_state = self._state.children.get(child)
+        in_flight = {} if child_state is None else child_state.in_flight
         self._gathered += len(frames)
         successes: list[DoneFrame] = []
         successes_by_task: dict[str, list[DoneFrame]] = defaultdict(list)
@@ -367,9 +369,9 @@ class Node:
             self._on_frame(child, in_flight, frame, events)
         if successes:
             events.append(self._succeeded(child, in_flight, successes))
-        for task, of_task in successes_by_task.items():
-            self._count_finished(task, len(of_task))
-            self._observers.tell(self._observers.reading, "on_successes", task, of_task, in_flight)
+        for task, task_successes in successes_by_task.items():
+            self._count_finished(task, len(task_successes))
+            self._observers.tell(self._observers.reading, "on_successes", task, task_successes, in_flight)
         if other_frames:
             self._observers.tell(self._observers.reading, "on_frames", other_frames, in_flight)
 
@@ -450,26 +452,26 @@ class Node:
             if isinstance(item, Spawned):
                 self._pool.adopt(item)
             elif isinstance(item, Exited):
-                gone = self._pool.gone(item)
+                child_exit = self._pool.gone(item)
                 # A child that started and died at once is reported only as dead.
                 self._from_child(
-                    gone.child,
-                    [last_frame for last_frame in gone.unread_frames if not isinstance(last_frame, ReadyFrame)],
+                    child_exit.child,
+                    [last_frame for last_frame in child_exit.unread_frames if not isinstance(last_frame, ReadyFrame)],
                     events,
                 )
-                self._observers.child_lost(gone, finished={outcome.seq for outcome in _outcomes_in(events)})
+                self._observers.child_lost(child_exit, finished={outcome.seq for outcome in _outcomes_in(events)})
                 self._consumer.count_chords()  # before its other jobs can be counted by another child
-                events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
-                events += self._start_failures.on_died(self._state, gone.child, gone.status)
+                events.append(ev.ChildDied(child_exit.child, child_exit.running, child_exit.status, child_exit.garbled))
+                events += self._start_failures.on_died(self._state, child_exit.child, child_exit.status)
             else:
                 events.append(self._announce_stop(item.name, self._stops.on_signal(item)))
 
     def _arrived(self, deliveries: Sequence[Delivery], refill_s: float) -> ev.Delivered:
-        held = self._held
+        claimed_deliveries = self._held
         is_screened = self._config.hidden or self._revoked.any
         arrivals: list[ev.Arrival] = []
         for delivery in deliveries:
-            held[delivery.receipt] = delivery
+            claimed_deliveries[delivery.receipt] = delivery
             if delivery.head is None or is_screened:
                 arrivals.append(self._arrival_of(delivery))
             else:
@@ -482,15 +484,15 @@ class Node:
 
     def _withhold_for_store(self, arrivals: Sequence[ev.Arrival]) -> list[ev.Arrival]:
         """Set aside the calls whose outcomes could not be stored now, and return the others."""
-        others: list[ev.Arrival] = []
+        runnable_arrivals: list[ev.Arrival] = []
         for arrival in arrivals:
             head = arrival.head
             if head is not None and is_likely_to_need_store(head, self._state.tasks.get(head.task)):
                 del self._held[arrival.delivery.receipt]
                 self._consumer.withhold(arrival.delivery)
             else:
-                others.append(arrival)
-        return others
+                runnable_arrivals.append(arrival)
+        return runnable_arrivals
 
     def _arrival_of(self, delivery: Delivery) -> ev.Arrival:
         """Decode the head of a delivery, hide its arguments, and apply the revocations that only this node knows."""
@@ -591,12 +593,12 @@ class Node:
     def _settle(self, effect: fx.Settle) -> None:
         settlements: list[Settlement] = []
         confirm: list[Receipt] = []
-        held = self._held
+        claimed_deliveries = self._held
         if self._observers.watching:
             self._observers.settled(effect.items)
         for item in effect.items:
             if item.receipt is not None:
-                held.pop(item.receipt, None)
+                claimed_deliveries.pop(item.receipt, None)
                 if item.confirm:
                     confirm.append(item.receipt)
             is_complete = item.ended is None and type(item.verdict) is not Bury

@@ -89,10 +89,10 @@ class PermitStore:
             self._changes_seen = self._table.changes().count
         self._note_keys(request.buckets)
         # Other nodes are most likely to change a bucket without a key, and a conflict in the first costs no undo.
-        wanted = sorted(request.buckets, key=lambda bucket: bool(bucket.key.digest))
+        bucket_requests = sorted(request.buckets, key=lambda bucket: bool(bucket.key.digest))
         for _ in range(_SWAPS_MAX):
             self._asked_at = self._clock.monotonic()
-            answer = self._try_request(request, wanted)
+            answer = self._try_request(request, bucket_requests)
             if answer is not None:
                 self._latency_s = self._clock.monotonic() - self._asked_at
                 closed_s = max(bucket.retry_at or -inf for bucket in answer.buckets) - self._clock.wall()
@@ -100,9 +100,11 @@ class PermitStore:
                 return answer
         return refusal(request, self._clock.wall() + rules.POLL_MIN_S)
 
-    def _try_request(self, request: RequestPermits, wanted: Sequence[BucketRequest]) -> PermitsAnswered | None:
+    def _try_request(self, request: RequestPermits, bucket_requests: Sequence[BucketRequest]) -> PermitsAnswered | None:
         """Return the answer, or None if another node has changed a bucket meanwhile."""
-        stored = self._table.read_buckets([(one.limit, one.key.digest) for one in wanted])
+        stored = self._table.read_buckets(
+            [(bucket_request.limit, bucket_request.key.digest) for bucket_request in bucket_requests]
+        )
         if any(bucket.limit.concurrency_max for bucket in stored):
             self._renew()
         limits = [bucket.limit for bucket in stored]
@@ -113,16 +115,24 @@ class PermitStore:
             now=self._clock.wall(),
             ahead_s=min(_AHEAD_MAX_S, _AHEAD_MIN_S + 2 * self._latency_s),
             catch_up_s=min(_CATCH_UP_S, request.held_s),
-            costs={bucket.limit.name: bucket.costs for bucket in wanted if bucket.costs},
+            costs={bucket.limit.name: bucket.costs for bucket in bucket_requests if bucket.costs},
         )
         spare = min(rules.spare_places(limit, record, asker.now) for limit, record in zip(limits, before, strict=True))
         reserve = int(max(0, min(request.reserve, spare - request.count)))
-        decision = rules.decide(limits, before, asker, request.count + reserve, [one.waited_s for one in wanted])
+        decision = rules.decide(
+            limits,
+            before,
+            asker,
+            request.count + reserve,
+            [bucket_request.waited_s for bucket_request in bucket_requests],
+        )
         self._unwritten.update(bucket.id for bucket in stored)  # `flush` corrects the places after a partial write
         if not self._table.write_buckets(stored, before, decision.records):
             return None
         answers: list[BucketAnswer] = []
-        for bucket, asked, record, has_refused in zip(stored, wanted, decision.records, decision.refusals, strict=True):
+        for bucket, bucket_request, record, has_refused in zip(
+            stored, bucket_requests, decision.records, decision.refusals, strict=True
+        ):
             if bucket.limit.concurrency_max and decision.starts:
                 self._held[bucket.id] += len(decision.starts)
             self._unwritten.discard(bucket.id)
@@ -134,7 +144,7 @@ class PermitStore:
                 bucket.id, bucket.limit, has_refused, due_at=rules.due_at(bucket.limit, record, asker)
             )
             if not rules.allowed(bucket.limit, record, asker):
-                waited_s = asked.waited_s if has_refused else 0.0
+                waited_s = bucket_request.waited_s if has_refused else 0.0
                 answer = replace(answer, retry_at=rules.retry_at(bucket.limit, record, asker, waited_s))
             answers.append(answer)
         return PermitsAnswered(request.limiter, tuple(answers), decision.starts)
@@ -142,10 +152,10 @@ class PermitStore:
     def _current_record(self, bucket: StoredBucket, request: RequestPermits) -> BucketRecord:
         """Return a record with this node's places as they are now and, if places are short, without dead nodes."""
         record = rules.with_places(bucket.record, self._node, self._held[bucket.id])
-        others = record.running.keys() - {self._node}
+        other_nodes = record.running.keys() - {self._node}
         is_short = rules.free_places(bucket.limit, record) < request.count + len(record.waiters)
-        if others and (is_short or self._should_check_nodes(bucket.id, request)):
-            dead = others - self._table.live_nodes(others)
+        if other_nodes and (is_short or self._should_check_nodes(bucket.id, request)):
+            dead = other_nodes - self._table.live_nodes(other_nodes)
             for node in dead if self._leases_may_end() else ():
                 record = rules.with_places(record, node, 0)
         return record
@@ -184,13 +194,13 @@ class PermitStore:
             self._announce_at = now + _ANNOUNCE_S
             for name in tuple(self._used_keys):
                 self._table.add_recent_keys(name, self._used_keys.pop(name))
-        at = min(
+        due_at = min(
             min((self._gather_until.get(name, now) for name in self._unwritten), default=inf),
             self._renew_at if self._held else inf,
             self._announce_at if self._used_keys else inf,
             now + _WATCH_S if self.is_watching else inf,
         )
-        return None if at == inf else max(0.0, at - now)
+        return None if due_at == inf else max(0.0, due_at - now)
 
     @property
     def is_watching(self) -> bool:
@@ -240,8 +250,13 @@ class PermitStore:
 def refusal(request: RequestPermits, retry_at: float) -> PermitsAnswered:
     """Return the answer to a request that could not be decided. `retry_at` is in POSIX seconds."""
     answers = [
-        BucketAnswer(bucket_id(one.limit.name, one.key.digest), one.limit, has_refused=True, retry_at=retry_at)
-        for one in request.buckets
+        BucketAnswer(
+            bucket_id(bucket_request.limit.name, bucket_request.key.digest),
+            bucket_request.limit,
+            has_refused=True,
+            retry_at=retry_at,
+        )
+        for bucket_request in request.buckets
     ]
     return PermitsAnswered(request.limiter, tuple(answers))
 

@@ -57,20 +57,20 @@ class RunCounter:
                 if done is not None and state != FAILURE:
                     self._retries[task] += 1
                     self._runs_at_last_retry[task] = runs
-                    due_at = [each.eta_at or 0.0 for each in done.follow_ups]
+                    due_at = [message.eta_at or 0.0 for message in done.follow_ups]
                     self._retry_due_at[task] = max(self._retry_due_at.get(task, 0.0), time.time(), *due_at)
 
     def latest(self) -> dict[str, list[RunCounts]]:
         """Return the periods of the latest runs by task. Any thread may call this, and one must every few seconds."""
         now = time.time()
-        new: dict[str, RunCounts] = {}
+        new_counts: dict[str, RunCounts] = {}
         with self._lock:
             for task, total in list(self._totals.items()):
                 runs = total + self._adjustments[task] - self._runs_at_last_reading[task]
                 if runs > 0 or task in self._errors:
                     self._runs_at_last_reading[task] += runs
                     has_completed = self._runs_at_last_reading[task] > self._runs_at_last_retry[task]
-                    new[task] = RunCounts(
+                    new_counts[task] = RunCounts(
                         runs=runs,
                         errors=self._errors.pop(task, 0),
                         retries=self._retries.pop(task, 0),
@@ -80,4 +80,4 @@ class RunCounter:
                         retry_due_at=self._retry_due_at.pop(task, 0.0),
                         completed_at=now if has_completed else 0.0,
                     )
-            return self._recent.advance(new, now)
+            return self._recent.advance(new_counts, now)

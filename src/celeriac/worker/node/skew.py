@@ -44,4 +44,7 @@ def on_server_clock(messages: tuple[Message, ...], clock: ServerClock | None) ->
     """Return messages of this machine with their due times on the broker's clock, which decides when they are due."""
     if clock is None or not clock.offset_s:
         return messages
-    return tuple(one if one.eta_at is None else replace(one, eta_at=one.eta_at + clock.offset_s) for one in messages)
+    return tuple(
+        message if message.eta_at is None else replace(message, eta_at=message.eta_at + clock.offset_s)
+        for message in messages
+    )

@@ -24,7 +24,7 @@ class StartFailures:
         child = state.children.get(child_id)
         if self.is_settled or child is None or child.failures + 1 < _ATTEMPTS_MAX or "SIGKILL" in status:
             return []
-        if any(not other.failures for other in state.children.values()):  # it may be loading a model
+        if any(not sibling.failures for sibling in state.children.values()):  # it may be loading a model
             return []
         self.is_settled = True
         text = "no child process could start in %d attempts (%s; its error is logged above); the worker exits"
