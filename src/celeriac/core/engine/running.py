@@ -192,7 +192,6 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
         del child.in_flight[seq]
         if job.started_at is not None:
             child.seen -= 1
-            job.started_at = None
             if job.waiting:
                 stop_waiting(state, child, job, now, out)
         returned_jobs.append(job)

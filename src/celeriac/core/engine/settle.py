@@ -260,6 +260,8 @@ def requeue_jobs(state: EngineState, out: StepOutput, now: Now, jobs: Sequence[I
     for job in reversed(jobs):
         job.recalled = False
         job.sent_at = 0.0
+        job.started_at = None  # a dead child's job may have been seen to start
+        job.waiting = False
         if job.lost:
             continue
         is_too_late = state.is_grace_over if job.acked else state.stopping

@@ -25,6 +25,7 @@ from celeriac.core.engine.events import (
     JobFinished,
     JobsReturned,
     JobStarted,
+    JobWaiting,
     ResizeRequested,
     StopRequested,
     TasksCancelled,
@@ -60,6 +61,24 @@ def test_a_crash_is_counted_and_retried_after_a_pause(node, crashes, delay_s):
     node.step(ChildDied(1, (job.seq,), KILLED))
     assert node.item().verdict == Release(delay_s, crashed=True)
     assert [note.action for note in node.of(LogMessage)] == ["child_died"]
+
+
+@pytest.mark.parametrize("was_waiting", [False, True])
+@pytest.mark.parametrize("overruns", [False, True])
+def test_a_job_that_had_left_its_body_when_its_child_died_starts_afresh(node, was_waiting, overruns):
+    (job,) = node.deliver("limited")
+    node.started(job)
+    if was_waiting:
+        node.step(JobWaiting(1, job.seq))
+    node.step(ChildDied(1, (), KILLED))
+    assert node.jobs(2) == [job]
+    if overruns:
+        node.started(job, child=2)
+        node.tick(1.0)
+        assert node.of(InterruptJob) == [InterruptJob(2, job.seq, "soft")]
+    node.finished(job, child=2)
+    assert node.item().verdict == Ack()
+    assert node.state.children[2].waits == 0
 
 
 def test_the_third_crash_is_finalized_in_another_child_and_buried(node):
