@@ -156,7 +156,11 @@ def runs_what_came_back_twice(patch):
     def twice(original, state, out, now, in_flight):
         in_flight = list(in_flight)
         original(state, out, now, in_flight)
-        again = [msgspec.structs.replace(flight, seq=state.take_seq()) for flight in in_flight if not flight.lost]
+        again = [
+            msgspec.structs.replace(flight, seq=state.take_seq())
+            for flight in in_flight
+            if flight.message_state != "lost"
+        ]
         for flight in again:
             state.backlog_of(flight).append(flight)
 

@@ -19,6 +19,7 @@ from celeriac.core.engine.state import (
     UNKNOWN_NOTE_S,
     EngineState,
     InFlightJob,
+    MessageState,
     PoolState,
     StepOutput,
 )
@@ -67,7 +68,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
             _queue_crashed(state, job, now)
         else:
             state.pool_of(job.task).backlog.append(job)
-            if job.once or job.needs_start_record:
+            if job.needs_idle_slot:
                 once_count += 1
     if limited:
         admit(state, limited, now, out)
@@ -128,15 +129,21 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         return None
     if state.mixed and head.task in INTERNAL_TASKS:
         task = _in_served_pool(state, task, delivery)
-    is_once = task.acks_late is False and not delivery.message.ordered  # an acknowledgement frees the lane
-    job = InFlightJob(state.take_seq(), arrival, head, task, once=is_once, release_at=release_at)
-    # A task can end a single process before it is reported as running, and would then end every worker in turn.
-    may_crash_unseen = delivery.needs_start_record or (state.policy.single_process and history_of(delivery) > 0)
-    job.needs_start_record = may_crash_unseen and not is_once
+    job = InFlightJob(state.take_seq(), arrival, head, task, release_at)
+    job.message_state = _first_message_state(state, task, delivery)
     if delivery.crashes and delivery.crashes >= state.policy.crash_limit:
         _fail_at_crash_limit(state, job, now, out)
         return None
     return job
+
+
+def _first_message_state(state: EngineState, task: TaskPolicy, delivery: Delivery) -> MessageState:
+    if task.acks_late is False and not delivery.message.ordered:  # an acknowledgement frees the lane
+        return "needs_early_ack"
+    # A task can end a single process before it is reported as running, and would then end every worker in turn.
+    if delivery.needs_start_record or (state.policy.single_process and history_of(delivery) > 0):
+        return "needs_start_record"
+    return "leased"
 
 
 def _in_served_pool(state: EngineState, task: TaskPolicy, delivery: Delivery) -> TaskPolicy:
@@ -165,10 +172,10 @@ def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, ou
 
 
 def _learn_once_mixed(state: EngineState, pool: PoolState, first_seq: int) -> None:
-    idle_slot_needs = [job.once or job.needs_start_record for job in pool.backlog if job.seq >= first_seq]
-    once_count = sum(idle_slot_needs)
-    if once_count or (idle_slot_needs and pool.once_share):
-        _learn_once(state, pool, once_count, len(idle_slot_needs), first_seq)
+    new_jobs = [job for job in pool.backlog if job.seq >= first_seq]
+    once_count = sum(job.needs_idle_slot for job in new_jobs if not job.is_plain)
+    if once_count or (new_jobs and pool.once_share):
+        _learn_once(state, pool, once_count, len(new_jobs), first_seq)
 
 
 def _learn_once(state: EngineState, pool: PoolState, once_count: int, arrival_count: int, first_seq: int) -> None:

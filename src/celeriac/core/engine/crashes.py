@@ -79,9 +79,9 @@ def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[lis
     unstarted: list[InFlightJob] = []
     crashed: list[InFlightJob] = []
     for job in child.in_flight.values():
-        if job.lost and (job.interrupted or job.seq in running):
+        if job.message_state == "lost" and (job.interrupted or job.seq in running):
             out.effects.append(OutcomeDropped(job.head, was_stopped=job.interrupted))
-        if job.confirming or job.lost:
+        if job.phase == "confirming" or job.message_state == "lost":
             continue  # a confirming job only awaits its confirmation; a lost job belongs to another node
         # A job that started but is no longer in its body was about to report, which is not a crash. It still cannot be
         # run again if it is at-most-once or was being stopped.
@@ -157,7 +157,7 @@ def _note_death(
     now: Now,
     out: StepOutput,
 ) -> None:
-    lost_jobs = [job for job in child.in_flight.values() if job.lost and job.seq in event.running]
+    lost_jobs = [job for job in child.in_flight.values() if job.message_state == "lost" and job.seq in event.running]
     # The signal that stops a job ends a process of its own, even if the job has just finished.
     was_stopped = not child.pool_state.shared and (
         _died_of_interrupt(child, now) or any(job.interrupted for job in lost_jobs)

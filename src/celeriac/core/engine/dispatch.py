@@ -10,7 +10,7 @@ from math import inf
 from celeriac.core.engine.effects import RecallJobs, RecordStart, RunJobs, SettleItem
 from celeriac.core.engine.events import Confirmed, Now
 from celeriac.core.engine.settle import ACK, hand_back, revoke
-from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, PoolState, StepOutput
+from celeriac.core.engine.state import NEEDS_CONFIRMATION, ChildState, EngineState, InFlightJob, PoolState, StepOutput
 
 Runs = dict[int, list[InFlightJob]]
 """The jobs that can be sent at once, by the id of their child."""
@@ -75,7 +75,7 @@ def _pop_for_prefetch(backlog: deque[InFlightJob], count: int) -> list[InFlightJ
     """Remove up to `count` jobs. Stop at one that needs an idle slot, which later jobs must not overtake."""
     jobs: list[InFlightJob] = []
     for job in islice(backlog, count):
-        if job.once or job.needs_start_record:
+        if not job.is_plain and job.needs_idle_slot:
             break
         jobs.append(job)
     if len(jobs) == len(backlog):
@@ -101,7 +101,7 @@ def _assign(state: EngineState, child: ChildState, job: InFlightJob, now: Now, o
     check_at = now.monotonic + state.policy.overrun_s
     if check_at < child.check_at:  # noqa: PLR1730 - once per job: no call
         child.check_at = check_at
-    if job.needs_start_record or (job.once and not job.acked):
+    if job.message_state in NEEDS_CONFIRMATION:
         _request_confirmation(state, child, job, out)
         return False
     return True
@@ -114,12 +114,12 @@ def _load(child: ChildState) -> float:
 
 def _request_confirmation(state: EngineState, child: ChildState, job: InFlightJob, out: StepOutput) -> None:
     """Reserve the slot until the broker confirms the job's early acknowledgement, or has recorded its start."""
-    job.confirming = True
+    job.phase = "confirming"
     child.awaiting += 1
     receipt = job.arrival.delivery.receipt
     assert receipt not in state.confirming, "a message must not await two confirmations"
     state.confirming[receipt] = job
-    if job.needs_start_record:
+    if job.message_state == "needs_start_record":
         out.effects.append(RecordStart(receipt))
     else:
         out.items.append(SettleItem(receipt, ACK, confirm=True))
@@ -135,8 +135,10 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
         job = state.confirming.pop(receipt, None)
         if job is None:
             continue
-        job.acked = job.once
-        job.needs_start_record = False
+        if job.message_state == "needs_early_ack":
+            job.message_state = "acked"
+        else:
+            job.message_state = "leased"
         is_too_late = state.is_grace_over if job.acked else state.stopping
         may_run = job.cancel is None and not is_too_late
         child = _stop_awaiting(state, job, keep=may_run)
@@ -156,7 +158,7 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
 
 def _stop_awaiting(state: EngineState, job: InFlightJob, *, keep: bool) -> ChildState | None:
     """Return the child that reserved a slot for the job. If it cannot run the job, free the slot and return None."""
-    job.confirming = False
+    job.phase = "pending"
     for child in state.children.values():
         if job.seq in child.in_flight:
             child.awaiting -= 1
@@ -170,7 +172,7 @@ def _stop_awaiting(state: EngineState, job: InFlightJob, *, keep: bool) -> Child
 def recall(child: ChildState, jobs: Sequence[InFlightJob], out: StepOutput) -> None:
     """Ask a child to return those of these jobs that it has not started."""
     for job in jobs:
-        job.recalled = True
+        job.phase = "recalled"
     seqs = tuple(job.seq for job in jobs)
     child.recalls.append(seqs)
     out.effects.append(RecallJobs(child.id, seqs))
@@ -178,15 +180,9 @@ def recall(child: ChildState, jobs: Sequence[InFlightJob], out: StepOutput) -> N
 
 def unstarted_jobs(child: ChildState) -> list[InFlightJob]:
     """Return the jobs that were sent to the child and are neither known to have started nor recalled."""
-    return [
-        job for job in child.in_flight.values() if job.started_at is None and not job.recalled and not job.confirming
-    ]
+    return [job for job in child.in_flight.values() if job.phase == "pending"]
 
 
 def queued_jobs(child: ChildState) -> list[InFlightJob]:
     """Return the jobs that are queued in a child beyond its slots and can still be recalled."""
-    return [
-        job
-        for job in islice(child.in_flight.values(), child.slots, None)
-        if job.started_at is None and not job.recalled and not job.confirming
-    ]
+    return [job for job in islice(child.in_flight.values(), child.slots, None) if job.phase == "pending"]

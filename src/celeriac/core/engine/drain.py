@@ -90,7 +90,7 @@ def _end_grace(state: EngineState, now: Now, out: StepOutput) -> None:
 
 
 def _has_sent_jobs(child: ChildState) -> bool:
-    return any(not job.confirming for job in child.in_flight.values())
+    return any(job.phase != "confirming" for job in child.in_flight.values())
 
 
 def _must_conclude_here(state: EngineState, job: InFlightJob) -> bool:
@@ -115,7 +115,7 @@ def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutpu
 def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput, *, is_first: bool) -> None:
     """Interrupt a child's jobs after the grace period, each as soon as it is seen to run."""
     for job in child.in_flight.values():
-        if job.is_failure_path or job.confirming:
+        if job.is_failure_path or job.phase == "confirming":
             continue
         if is_first:
             state.alarm(state.ends_at + UNWIND_WAIT_S, KILL, child.id, job.seq)

@@ -17,9 +17,10 @@ def mark_started(
     state: EngineState, child: ChildState, job: InFlightJob, started_at: float, now: Now, out: StepOutput
 ) -> None:
     """Record that a job started at monotonic time `started_at`, and set the alarms for its time limits."""
+    job.phase = "running"
     job.started_at = started_at
     child.seen += 1
-    if job.lost:
+    if job.message_state == "lost":
         interrupt_job(state, child, job, now, out)
         return
     if job.cancel and not job.is_failure_path:
@@ -64,7 +65,7 @@ def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: 
         return
     job.interrupted = True
     child.interrupted_at = now.monotonic
-    if job.lost:  # it may already run elsewhere, so a process of its own gets no time to unwind
+    if job.message_state == "lost":  # it may already run elsewhere, so a process of its own gets no time to unwind
         out.effects.append(InterruptJob(child.id, job.seq, "terminate", "SIGKILL"))
     else:
         out.effects.append(InterruptJob(child.id, job.seq, "hard"))
@@ -94,7 +95,7 @@ def terminate(
     final: FinalState = _TERMINATED,
 ) -> None:
     """Terminate a running job on request, so that it ends in the state `final`."""
-    if job.final is not None or job.lost:
+    if job.final is not None or job.message_state == "lost":
         return
     job.final = final
     job.interrupted = True

@@ -147,7 +147,7 @@ def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out
     Other jobs continue. Those that a suspect takes with it have an attempt left, or they would be suspects too.
     """
     for child in pool.hosts:
-        active_jobs = (job for job in child.in_flight.values() if not (job.is_failure_path or job.waiting))
+        active_jobs = (job for job in child.in_flight.values() if not (job.is_failure_path or job.phase == "waiting"))
         if child.up and not child.leaving and not any(state.is_suspect(job, pool) for job in active_jobs):
             dispatch_to_idle(state, child, pool.suspects.popleft(), now, out)
             return

@@ -24,7 +24,7 @@ def reserve_max(state: EngineState, pool: PoolState) -> int:
         return 0
     jobs = [job for job in state.limited if state.pool_of(job.task) is pool]
     limiters = {job.limiter for job in jobs if job.limiter is not None}
-    if any(map(_needs_confirmation, jobs)) or not all(map(_may_have_reserve, limiters)):
+    if any(job.needs_idle_slot for job in jobs) or not all(map(_may_have_reserve, limiters)):
         return 0
     return room // len(limiters)
 
@@ -36,14 +36,10 @@ def expected_reserve(limiter: Limiter) -> int:
 
 def child_for_reserve(state: EngineState, pool: PoolState, job: InFlightJob, limiter: Limiter) -> ChildState | None:
     """Return the child in which a job that has its permit may be queued, if there is one."""
-    if _needs_confirmation(job) or not _may_have_reserve(limiter):
+    if job.needs_idle_slot or not _may_have_reserve(limiter):
         return None
     children = [child for child in pool.hosts if _room_in(state, child)]
     return min(children, key=lambda child: len(child.in_flight), default=None)
-
-
-def _needs_confirmation(job: InFlightJob) -> bool:
-    return job.once or job.needs_start_record
 
 
 def _may_have_reserve(limiter: Limiter) -> bool:

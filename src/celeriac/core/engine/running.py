@@ -71,7 +71,7 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
     if child is None:
         return
     job = child.in_flight.get(event.seq)
-    if job is not None and not job.confirming:  # a confirming job was never sent, so no child can have finished it
+    if job is not None and job.phase != "confirming":  # a confirming job was never sent
         _free_slot(state, child, job, event, now, out)
         _settle_finished(state, job, event, now, out)
     _after_finished(state, child, now, out, is_retiring=event.retiring)
@@ -88,7 +88,7 @@ def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOu
     count = len(event.successes)
     for success in event.successes:
         job = in_flight.get(success.seq)
-        if job is None or not job.is_plain or job.started_at is not None or job.lost:
+        if job is None or not job.is_plain or job.started_at is not None or job.message_state == "lost":
             finished = JobFinished(child.id, success.seq, SUCCESS, ACK, success.runtime_s, success.records)
             on_finished(state, finished, now, out)
             count -= 1
@@ -128,14 +128,14 @@ def _free_slot(
         child.done_s += least_time_s(job, event, event.follow_ups)
     if job.started_at is not None:
         child.seen -= 1
-        if job.waiting:
+        if job.phase == "waiting":
             stop_waiting(state, child, job, now, out)
 
 
 def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
     """Settle a job with the outcome that its child has reported, unless the node knows better."""
     was_stopped = job.interrupted and event.state in _CUT_SHORT
-    if job.lost:
+    if job.message_state == "lost":
         out.effects.append(OutcomeDropped(job.head, was_stopped=was_stopped))
     elif was_stopped and job.final is not None and not job.is_failure_path:
         finish_interrupted(state, out, now, job, job.final)
@@ -161,7 +161,9 @@ def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOut
     head = event.head
     final = FinalState(*event.final)
     task = state.tasks.get(head.task) or TaskPolicy(head.task)
-    job = InFlightJob(state.take_seq(), event.arrival, head, task, acked=event.acked)
+    job = InFlightJob(state.take_seq(), event.arrival, head, task)
+    if event.acked:
+        job.message_state = "acked"
     reason = f"{UNSENT_REASON}; {final.args[0]}" if final.unsent else final.args[0]
     verdict = event.verdict if isinstance(event.verdict, Bury) else Bury(reason)
     schedule_failure_path(state, out, now, job, verdict, final)
@@ -171,7 +173,7 @@ def on_started(state: EngineState, event: JobStarted, now: Now, out: StepOutput)
     """Start the time limits of a job that was observed running."""
     child = state.children.get(event.child)
     job = child.in_flight.get(event.seq) if child is not None else None
-    if child is not None and job is not None and job.started_at is None and not job.confirming:
+    if child is not None and job is not None and job.phase in ("pending", "recalled"):
         mark_started(state, child, job, event.at, now, out)
 
 
@@ -187,21 +189,19 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
     returned_jobs: list[InFlightJob] = []
     for seq in event.seqs:
         job = child.in_flight.get(seq)
-        if job is None or job.confirming:
+        if job is None or job.phase == "confirming":
             continue
         del child.in_flight[seq]
         if job.started_at is not None:
             child.seen -= 1
-            if job.waiting:
+            if job.phase == "waiting":
                 stop_waiting(state, child, job, now, out)
         returned_jobs.append(job)
     requeue_jobs(state, out, now, returned_jobs)
     for seq in () if child.retired else recalled_seqs:
         job = child.in_flight.get(seq)
-        if job is not None:
-            job.recalled = False
-            if job.started_at is None:
-                mark_started(state, child, job, now.monotonic, now, out)
+        if job is not None and job.started_at is None:
+            mark_started(state, child, job, now.monotonic, now, out)
     if child.leaving and not child.retired:
         leave_if_empty(state, child, now, out)
 
@@ -289,11 +289,11 @@ def _cancel_in_child(
     """Recall a child's cancelled jobs that were not seen to start, and terminate the others if there is a `signal`."""
     jobs_to_recall: list[InFlightJob] = []
     for job in child.in_flight.values():
-        if job.head.id not in ids or job.is_failure_path or job.lost or job.confirming:
+        if job.head.id not in ids or job.is_failure_path or job.message_state == "lost" or job.phase == "confirming":
             continue
         if job.started_at is None:
             job.cancel = signal
-            if not job.recalled:
+            if job.phase == "pending":
                 jobs_to_recall.append(job)
         elif signal:
             terminate(state, child, job, signal, now, out)
@@ -334,12 +334,12 @@ def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: StepOutpu
     for child in state.children.values():
         jobs_to_recall: list[InFlightJob] = []
         for job in child.in_flight.values():
-            if job.confirming or job.lost or job.receipt not in receipts:
+            if job.phase == "confirming" or job.message_state == "lost" or job.receipt not in receipts:
                 continue
-            job.lost = True
+            job.message_state = "lost"
             if job.started_at is not None:
                 interrupt_job(state, child, job, now, out)
-            elif not job.recalled:
+            elif job.phase == "pending":
                 jobs_to_recall.append(job)
         if jobs_to_recall:
             recall(child, jobs_to_recall, out)

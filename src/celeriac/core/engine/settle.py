@@ -172,7 +172,7 @@ def schedule_failure_path(
         job.arrival,
         job.head,
         job.task,
-        acked=job.acked,
+        message_state="acked" if job.acked else "leased",
         release_at=inf if waits_forever else now.monotonic + wait_s,
         final=final,
         verdict=verdict,
@@ -258,11 +258,10 @@ def requeue_jobs(state: EngineState, out: StepOutput, now: Now, jobs: Sequence[I
     """Put unstarted jobs that have left their child back in the backlog, in their original order."""
     policy = state.policy
     for job in reversed(jobs):
-        job.recalled = False
+        job.phase = "pending"
         job.sent_at = 0.0
         job.started_at = None  # a dead child's job may have been seen to start
-        job.waiting = False
-        if job.lost:
+        if job.message_state == "lost":
             continue
         is_too_late = state.is_grace_over if job.acked else state.stopping
         if job.cancel is not None and not job.is_failure_path:

@@ -12,7 +12,7 @@ from collections import ChainMap, deque
 from collections.abc import Mapping
 from itertools import chain
 from math import inf
-from typing import Any, NamedTuple, cast
+from typing import Any, Literal, NamedTuple, cast
 
 from msgspec import Struct
 
@@ -68,6 +68,28 @@ END = 3
 SPARE = 4
 """The alarm for a child that may have been unneeded for long enough to retire."""
 
+# The states are strings, because looking up the member of an enum is slow on the path of every task.
+JobPhase = Literal["pending", "confirming", "recalled", "running", "waiting"]
+"""How far a job has come. One that leaves its child without an outcome is pending again.
+
+- ``pending``: It is in a backlog, or in a child where it was not seen to start. Most short jobs finish in this phase.
+- ``confirming``: It is not sent to its child before the broker confirms its early acknowledgement or start record.
+- ``recalled``: Its child was asked to return it, unless it has started.
+- ``running``: It was seen to start.
+- ``waiting``: It has started, and waits for another task's result, which frees its slot.
+"""
+
+MessageState = Literal["leased", "needs_start_record", "needs_early_ack", "acked", "lost"]
+"""What the broker knows of a job's message, and must learn before the job starts.
+
+- ``leased``: This node holds its lease, and settles it with the outcome.
+- ``needs_start_record``: It may have crashed a worker. Once it has a slot, its start is recorded and it is ``leased``.
+- ``needs_early_ack``: It runs at most once. Once it has a slot, it is acknowledged.
+- ``acked``: It has left the broker, so only the result remains to be committed.
+- ``lost``: Its lease has ended, so the outcome is discarded.
+"""
+NEEDS_CONFIRMATION: frozenset[MessageState] = frozenset({"needs_start_record", "needs_early_ack"})
+
 
 class InFlightJob(Struct, gc=False):
     """A job that this node has claimed and not yet settled."""
@@ -80,19 +102,12 @@ class InFlightJob(Struct, gc=False):
     """When the job is handed back, or settled without its failure path, if it is still in the backlog."""
     is_plain: bool = False
     """Whether the job passes the allow-list in `celeriac.core.engine.plain`."""
-    once: bool = False
-    """Whether the job runs at most once, and so is acknowledged before it starts."""
-    acked: bool = False
-    """Whether the message is already acknowledged, so that only the result remains to be committed."""
-    needs_start_record: bool = False
-    """Whether the message may have crashed a worker. Its start is recorded in the broker once it has a slot, not earlier."""
-    confirming: bool = False
+    message_state: MessageState = "leased"
+    phase: JobPhase = "pending"
     sent_at: float = 0.0
     """When it was given to a child. It is 0 again if the child has returned it."""
     started_at: float | None = None
-    recalled: bool = False
-    lost: bool = False
-    """Whether the lease is lost, in which case the outcome is discarded."""
+    """When it was seen to start. Only a running or waiting job has this."""
     interrupted: bool = False
     """Whether the job was interrupted."""
     cancel: str | None = None
@@ -101,8 +116,6 @@ class InFlightJob(Struct, gc=False):
     """The state to record if the child dies. For a concluding job, the state that it concludes with."""
     verdict: Verdict | None = None
     """For a concluding job, the verdict that was already decided."""
-    waiting: bool = False
-    """Whether the job is waiting for another task's result, which frees its slot."""
     tries: int = 0
     """For a concluding job: the number of children that died while handling it, or were started for it at shutdown."""
     ran: bool = False
@@ -115,6 +128,18 @@ class InFlightJob(Struct, gc=False):
     permit_at: float | None = None
     """The start time that the state store has granted, if any."""
     costs: LimitCosts | None = None
+
+    @property
+    def acked(self) -> bool:
+        """Whether the message has left the broker, so that it cannot be delivered again."""
+        return self.message_state == "acked"
+
+    @property
+    def needs_idle_slot(self) -> bool:
+        """Whether the job must not be prefetched, because the broker takes it for started as soon as it has a child."""
+        if self.message_state == "acked":
+            return not self.is_failure_path
+        return self.message_state in NEEDS_CONFIRMATION
 
     @property
     def is_failure_path(self) -> bool:
@@ -134,7 +159,7 @@ class InFlightJob(Struct, gc=False):
     @property
     def receipt(self) -> Receipt | None:
         """The receipt to settle the job with, or None if it is already acknowledged."""
-        return None if self.acked else self.arrival.delivery.receipt
+        return None if self.message_state == "acked" else self.arrival.delivery.receipt
 
 
 class ChildState:

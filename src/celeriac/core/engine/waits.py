@@ -23,11 +23,11 @@ def on_waits(state: EngineState, event: JobWaiting, now: Now, out: StepOutput) -
     """Free the slot of a job that has begun to wait."""
     child = state.children.get(event.child)
     job = child.in_flight.get(event.seq) if child is not None else None
-    if child is None or job is None or job.waiting or job.confirming:
+    if child is None or job is None or job.phase in ("waiting", "confirming"):
         return
     if job.started_at is None:
         mark_started(state, child, job, now.monotonic, now, out)
-    job.waiting = True
+    job.phase = "waiting"
     child.waits += 1
     pool = child.pool_state
     if pool.shared:
@@ -47,7 +47,7 @@ def on_resumes(state: EngineState, event: JobResumed, now: Now, out: StepOutput)
     """Handle a job that has resumed."""
     child = state.children.get(event.child)
     job = child.in_flight.get(event.seq) if child is not None else None
-    if child is None or job is None or not job.waiting:
+    if child is None or job is None or job.phase != "waiting":
         return
     stop_waiting(state, child, job, now, out)
     if state.pinned and child.pool_state.shared and len(child.in_flight) > child.depth:
@@ -57,7 +57,7 @@ def on_resumes(state: EngineState, event: JobResumed, now: Now, out: StepOutput)
 
 def stop_waiting(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
     """Remove the extra capacity for a waiting job that has resumed or ended."""
-    job.waiting = False
+    job.phase = "running"
     child.waits -= 1
     if child.pool_state.shared:
         update_slots(state, child)

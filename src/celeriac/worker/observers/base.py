@@ -196,14 +196,14 @@ class Observers:
     def interrupting(self, interrupt: InterruptJob) -> None:
         """Report an interrupt that is about to be sent, unless the job now belongs to another node."""
         job = self._job(interrupt.child, interrupt.seq)
-        if job is not None and not job.lost:
+        if job is not None and job.message_state != "lost":
             self.tell(self.watching, "on_interrupting", job, interrupt)
 
     def finished(self, child: int, job: InFlightJob, done: DoneFrame) -> None:
         """Report what a child has sent for a job."""
         was_reported = job.seq in self._started
         self._started.discard(job.seq)
-        if job.lost or job.confirming or done.state == SKIPPED:
+        if job.message_state == "lost" or job.phase == "confirming" or done.state == SKIPPED:
             return
         if job.is_failure_path and done.state != SUCCESS:  # an atomic task may turn out to have committed
             # The child ran only the failure path. If it could not, the message is delivered again.
@@ -223,7 +223,7 @@ class Observers:
         """Do what `finished` does, for successes of plain jobs."""
         pid = self._context.pool.pid_of(child)
         now = self._context.clock.monotonic()
-        runs = [(job, done) for done in frames if not (job := in_flight[done.seq]).lost]
+        runs = [(job, done) for done in frames if (job := in_flight[done.seq]).message_state != "lost"]
         for observer in self._watching_with("on_started", "on_finished"):
             for job, done in runs:
                 try:
@@ -240,7 +240,7 @@ class Observers:
 
     def maybe_discarded(self, job: InFlightJob, done: DoneFrame) -> None:
         """Report a job if it has ended without running."""
-        if job.lost or type(done.verdict) is Release:
+        if job.message_state == "lost" or type(done.verdict) is Release:
             return
         if job.final_state is not None and done.state != SUCCESS:
             self.decided(job.head.task, job.final_state)
@@ -282,7 +282,7 @@ class Observers:
         in_flight = {} if known is None else known.in_flight
         jobs = [in_flight[seq] for seq in gone.running if seq in in_flight and seq not in finished]
         for job in jobs:
-            if not (job.is_failure_path or job.lost):
+            if not (job.is_failure_path or job.message_state == "lost"):
                 self._context.runs.add_unsuccessful(job, None)
                 at = gone.started_at.get(job.seq)
                 if at is not None and job.seq not in self._started:
