@@ -117,11 +117,11 @@ def acknowledges_what_it_should_bury(patch):
 
 def asks_for_more_while_it_stops(patch):
     def greedy(original, state, now, out):
-        stopping, state.stopping = state.stopping, False
+        phase, state.phase = state.phase, "serving"
         try:
             original(state, now, out)
         finally:
-            state.stopping = stopping
+            state.phase = phase
 
     wrap(patch, step, "request_messages", greedy)
 
@@ -178,11 +178,11 @@ def never_replaces_a_dead_child(patch):
 
 def replaces_children_while_it_stops(patch):
     def eager(original, state, event, now, out):
-        stopping, state.stopping = state.stopping, False
+        phase, state.phase = state.phase, "serving"
         try:
             original(state, event, now, out)
         finally:
-            state.stopping = stopping
+            state.phase = phase
 
     handle(patch, ChildDied, eager)
 

@@ -30,7 +30,7 @@ class _Room(Struct, frozen=True, gc=False):
 
 def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     """Emit a `RequestMessages` effect sized to the free prefetch capacity of all pools."""
-    if state.mixed and not state.policy.searches and not state.stopping:
+    if state.mixed and not state.policy.searches and state.phase == "serving":
         _request_without_search(state, now, out)
         return
     total_capacity = 0
@@ -40,7 +40,7 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     surplus_jobs = 0
     least_capacity = state.policy.batch_max
     least_refill = inf  # among the pools that are full now, the least capacity at the previous step
-    pools = () if state.stopping else state.pools.values()
+    pools = state.pools.values() if state.phase == "serving" else ()
     for pool in pools:
         if pool.dormant and pool.policy.is_for_batches:
             continue  # its task may never come to these queues, so the node does not search for it

@@ -139,8 +139,7 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
             job.message_state = "acked"
         else:
             job.message_state = "leased"
-        is_too_late = state.is_grace_over if job.acked else state.stopping
-        may_run = job.cancel is None and not is_too_late
+        may_run = job.cancel is None and state.may_start(job)
         child = _stop_awaiting(state, job, keep=may_run)
         if job.cancel is not None:
             revoke(state, out, now, job)

@@ -38,7 +38,7 @@ def on_stop(state: EngineState, event: StopRequested, now: Now, out: StepOutput)
     state.code = event.code
     if state.stopping:
         return
-    state.stopping = True
+    state.phase = "draining"
     state.spawns.clear()
     for child in state.children.values():
         if not child.up:
@@ -73,17 +73,19 @@ def drain(state: EngineState, now: Now, out: StepOutput) -> None:
         leave_if_empty(state, child, now, out)
     state.confirming.clear()
     if not state.children:
-        state.exited = True
+        state.phase = "exited"
         out.exit = ExitNode(state.code)
 
 
 def _end_grace(state: EngineState, now: Now, out: StepOutput) -> None:
     """Interrupt the jobs that outlast the grace period, and kill all children after `EXIT_WAIT_S` more."""
-    is_first = not state.is_grace_over
-    state.is_grace_over = True
-    state.is_overdue = now.monotonic >= state.ends_at + EXIT_WAIT_S
+    is_first = state.phase == "draining"
+    if now.monotonic < state.ends_at + EXIT_WAIT_S:
+        state.phase = "interrupting"
+    else:
+        state.phase = "overdue"
     for child in state.children.values():
-        if state.is_overdue:
+        if state.phase == "overdue":
             kill(child, out)
         elif not child.killed:
             _stop_jobs(state, child, now, out, is_first=is_first)
@@ -103,7 +105,7 @@ def _must_conclude_here(state: EngineState, job: InFlightJob) -> bool:
 
 def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutput) -> None:
     """Start a child during the shutdown if none is left for the failure paths that only this node can run."""
-    if state.is_overdue or any(not child.leaving for child in pool.hosts):
+    if state.phase == "overdue" or any(not child.leaving for child in pool.hosts):
         return
     jobs = [job for job in pool.backlog if _must_conclude_here(state, job) and job.tries < FAILURE_PATH_TRIES_MAX]
     for job in jobs:

@@ -179,7 +179,7 @@ def schedule_failure_path(
         tries=job.tries,
         ran=job.ran if job.is_failure_path else not again,
     )
-    if state.is_overdue:
+    if state.phase == "overdue":
         settle_without_child(out, failure_job)
     else:
         state.pool_of(job.task).backlog.appendleft(failure_job)
@@ -263,10 +263,9 @@ def requeue_jobs(state: EngineState, out: StepOutput, now: Now, jobs: Sequence[I
         job.started_at = None  # a dead child's job may have been seen to start
         if job.message_state == "lost":
             continue
-        is_too_late = state.is_grace_over if job.acked else state.stopping
         if job.cancel is not None and not job.is_failure_path:
             revoke(state, out, now, job)
-        elif (is_too_late or job.task.name in state.limits.paused) and not job.is_failure_path:
+        elif (not state.may_start(job) or job.task.name in state.limits.paused) and not job.is_failure_path:
             hand_back(out, job)
         else:
             if job.is_failure_path:

@@ -90,6 +90,16 @@ MessageState = Literal["leased", "needs_start_record", "needs_early_ack", "acked
 """
 NEEDS_CONFIRMATION: frozenset[MessageState] = frozenset({"needs_start_record", "needs_early_ack"})
 
+NodePhase = Literal["serving", "draining", "interrupting", "overdue", "exited"]
+"""How far a node has come. It passes the phases in this order, and exits from any of a shutdown once it is empty.
+
+- ``serving``: It takes messages.
+- ``draining``: It was asked to stop, and its running jobs have the grace period to finish.
+- ``interrupting``: The grace period is over. Jobs are interrupted, and only failure paths may start.
+- ``overdue``: `EXIT_WAIT_S` has passed too, so no child may run any more.
+- ``exited``: It has no children, and returns any late delivery.
+"""
+
 
 class InFlightJob(Struct, gc=False):
     """A job that this node has claimed and not yet settled."""
@@ -399,10 +409,7 @@ class EngineState:
         "deferral_budget_at",
         "drain_at",
         "ends_at",
-        "exited",
         "first_calls",
-        "is_grace_over",
-        "is_overdue",
         "lane_search",
         "last_queue",
         "limited",
@@ -410,6 +417,7 @@ class EngineState:
         "mixed",
         "next_child",
         "next_seq",
+        "phase",
         "pinned",
         "policy",
         "pools",
@@ -420,7 +428,6 @@ class EngineState:
         "shared_lanes",
         "skipped",
         "spawns",
-        "stopping",
         "streak_length",
         "streak_pool",
         "tasks",
@@ -490,23 +497,35 @@ class EngineState:
         """When the set-aside budget or a block allows another request, if the node is waiting for that."""
         self.next_seq = 1
         self.next_child = 1
-        self.stopping = False
-        self.is_grace_over = False
-        """Whether the grace period has expired."""
+        self.phase: NodePhase = "serving"
         self.ends_at = inf
-        self.is_overdue = False
-        """Whether `EXIT_WAIT_S` has passed too, so that no child may run any more."""
+        """When the grace period ends."""
         self.drain_at = inf
         """The next deadline of the shutdown."""
         self.waits_note_at = inf
         """When to warn that all running jobs are waiting for results, if that is still true then."""
         self.waits_noted = False
         self.code = 0
-        self.exited = False
         self.unfit_calls: dict[tuple[str, float], str] = {}
         """Why calls do not fit this worker's tasks, by task id and `UnfitMark.since_at`."""
         self.unknown_noted: dict[str, float] = {}
         self.wake_at: float | None = None
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the node was asked to stop."""
+        return self.phase != "serving"
+
+    @property
+    def is_grace_over(self) -> bool:
+        """Whether the jobs of a stopping node have had their time to finish."""
+        return self.phase not in ("serving", "draining")
+
+    def may_start(self, job: InFlightJob) -> bool:
+        """Return whether it is early enough to start a job. In the grace period, only an acknowledged one starts."""
+        if self.phase == "draining":
+            return job.acked
+        return self.phase == "serving"
 
     @property
     def backlog(self) -> list[InFlightJob]:

@@ -121,7 +121,7 @@ def step(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
     After `ExitNode`, only late deliveries are handled: they are returned to the broker.
     """
     out = StepOutput()
-    if state.exited:
+    if state.phase == "exited":
         _refuse(events, out)
     else:
         for event in events:
@@ -131,7 +131,7 @@ def step(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
             if pool.backlog or pool.suspects:
                 _dispatch_pool(state, pool, now, out)
         request_messages(state, now, out)
-        if state.stopping:
+        if state.phase != "serving":
             drain(state, now, out)
         state.wake_at = _next_wake(state)
     # Dispatch first, so that children work while the node commits. Then commit, and then claim more.
@@ -192,14 +192,14 @@ def _refuse(events: Sequence[Event], out: StepOutput) -> None:
 def _next_wake(state: EngineState) -> float | None:
     """Check the invariants that hold between steps, and return the time of the next timer."""
     assert 0 <= state.asked <= state.policy.batch_max, "the outstanding message request exceeds batch_max"
-    assert not (state.exited and not state.idle()), "the node exited while it holds jobs"
+    assert state.phase != "exited" or state.idle(), "the node exited while it holds jobs"
     check_at = inf
     for child in state.children.values():
         assert 0 <= child.seen <= len(child.in_flight), "more jobs were seen to begin than the child holds"
         assert child.up or not child.in_flight, "a child that is not up holds jobs"
         check_at = min(check_at, child.check_at)
     state.check_at = check_at
-    if state.exited:
+    if state.phase == "exited":
         return None
     due_at = min(check_at, state.alarms[0].at) if state.alarms else check_at
     for queue in state.backlogs:

@@ -205,7 +205,7 @@ def test_shutdown_is_answered_first_and_done_once(control_node: ControlNode):
 
 
 def test_shutdown_does_not_hasten_a_worker_that_is_already_stopping(control_node: ControlNode):
-    control_node.state.stopping = True
+    control_node.state.phase = "draining"
     control_node.ask("shutdown")
     control_node.ask("ping")
     assert control_node.ended == 0
