@@ -19,11 +19,10 @@ Runs = dict[int, list[InFlightJob]]
 def dispatch_backlog(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     """Dispatch a pool's backlog evenly to idle slots first, and then up to each child's prefetch depth."""
     runs: Runs = {}
-    ready_children = [child for child in pool.hosts if child.up and not child.leaving]
+    ready_children = [child for child in pool.hosts if child.takes_jobs]
     _fill_slots(state, pool, ready_children, runs, now, out)
     if pool.backlog and not pool.limited_ready:
-        # A job that is sent during a recall would overtake those that are on their way back.
-        unblocked = [child for child in ready_children if not (child.blocked or child.awaiting or child.recalls)]
+        unblocked = [child for child in ready_children if child.takes_prefetch]
         _fill_prefetch(state, pool, unblocked, runs, now)
     for child_id, jobs in runs.items():
         out.effects.append(RunJobs(child_id, tuple(jobs)))

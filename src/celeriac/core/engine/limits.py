@@ -189,7 +189,7 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
         state.limits.wake_at = min(state.limits.wake_at, start_at)
         return False
     pool = state.pool_of(job.task)
-    idle_children = [host for host in pool.hosts if host.up and not host.leaving and len(host.in_flight) < host.slots]
+    idle_children = [host for host in pool.hosts if host.takes_jobs and len(host.in_flight) < host.slots]
     if state.is_suspect(job, pool):
         job.release_at = now_s + ALONE_WAIT_S
         pool.suspects.append(job)
@@ -234,7 +234,7 @@ def _await_slot(state: EngineState, pool: PoolState, count: int, now: Now, out: 
 
 
 def _idle_slots(pool: PoolState) -> int:
-    return sum(max(0, host.slots - len(host.in_flight)) for host in pool.hosts if host.up and not host.leaving)
+    return sum(max(0, host.slots - len(host.in_flight)) for host in pool.hosts if host.takes_jobs)
 
 
 def _permits_wanted(limiter: Limiter, waiting: int, unused: int) -> int:

@@ -148,7 +148,7 @@ def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out
     """
     for child in pool.hosts:
         active_jobs = (job for job in child.in_flight.values() if not (job.is_failure_path or job.phase == "waiting"))
-        if child.up and not child.leaving and not any(state.is_suspect(job, pool) for job in active_jobs):
+        if child.takes_jobs and not any(state.is_suspect(job, pool) for job in active_jobs):
             dispatch_to_idle(state, child, pool.suspects.popleft(), now, out)
             return
 
@@ -160,7 +160,7 @@ def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: StepOu
         _dispatch_suspect_to_main(state, pool, now, out)
         return
     for child in pool.alone:
-        if suspects and child.up and not child.leaving and not child.in_flight:
+        if suspects and child.takes_jobs and not child.in_flight:
             dispatch_to_idle(state, child, suspects.popleft(), now, out)
     if suspects and pool.target and not state.stopping:
         _spawn_for_suspects(state, pool, out)

@@ -219,8 +219,9 @@ class ChildState:
         self.waits = 0
         """The number of jobs that are waiting for results."""
         self.up = False
+        """Whether the child has reported that it is ready."""
         self.leaving = False
-        """Whether the child gets no more jobs."""
+        """Whether the child gets no more jobs. `retired`, `marked_for_kill` and `killed` imply it, and may coincide."""
         self.replace = not alone
         """Whether a replacement is started when the child dies."""
         self.has_idle_alarm = False
@@ -266,6 +267,16 @@ class ChildState:
     def pool(self) -> str:
         """The name of the child's pool."""
         return self.pool_state.name
+
+    @property
+    def takes_jobs(self) -> bool:
+        """Whether the child has started and is not on its way out."""
+        return self.up and not self.leaving
+
+    @property
+    def takes_prefetch(self) -> bool:
+        """Whether a job may be queued here. It must not wait behind an overrun, or pass a confirming or recalled job."""
+        return not (self.leaving or self.blocked or self.awaiting or self.recalls)
 
 
 class PoolState:
