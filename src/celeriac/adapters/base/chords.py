@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from enum import Enum, auto
 
-from celeriac.model.chords import HeaderResult
+from celeriac.model.chords import ChordFailures, HeaderResult
 from celeriac.model.failures import FailureLimits
 
 COMPLETED_CHORD_TTL_S = 6 * 3600.0
@@ -26,6 +27,45 @@ HOLD_LOG_ID = "\nholds"
 DROPS_MAX = 100
 """The most chords that one hold displaces, so that lowering a limit blocks nobody."""
 _KEEP_S_MAX = 10**9
+
+
+class ChordOutcome(Enum):
+    """What a store does after it has counted a header result."""
+
+    WAIT = auto()
+    """Results are missing, or the size is not known yet."""
+    COMPLETE = auto()
+    """This task completes the chord."""
+    HOLD = auto()
+    """This task completes the chord, which is held because it has a failure that can be retried."""
+    REPEAT_HOLD = auto()
+    """This task has begun the hold in an earlier run, and gets the same answer again."""
+
+
+def is_full(size: int | None, counted: int) -> bool:
+    """Return whether a chord lacks no result. `size` includes added tasks and a hold, and is None until it is registered."""
+    return size is not None and counted >= size
+
+
+def chord_outcome(size: int | None, counted: int, *, keep_s: float, has_begun_hold: bool) -> ChordOutcome:
+    """Decide what a header result means for a chord that no task has completed, or that is held.
+
+    Args:
+        size: As for `is_full`.
+        counted: The number of results, with this one.
+        keep_s: The longest `keep_s` of the chord's failures, or 0. It matters only if the chord `is_full`.
+        has_begun_hold: Whether this task was counted before, and the chord is held in its name.
+    """
+    if is_full(size, counted):
+        return ChordOutcome.HOLD if keep_s else ChordOutcome.COMPLETE
+    if has_begun_hold:
+        return ChordOutcome.REPEAT_HOLD
+    return ChordOutcome.WAIT
+
+
+def reopens(failures: ChordFailures) -> bool:
+    """Return whether withdrawing `failures.failed_ids` ends a hold, so that the chord can complete again."""
+    return failures.has_failed and len(failures.failed_ids) == failures.total
 
 
 def keep_s_of(part: HeaderResult) -> int:

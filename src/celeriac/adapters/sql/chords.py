@@ -16,10 +16,14 @@ from celeriac.adapters.base.chords import (
     DROPS_MAX,
     HOLD_LOG_ID,
     REOPENED_CHORD_TTL_S,
+    ChordOutcome,
+    chord_outcome,
     header_sort_key,
     held_ttl_s,
+    is_full,
     keep_s_of,
     next_offsets,
+    reopens,
     results_ttl_s,
     stored_result,
 )
@@ -53,6 +57,10 @@ class _Chord(NamedTuple):
     now: float
 
     @property
+    def size(self) -> int | None:
+        return None if self.expected is None else self.expected + self.added
+
+    @property
     def is_expired(self) -> bool:
         return self.expires_at <= self.now
 
@@ -73,7 +81,6 @@ _FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.kind =
 _IS_HOLD = _OF_CHORD & (chord_part.c.kind == _HELD)
 _KEEP_S = _FAILURES.with_only_columns(sa.func.max(chord_part.c.keep_s))
 _KEPT_FAILURES = _FAILURES.where(chord_part.c.keep_s > 0)
-_COMPLETE = _UPDATE.where(~_KEPT_FAILURES.exists())
 
 
 def _counting_statement() -> sa.Select[Any]:
@@ -191,7 +198,7 @@ def _count_ordinary(conn: sa.Connection, parts: Sequence[HeaderResult], last_id:
     """Count successes in one request, so that the chord is not locked for a round trip.
 
     The chord must be registered and open, with no added task and no failure of these tasks. Only the task `last_id` may
-    complete it, and only if it then need not be kept.
+    complete it, and only if it then need not be kept. The server applies that part of `chord_outcome` itself.
 
     Returns:
         Whether the chord is now complete, or None if nothing has changed because these conditions do not hold.
@@ -233,14 +240,19 @@ def add_result(conn: sa.Connection, part: HeaderResult) -> bool | CompletedHeade
         if state.added and conn.scalar(sa.select(1).where(_IS_HOLD), {"group_id": group_id}):
             part = replace(part, expires_s=max(part.expires_s or 0, keep_s_of(part)))
     counted = state.counted + is_added
-    if state.expected is None or counted < state.expected + state.added:
-        _update(conn, group_id, state, part.expires_s, counted=counted)
-        is_repeated = not is_new and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
-        return is_repeated and _read_failed(conn, group_id)
-    values = {"counted": counted, "completed_by": task_id, "expires_at": state.now + results_ttl_s(part.expires_s)}
-    if conn.execute(_COMPLETE, {"group_id": group_id, **values}).rowcount:
+    has_begun_hold = not is_new and bool(conn.scalar(_HAS_PART, {**row, "kind": _HELD}))
+    keep_s = _keep_s(conn, group_id) if is_full(state.size, counted) else 0.0
+    outcome = chord_outcome(state.size, counted, keep_s=keep_s, has_begun_hold=has_begun_hold)
+    if outcome is ChordOutcome.HOLD:
+        return _hold(conn, part, state._replace(counted=counted))
+    if outcome is ChordOutcome.COMPLETE:
+        expires_at = state.now + results_ttl_s(part.expires_s)
+        _update(conn, group_id, state, None, counted=counted, completed_by=task_id, expires_at=expires_at)
         return True
-    return _hold(conn, part, state._replace(counted=counted))
+    _update(conn, group_id, state, part.expires_s, counted=counted)
+    if outcome is ChordOutcome.REPEAT_HOLD:
+        return _read_failed(conn, group_id)
+    return False
 
 
 def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]:
@@ -260,14 +272,18 @@ def add_results(conn: sa.Connection, parts: Sequence[HeaderResult]) -> list[str]
     new_parts = [
         part for task_id, part in by_id.items() if (task_id, _RESULT) not in kinds and task_id not in holder_ids
     ]
-    room = len(new_parts) if state.expected is None else max(0, state.expected + state.added - state.counted - 1)
+    refused_ids = list(holder_ids)
+    rows: list[dict[str, Any]] = []
     row = {"chord_id": group_id, "kind": _RESULT}
-    if rows := [
-        {**row, "task_id": part.task_id, "header_index": part.index, "entry": part.entry} for part in new_parts[:room]
-    ]:
+    for part in new_parts:
+        if is_full(state.size, state.counted + len(rows) + 1):
+            refused_ids.append(part.task_id)
+        else:
+            rows.append({**row, "task_id": part.task_id, "header_index": part.index, "entry": part.entry})
+    if rows:
         conn.execute(chord_part.insert(), rows)
     _update(conn, group_id, state, parts[0].expires_s, counted=state.counted + len(rows))
-    return holder_ids + [part.task_id for part in new_parts[room:]]
+    return refused_ids
 
 
 def _rows_of(conn: sa.Connection, group_id: str, task_ids: Sequence[str]) -> set[tuple[str, int]]:
@@ -276,8 +292,12 @@ def _rows_of(conn: sa.Connection, group_id: str, task_ids: Sequence[str]) -> set
     return {(task_id, kind) for rows in batches for task_id, kind in rows}
 
 
+def _keep_s(conn: sa.Connection, group_id: str) -> float:
+    return float(conn.scalar(_KEEP_S, {"group_id": group_id}) or 0)
+
+
 def _read_failed(conn: sa.Connection, group_id: str) -> CompletedHeader:
-    return replace(read_results(conn, group_id), keep_s=float(conn.scalar(_KEEP_S, {"group_id": group_id}) or 0))
+    return replace(read_results(conn, group_id), keep_s=_keep_s(conn, group_id))
 
 
 def _hold(conn: sa.Connection, part: HeaderResult, state: _Chord) -> CompletedHeader:
@@ -324,13 +344,14 @@ def withdraw_failures(
     failed = frozenset(task_id for task_id, kind in kinds if kind == _FAILED)
     total = conn.scalar(sa.select(sa.func.count()).select_from(_FAILURES.subquery()), chord_id) or 0
     held_by = conn.scalar(sa.select(chord_part.c.task_id).where(_IS_HOLD), chord_id) if total else None
+    failures = ChordFailures(total, held_by is not None, failed, counted - failed)
     if failed and not dry_run:
-        if held_by is not None and len(failed) == total:
+        if reopens(failures):
             _update(conn, group_id, state, REOPENED_CHORD_TTL_S)
         if held_by in failed:  # its next run is no repetition
             conn.execute(chord_part.update().where(_IS_HOLD).values(task_id=""), chord_id)
         _withdraw(conn, group_id, state, [*failed])
-    return ChordFailures(total, held_by is not None, failed, counted - failed)
+    return failures
 
 
 def _withdraw(conn: sa.Connection, group_id: str, state: _Chord, failed_ids: Sequence[str]) -> _Chord:

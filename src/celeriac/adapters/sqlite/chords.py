@@ -21,9 +21,13 @@ from celeriac.adapters.base.chords import (
     DROPS_MAX,
     HOLD_LOG_ID,
     REOPENED_CHORD_TTL_S,
+    ChordOutcome,
+    chord_outcome,
     held_ttl_s,
+    is_full,
     keep_s_of,
     next_offsets,
+    reopens,
     results_ttl_s,
     stored_result,
 )
@@ -174,10 +178,14 @@ def _add_result(conn: ClockedConnection, part: HeaderResult) -> int | CompletedH
         return None
     is_new = _count(conn, row, part, now)
     remove_expired(conn, now)
-    if row.size is None or row.counted < row.size:
-        is_repeated = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
-        return replace(_read_results(conn, row.key), keep_s=_keep_s(conn, row)) if is_repeated else None
-    if keep_s := _keep_s(conn, row):
+    has_begun_hold = not is_new and _first_mark(conn, row, _HELD) == _HELD + part.task_id
+    keep_s = _keep_s(conn, row) if is_full(row.size, row.counted) else 0.0
+    outcome = chord_outcome(row.size, row.counted, keep_s=keep_s, has_begun_hold=has_begun_hold)
+    if outcome is ChordOutcome.WAIT:
+        return None
+    if outcome is ChordOutcome.REPEAT_HOLD:
+        return replace(_read_results(conn, row.key), keep_s=_keep_s(conn, row))
+    if outcome is ChordOutcome.HOLD:
         return _hold(conn, row, part, keep_s, now)
     conn.execute(_END, {"id": results_id})  # an earlier chord with this id may not have been removed yet
     conn.execute(_COMPLETE, {**now, "key": row.key, "id": results_id, "ttl": results_ttl_s(part.expires_s)})
@@ -240,7 +248,7 @@ def _add_results(conn: ClockedConnection, parts: Sequence[HeaderResult]) -> list
         params = {"key": row.key, "task": part.task_id, "position": part.index, "entry": part.entry}
         if hold_mark == _HELD + part.task_id:
             refused.append(part.task_id)
-        elif row.size is None or row.counted + added + 1 < row.size:
+        elif not is_full(row.size, row.counted + added + 1):
             added += conn.execute(_ADD_RESULT, params).rowcount
         elif conn.execute(_IS_COUNTED, params).fetchone() is None:
             refused.append(part.task_id)
@@ -267,15 +275,16 @@ def _withdraw_failures(
         task_id for task_id in counted if conn.execute(_IS_MARKED, {**key, "mark": _FAILED + task_id}).fetchall()
     )
     (total,) = conn.execute(f"select count(*) {_MARKS}", {**key, "mark": _FAILED}).fetchone()
-    if not dry_run:
-        if hold_mark is not None:
-            if len(failed) == total:
-                conn.execute(_RENEW, {**now, **key, "ttl": REOPENED_CHORD_TTL_S})
-            if hold_mark.removeprefix(_HELD) in failed:  # its next run is no repetition
-                conn.execute("update chord_part set task_id=? where chord=? and task_id=?", (_HELD, row.key, hold_mark))
-        for task_id in failed:
-            _withdraw(conn, row, task_id)
-    return ChordFailures(total, hold_mark is not None, failed, counted - failed)
+    failures = ChordFailures(total, hold_mark is not None, failed, counted - failed)
+    if dry_run:
+        return failures
+    if reopens(failures):
+        conn.execute(_RENEW, {**now, **key, "ttl": REOPENED_CHORD_TTL_S})
+    if hold_mark is not None and hold_mark.removeprefix(_HELD) in failed:  # its next run is no repetition
+        conn.execute("update chord_part set task_id=? where chord=? and task_id=?", (_HELD, row.key, hold_mark))
+    for task_id in failed:
+        _withdraw(conn, row, task_id)
+    return failures
 
 
 def _withdraw(conn: ClockedConnection, row: _Row, task_id: str) -> bool:
