@@ -119,13 +119,8 @@ def _sweep(state: EngineState, now_s: float) -> None:
         limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry.due_at > now_s - _SWEEP_S}
         first_deferred = min((entry.ticket for entry in limiter.deferred.values()), default=limiter.tickets)
         limiter.front = min(first_deferred, first_tickets.get(limiter, first_deferred))
-        is_used = (
-            limiter.deferred
-            or limiter.asked
-            or limiter.is_skipped
-            or limiter in first_tickets
-            or limiter in running_limiters
-        )
+        has_jobs = limiter in first_tickets or limiter in running_limiters
+        is_used = has_jobs or limiter.deferred or limiter.asked or limiter.is_skipped
         # One whose lanes have just reopened is about to receive their messages.
         if not is_used and limiter.closed_until <= now_s - (_SWEEP_S if limiter.lanes else 0.0):
             del state.limits.limiters[name]
@@ -248,7 +243,10 @@ def note_claim(state: EngineState, event: Delivered) -> None:
         # Messages without a lane may be younger than those that came from it.
         claimed_lanes = {arrival.delivery.message.lane for arrival in event.arrivals}
         for limiter in limits.refilling:
-            limiter.lanes &= claimed_lanes if "" in claimed_lanes else set()
+            if "" in claimed_lanes:
+                limiter.lanes &= claimed_lanes
+            else:
+                limiter.lanes.clear()
         limits.refilling = {limiter for limiter in limits.refilling if limiter.lanes}
 
 
@@ -338,7 +336,9 @@ def _skip_or_reopen(state: EngineState, limiter: Limiter, held_count: int, now_s
         return
     _skip(state, limiter)
     closed_until = limiter.closed_until
-    reopen_at = closed_until - _HOLD_S if closed_until - _HOLD_S > now_s + EPSILON_S else closed_until
+    reopen_at = closed_until
+    if closed_until - _HOLD_S > now_s + EPSILON_S:
+        reopen_at -= _HOLD_S  # in time to hold a job for the first start
     if not held_count and reopen_at < limiter.reopen_at:
         limiter.reopen_at = reopen_at
         heapq.heappush(limits.reopenings, Reopening(reopen_at, limiter.name))
@@ -371,7 +371,9 @@ def _admit_or_defer(
     # It returns early, in case another worker is free.
     wait_s = max(turn_s, line_s)
     is_rare = wait_s > _LONG_WAIT_S or not state.limits.defers_cheaply
-    early_s = wait_s / 2 if is_rare else min(wait_s / 2, max(1.0, wait_s / 5))
+    early_s = wait_s / 2
+    if not is_rare:
+        early_s = min(early_s, max(1.0, wait_s / 5))
     is_known = limiter.limits.is_paused or all(bucket.is_known for bucket in limiter.buckets)
     recheck_s = _RECHECK_S if is_known else _RECHECK_UNKNOWN_S
     delay_s = max(_DEFER_MIN_S, min(early_s, max(recheck_s, position / _RECHECKS_PER_S)))

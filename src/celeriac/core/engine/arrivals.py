@@ -105,7 +105,9 @@ def _release_time(state: EngineState, now: Now) -> float:
     """Return when a job that arrives now is handed back if it has found no slot."""
     if not state.pinned:
         return now.monotonic + state.policy.hand_back_s - state.policy.overrun_s
-    return now.monotonic + _PINNED_HOLD_S if state.mixed or state.limits.paused_arrivals else inf
+    if state.mixed or state.limits.paused_arrivals:
+        return now.monotonic + _PINNED_HOLD_S
+    return inf
 
 
 def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, out: StepOutput) -> InFlightJob | None:

@@ -37,9 +37,10 @@ def respawn_delay_s(failures: int, delay_max_s: float) -> float:
 
 def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 0, *, alone: bool = False) -> None:
     """Start one child, now or, if the pool has as many as it has room for, when one of them has exited."""
-    capacity = (
-        ISOLATED_CHILDREN_MAX - len(pool.alone) if alone else pool.policy.children_max - len(pool.hosts + pool.spares)
-    )
+    if alone:
+        capacity = ISOLATED_CHILDREN_MAX - len(pool.alone)
+    else:
+        capacity = pool.policy.children_max - len(pool.hosts + pool.spares)
     if capacity <= 0:
         state.spawns.append(PendingSpawn(inf, pool, failures, alone))
         return

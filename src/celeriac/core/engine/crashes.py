@@ -42,7 +42,8 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
         return
     pool = child.pool_state
     was_host = child in pool.hosts
-    pool.is_failing |= not (child.up or child.killed)
+    if not child.up and not child.killed:
+        pool.is_failing = True
     for children in (pool.hosts, pool.spares, pool.alone):
         if child in children:
             children.remove(child)
@@ -53,7 +54,8 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     requeue_jobs(state, out, now, unstarted)
     _note_death(state, child, event, crashed, dispositions, now, out)
     if not state.stopping:
-        failures = 0 if child.has_finished_job or crashed else child.failures + 1
+        has_run_job = child.has_finished_job or bool(crashed)
+        failures = 0 if has_run_job else child.failures + 1
         _replace_child(state, child, failures, now, out, was_host=was_host)
 
 
@@ -141,7 +143,8 @@ def _crash_failure_path(
 ) -> None:
     """Handle a crash in a failure path. Retry it a few times if other tasks depend on it, else just settle."""
     # An interrupted job caused its child's death, so it always counts a try. Otherwise it would be retried forever.
-    job.tries += job.interrupted or not is_blameless
+    if job.interrupted or not is_blameless:
+        job.tries += 1
     if job.head.linked and job.tries < FAILURE_PATH_TRIES_MAX:
         schedule_failure_path(state, out, now, job, verdict, final)
     else:

@@ -56,9 +56,8 @@ def refill_budget(state: EngineState, now: Now) -> float:
     The budget covers half a second, so that no full second exceeds `deferrals_per_s_max`.
     """
     budget_max = state.policy.deferrals_per_s_max / 2
-    state.deferral_budget = min(
-        budget_max, state.deferral_budget + max(0.0, now.monotonic - state.deferral_budget_at) * budget_max
-    )
+    elapsed_s = max(0.0, now.monotonic - state.deferral_budget_at)
+    state.deferral_budget = min(budget_max, state.deferral_budget + elapsed_s * budget_max)
     state.deferral_budget_at = now.monotonic
     return state.deferral_budget
 
@@ -123,7 +122,9 @@ def learn_lanes(state: EngineState, arrivals: Sequence[Arrival]) -> None:
     size = 2 * len(seen_lanes) + _NEW_LANES
     if with_backlog:
         pool = with_backlog.pop()
-        search = None if pool is None or with_backlog else LaneSearch(pool, size)
+        search = None
+        if pool is not None and not with_backlog:  # the whole backlog is in the lanes of one pool
+            search = LaneSearch(pool, size)
     if search is not None:
         search.size = max(search.size, size)
         search.has_found_others = pools != {search.pool}
@@ -135,7 +136,9 @@ def _only_pool_of_lane(state: EngineState, arrival: Arrival) -> PoolState | None
     task = None if arrival.head is None else state.tasks.get(arrival.head.task)
     if task is None or task.lane is None or not arrival.delivery.message.lane.startswith(FAIR):
         return None
-    return None if frozenset(task.lane.names) in state.shared_lanes else state.pool_of(task)
+    if frozenset(task.lane.names) in state.shared_lanes:
+        return None
+    return state.pool_of(task)
 
 
 def postpone_search(state: EngineState, now: Now, taken_count: float) -> None:
@@ -154,7 +157,9 @@ def expected_capacity(pool: PoolState, now: Now) -> int:
     is_starting = now.monotonic < pool.started_at + START_WAIT_S and any(
         not child.failures and not child.leaving for child in pool.hosts
     )
-    return pool.target * pool.policy.slots if pool.dormant or is_starting else 0
+    if pool.dormant or is_starting:
+        return pool.target * pool.policy.slots
+    return 0
 
 
 def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: Now) -> None:

@@ -120,7 +120,9 @@ def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
         has_ready_child = True
         job_count = len(child.in_flight)
         slots = child.slots
-        depth = slots if child.blocked or child.depth < slots else child.depth
+        depth = child.depth
+        if child.blocked or depth < slots:
+            depth = slots
         if pool.limited_ready:
             depth = min(depth, slots * _LIMITED_PER_SLOT + pool.limited_reserve // len(pool.hosts))
         if slots > job_count:
@@ -149,4 +151,6 @@ def _room_under_count(state: EngineState, pool: PoolState, waiting_count: int) -
 
 def _capacity_for_at_most_once(idle_slots: int, once_share: float) -> int:
     """Return a capacity at which each at-most-once job finds an idle slot, or gets the next one that frees up."""
-    return max(idle_slots, int(idle_slots / once_share)) if idle_slots > 0 else int(1.0 / once_share) - 1
+    if idle_slots > 0:
+        return max(idle_slots, int(idle_slots / once_share))
+    return int(1.0 / once_share) - 1

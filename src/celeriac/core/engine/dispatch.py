@@ -1,4 +1,9 @@
-"""Assignment of jobs to children."""
+"""Assignment of jobs to children.
+
+A job goes to an idle slot if there is one. Otherwise it is *prefetched*: queued in a busy child, from which the node can
+*recall* it until it starts. A job that the broker must first acknowledge or record is never prefetched. It reserves an idle
+slot, and is sent when the broker has confirmed that.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +57,7 @@ def _fill_prefetch(state: EngineState, pool: PoolState, children: list[ChildStat
     """Give each child one job in turn until its prefetch depth is reached."""
     children.sort(key=_load)
     while children := [child for child in children if len(child.in_flight) < child.depth]:
+        # Deal out at once as many rounds as the fullest child has room for.
         rounds = min([child.depth - len(child.in_flight) for child in children])
         room = rounds * len(children)
         jobs = _pop_for_prefetch(pool.backlog, room)
@@ -132,26 +138,30 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
             _stop_awaiting(state, job, keep=False)
     for receipt in event.done:
         job = state.confirming.pop(receipt, None)
-        if job is None:
-            continue
-        if job.message_state == "needs_early_ack":
-            job.message_state = "acked"
-        else:
-            job.message_state = "leased"
-        may_run = job.cancel is None and state.may_start(job)
-        child = _stop_awaiting(state, job, keep=may_run)
-        if job.cancel is not None:
-            revoke(state, out, now, job)
-        elif state.is_grace_over or (child is None and not job.acked):
-            hand_back(out, job)
-        elif child is None:
-            job.release_at = inf
-            state.backlog_of(job).appendleft(job)
-        else:
-            job.sent_at = now.monotonic
-            child.progress_at = now.monotonic
-            child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
-            out.effects.append(RunJobs(child.id, (job,)))
+        if job is not None:
+            _start_confirmed(state, job, now, out)
+
+
+def _start_confirmed(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Send a confirmed job to its child, unless a cancellation, a shutdown or the child's exit has come in between."""
+    if job.message_state == "needs_early_ack":
+        job.message_state = "acked"
+    else:
+        job.message_state = "leased"
+    may_run = job.cancel is None and state.may_start(job)
+    child = _stop_awaiting(state, job, keep=may_run)
+    if child is not None:
+        job.sent_at = now.monotonic
+        child.progress_at = now.monotonic
+        child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
+        out.effects.append(RunJobs(child.id, (job,)))
+    elif job.cancel is not None:
+        revoke(state, out, now, job)
+    elif may_run and job.acked:  # it has left the broker, so it waits here for another child
+        job.release_at = inf
+        state.backlog_of(job).appendleft(job)
+    else:
+        hand_back(out, job)
 
 
 def _stop_awaiting(state: EngineState, job: InFlightJob, *, keep: bool) -> ChildState | None:

@@ -138,9 +138,9 @@ def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
             can_run_failure_path = any(not child.leaving for child in children)
             for _ in range(len(queue)):
                 job = queue.popleft()
-                if (can_run and (job.is_failure_path or job.acked)) or (
-                    can_run_failure_path and _must_conclude_here(state, job)
-                ):
+                runs_in_grace = can_run and (job.is_failure_path or job.acked)
+                concludes_here = can_run_failure_path and _must_conclude_here(state, job)
+                if runs_in_grace or concludes_here:
                     queue.append(job)
                 elif job.is_failure_path:
                     settle_without_child(out, job)

@@ -159,9 +159,9 @@ def _hand_back_if_due(
     expires_at = job.head.expires_at
     # An expired message is recorded as such on its next delivery, and so does not use a turn.
     is_expired = expires_at is not None and expires_at <= now.wall and not job.task.is_durable
-    is_overdue = limiter in overdue or (
-        job.release_at <= now_s + EPSILON_S and not _holds_longer(state, job, limiter, now_s)
-    )
+    is_overdue = limiter in overdue
+    if not is_overdue and job.release_at <= now_s + EPSILON_S:
+        is_overdue = not _holds_longer(state, job, limiter, now_s)
     if not (state.stopping or is_expired or is_overdue):
         return False
     if not state.limits.has_lanes:
@@ -205,7 +205,10 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
         return False
     _observe_pace(limiter, waited_s=now_s - max(limiter.started_at, job.held_at))
     due_at = max(start_at, job.held_at)
-    limiter.started_at = due_at if 0 <= now_s - due_at <= _CATCH_UP_S else now_s
+    if 0 <= now_s - due_at <= _CATCH_UP_S:
+        limiter.started_at = due_at
+    else:
+        limiter.started_at = now_s
     limiter.front += 1
     return True
 
@@ -279,9 +282,13 @@ def _request_permits(
             return
         limiter.keeps_slots_until = now_s + _ANSWER_WAIT_S
     # A place that waits for a slot is lost to other nodes. The turns of a rate come one by one, and may share a slot.
-    limiter.asked = wanted_count if limiter.concurrency_max == inf else min(wanted_count, max(1, idle_slots))
-    without_slot = 0 if limiter.is_contended else wanted_count - limiter.asked
-    limiter.asked_reserve = min(without_slot, reserve_max(state, pool)) if without_slot else 0
+    if limiter.concurrency_max == inf:
+        limiter.asked = wanted_count
+    else:
+        limiter.asked = min(wanted_count, max(1, idle_slots))
+    limiter.asked_reserve = 0
+    if wanted_count > limiter.asked and not limiter.is_contended:
+        limiter.asked_reserve = min(wanted_count - limiter.asked, reserve_max(state, pool))
     limiter.asked_at = now_s
     limiter.charged_seqs = [job.seq for job in jobs if job.costs]
     requests: list[BucketRequest] = []
@@ -337,12 +344,18 @@ def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:
     bucket.asked = max(0, bucket.asked - 1)
     bucket.limit = answer.limit
     bucket.is_known = True
-    bucket.refused_since = min(bucket.refused_since, now_s) if answer.has_refused else inf
+    if answer.has_refused:
+        bucket.refused_since = min(bucket.refused_since, now_s)
+    else:
+        bucket.refused_since = inf
     bucket.due_at = now_s + answer.due_at - now.wall
     bucket.ask_at = -inf
     if answer.retry_at is not None:
         bucket.used_up_at = now_s
-        bucket.ask_at = bucket.due_at if bucket.has_released else now_s + answer.retry_at - now.wall
+        if bucket.has_released:
+            bucket.ask_at = bucket.due_at
+        else:
+            bucket.ask_at = now_s + answer.retry_at - now.wall
     bucket.is_scarce = now_s < bucket.used_up_at + _SCARCE_S
 
 
@@ -391,9 +404,8 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
     old_policy = state.tasks.get(event.task)
     if old_policy is None:
         return
-    policy = _change_limits(
-        state, old_policy, with_task_rate(old_policy.limits or TaskLimits(), event.task, event.rate)
-    )
+    limits = with_task_rate(old_policy.limits or TaskLimits(), event.task, event.rate)
+    policy = _change_limits(state, old_policy, limits)
     backlog = state.pool_of(policy).backlog
     waiting_jobs = [job for job in backlog if job.task.name == event.task and not (job.is_failure_path or job.limiter)]
     if policy.limits is not None and waiting_jobs:

@@ -82,7 +82,9 @@ def retire_spare(state: EngineState, child: ChildState, now: Now, out: StepOutpu
     retire_at = max(child.progress_at, child.idle_since) + LINGER_S
     if child.in_flight or not child.up or retire_at > now.monotonic:
         child.has_idle_alarm = True
-        state.alarm(retire_at if retire_at > now.monotonic else now.monotonic + LINGER_S, SPARE, child.id)
+        if retire_at <= now.monotonic:  # it is busy or still starting
+            retire_at = now.monotonic + LINGER_S
+        state.alarm(retire_at, SPARE, child.id)
     else:
         child.replace = False
         child.leaving = True

@@ -36,7 +36,9 @@ def first_depth(state: EngineState, child: ChildState) -> int:
     multiplier = state.policy.prefetch_multiplier
     if multiplier is None:
         return child.slots
-    return multiplier * child.slots if multiplier > 0 else max(child.slots, state.policy.depth_max)
+    if multiplier <= 0:  # no limit
+        return max(child.slots, state.policy.depth_max)
+    return multiplier * child.slots
 
 
 def prefetch_count(state: EngineState, extra: int | None = None) -> int:
@@ -123,7 +125,10 @@ def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
             child.blocked = job_count >= child.slots
             recall_queued(state, child, now_s, out)
             # A job has no time limit until it is seen to start. The node checks for starts before each Tick.
-            child.check_at = now_s + overrun_s if child.seen < min(job_count, child.slots) else inf
+            if child.seen < min(job_count, child.slots):
+                child.check_at = now_s + overrun_s
+            else:
+                child.check_at = inf
         else:
             first_queued = next(islice(child.in_flight.values(), child.slots, None), None)
             wait_max_s = _WAIT_FACTOR_MAX * state.policy.reserve_s + allowance_s

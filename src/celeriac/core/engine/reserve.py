@@ -31,7 +31,9 @@ def reserve_max(state: EngineState, pool: PoolState) -> int:
 
 def expected_reserve(limiter: Limiter) -> int:
     """Return for how many jobs a limiter may get a reserve, judging by its last answer."""
-    return int(min(limiter.concurrency_max * RESERVE_SHARE, _EXPECTED_MAX)) if limiter.has_reserve else 0
+    if limiter.has_reserve:
+        return int(min(limiter.concurrency_max * RESERVE_SHARE, _EXPECTED_MAX))
+    return 0
 
 
 def child_for_reserve(state: EngineState, pool: PoolState, job: InFlightJob, limiter: Limiter) -> ChildState | None:

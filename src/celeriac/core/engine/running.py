@@ -172,8 +172,10 @@ def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOut
 def on_started(state: EngineState, event: JobStarted, now: Now, out: StepOutput) -> None:
     """Start the time limits of a job that was observed running."""
     child = state.children.get(event.child)
-    job = child.in_flight.get(event.seq) if child is not None else None
-    if child is not None and job is not None and job.phase in ("pending", "recalled"):
+    if child is None:
+        return
+    job = child.in_flight.get(event.seq)
+    if job is not None and job.phase in ("pending", "recalled"):
         mark_started(state, child, job, event.at, now, out)
 
 
@@ -198,11 +200,13 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
                 stop_waiting(state, child, job, now, out)
         returned_jobs.append(job)
     requeue_jobs(state, out, now, returned_jobs)
-    for seq in () if child.retired else recalled_seqs:
+    if child.retired:
+        return
+    for seq in recalled_seqs:
         job = child.in_flight.get(seq)
         if job is not None and job.started_at is None:
             mark_started(state, child, job, now.monotonic, now, out)
-    if child.leaving and not child.retired:
+    if child.leaving:
         leave_if_empty(state, child, now, out)
 
 

@@ -70,7 +70,9 @@ def final_verdict(job: InFlightJob, reported: Verdict) -> Verdict:
         return verdict
     if job.acked:
         verdict = replace(verdict, failed=True, message=job.arrival.delivery.message)
-    return ACK if verdict.failed and not job.task.keep_failures else verdict
+    if verdict.failed and (not job.task.keep_failures):
+        return ACK
+    return verdict
 
 
 def _with_failure(decided: Verdict, reported: Verdict, final: FinalState) -> Verdict:
@@ -133,8 +135,12 @@ def move_to_lane(out: StepOutput, delivery: Delivery, lane: str) -> None:
 def revocation_of(delivery: Delivery, head: Head, task: TaskPolicy | None, now: Now) -> FinalState | None:
     """Return the final state of a message that is cancelled or has expired, or None."""
     if delivery.cancelled:
-        return _SUPERSEDED if task is not None and task.debounce else REVOKED_FINAL
-    return _EXPIRED if head.expires_at is not None and head.expires_at <= now.wall else None
+        if task is not None and task.debounce:
+            return _SUPERSEDED
+        return REVOKED_FINAL
+    if head.expires_at is not None and head.expires_at <= now.wall:
+        return _EXPIRED
+    return None
 
 
 def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> None:
@@ -163,17 +169,13 @@ def schedule_failure_path(
     other tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
     would end the same way (`again`), after a timeout.
     """
-    waits_forever = job.head.linked and (job.acked or not again)
-    has_user_code = final.state == FAILURE or job.task.is_durable
-    may_give_up = again and (needs_failure_path(job) or not has_user_code)
-    wait_s = FAILURE_PATH_SHORT_WAIT_S if may_give_up else FAILURE_PATH_WAIT_S
     failure_job = InFlightJob(
         state.take_seq(),
         job.arrival,
         job.head,
         job.task,
         message_state="acked" if job.acked else "leased",
-        release_at=inf if waits_forever else now.monotonic + wait_s,
+        release_at=now.monotonic + _failure_path_wait_s(job, final, again=again),
         final=final,
         verdict=verdict,
         tries=job.tries,
@@ -183,6 +185,16 @@ def schedule_failure_path(
         settle_without_child(out, failure_job)
     else:
         state.pool_of(job.task).backlog.appendleft(failure_job)
+
+
+def _failure_path_wait_s(job: InFlightJob, final: FinalState, *, again: bool) -> float:
+    """Return how long the failure path of a job may wait for a child."""
+    if job.head.linked and (job.acked or not again):
+        return inf
+    has_user_code = final.state == FAILURE or job.task.is_durable
+    if again and (needs_failure_path(job) or not has_user_code):
+        return FAILURE_PATH_SHORT_WAIT_S
+    return FAILURE_PATH_WAIT_S
 
 
 def needs_failure_path(job: InFlightJob) -> bool:
@@ -263,14 +275,14 @@ def requeue_jobs(state: EngineState, out: StepOutput, now: Now, jobs: Sequence[I
         job.started_at = None  # a dead child's job may have been seen to start
         if job.message_state == "lost":
             continue
-        if job.cancel is not None and not job.is_failure_path:
+        if job.is_failure_path:  # it keeps the deadline with which it was queued
+            state.backlog_of(job).appendleft(job)
+        elif job.cancel is not None:
             revoke(state, out, now, job)
-        elif (not state.may_start(job) or job.task.name in state.limits.paused) and not job.is_failure_path:
+        elif not state.may_start(job) or job.task.name in state.limits.paused:
             hand_back(out, job)
         else:
-            if job.is_failure_path:
-                pass  # its deadline was set when the failure path was queued
-            elif state.pinned or job.acked:
+            if state.pinned or job.acked:
                 job.release_at = inf
             elif job.release_at == inf:
                 job.release_at = now.monotonic + policy.hand_back_s - policy.overrun_s

@@ -569,7 +569,9 @@ class EngineState:
         if job.limiter is not None and self.first_calls.get(job.limiter) is not job:
             return self.limited
         pool = self.pool_of(job.task)
-        return pool.suspects if job.verdict is None and self.is_suspect(job, pool) else pool.backlog
+        if not job.is_failure_path and self.is_suspect(job, pool):
+            return pool.suspects
+        return pool.backlog
 
     def is_suspect(self, job: InFlightJob, pool: PoolState) -> bool:
         """Return whether the job must run in a process of its own.

@@ -15,15 +15,17 @@ from celeriac.core.engine.pool_size import adjust_children
 from celeriac.core.engine.prefetch import recall_queued
 from celeriac.core.engine.state import ChildState, EngineState, InFlightJob, PoolState, StepOutput
 
-_NOTE_S = 60.0
+_WARNING_INTERVAL_S = 60.0
 """The interval between warnings that more jobs are waiting than can be replaced."""
 
 
 def on_waits(state: EngineState, event: JobWaiting, now: Now, out: StepOutput) -> None:
     """Free the slot of a job that has begun to wait."""
     child = state.children.get(event.child)
-    job = child.in_flight.get(event.seq) if child is not None else None
-    if child is None or job is None or job.phase in ("waiting", "confirming"):
+    if child is None:
+        return
+    job = child.in_flight.get(event.seq)
+    if job is None or job.phase in ("waiting", "confirming"):
         return
     if job.started_at is None:
         mark_started(state, child, job, now.monotonic, now, out)
@@ -32,22 +34,26 @@ def on_waits(state: EngineState, event: JobWaiting, now: Now, out: StepOutput) -
     pool = child.pool_state
     if pool.shared:
         update_slots(state, child)
-        is_over_bound = child.slots < child.base + child.waits
+        extra_slots = child.slots - child.base
+        is_over_bound = child.waits > extra_slots
     else:
         # The awaited task may be queued behind this job in the same child.
         child.blocked = True
         recall_queued(state, child, now.monotonic, out)
         adjust_children(state, pool, now, out)
-        is_over_bound = sum(1 for host in pool.hosts if host.waits) > state.policy.extra_max
+        waiting_children = sum(1 for host in pool.hosts if host.waits)
+        is_over_bound = waiting_children > state.policy.extra_max
     if is_over_bound:
-        _note(pool, now, out)
+        _warn_of_deadlock(pool, now, out)
 
 
 def on_resumes(state: EngineState, event: JobResumed, now: Now, out: StepOutput) -> None:
     """Handle a job that has resumed."""
     child = state.children.get(event.child)
-    job = child.in_flight.get(event.seq) if child is not None else None
-    if child is None or job is None or job.phase != "waiting":
+    if child is None:
+        return
+    job = child.in_flight.get(event.seq)
+    if job is None or job.phase != "waiting":
         return
     stop_waiting(state, child, job, now, out)
     if state.pinned and child.pool_state.shared and len(child.in_flight) > child.depth:
@@ -65,8 +71,8 @@ def stop_waiting(state: EngineState, child: ChildState, job: InFlightJob, now: N
         adjust_children(state, child.pool_state, now, out)
 
 
-def _note(pool: PoolState, now: Now, out: StepOutput) -> None:
-    if now.monotonic - pool.noted_at >= _NOTE_S:
+def _warn_of_deadlock(pool: PoolState, now: Now, out: StepOutput) -> None:
+    if now.monotonic - pool.noted_at >= _WARNING_INTERVAL_S:
         pool.noted_at = now.monotonic
         text = (
             f"More tasks wait for other tasks' results than the {pool.name} pool can add slots for; they may deadlock."
