@@ -78,9 +78,10 @@ def execute(
                     task._celeriac.ensure_preloaded()
                 if "before_start" in hooks:
                     _call_to_end(run, partial(task.before_start, run.context.id or "", args, kwargs))
-                value = (
-                    task._celeriac.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
-                )
+                if run.durable is None:
+                    value = task._celeriac.perform(args, kwargs)
+                else:
+                    value = run.durable.perform(args, kwargs)
                 if type(value) is CoroutineType and run_coroutine is not None:
                     value = run_body(run, value)
             finally:
@@ -137,7 +138,10 @@ async def execute_async(
                 await task._celeriac.aensure_preloaded()
             if "before_start" in hooks and run.hooks is not None:
                 await run.hooks.acall(run, partial(task.before_start, task_id, args, kwargs))
-            value = task._celeriac.perform(args, kwargs) if run.durable is None else run.durable.perform(args, kwargs)
+            if run.durable is None:
+                value = task._celeriac.perform(args, kwargs)
+            else:
+                value = run.durable.perform(args, kwargs)
             if type(value) is CoroutineType:
                 value = await await_body(run, value)
         finally:

@@ -154,7 +154,9 @@ class ThreadExecutor:
         thread_count = (
             min(len(self.waiting), registry.slots - registry.busy, self._threads_max - len(self._busy)) - self._waking
         )
-        return thread_count if self._idle or registry.free else 0
+        if self._idle or registry.free:
+            return thread_count
+        return 0
 
     def _wake_locked(self, at_most: int) -> None:
         for _ in range(min(at_most, self._wanted_locked())):

@@ -49,7 +49,9 @@ class ChildLimits(Struct, frozen=True, gc=False):
         """Return how many of `jobs_max` more jobs may run without a call of `is_reached`."""
         if self.memory_max_kib is not None:
             return 0
-        return jobs_max if self.tasks_max is None else min(jobs_max, self.tasks_max - finished_jobs - 1)
+        if self.tasks_max is None:
+            return jobs_max
+        return min(jobs_max, self.tasks_max - finished_jobs - 1)
 
     def is_reached(self, seq: int, finished_jobs: int, report: Callable[[OverMemoryFrame], object]) -> bool:
         """Return whether this process has run too many jobs or uses too much memory. The latter is sent to `report`."""
@@ -112,7 +114,9 @@ def error_of(order: InterruptFrame) -> BaseException:
         return WorkerTerminate()
     if order.how == "hard":
         return TimeLimitExit()
-    return SoftTimeLimitExceeded() if order.signum == SOFT_SIGNAL else TerminateExit(order.signum)
+    if order.signum == SOFT_SIGNAL:
+        return SoftTimeLimitExceeded()
+    return TerminateExit(order.signum)
 
 
 def remove_jobs(waiting: deque[JobFrame], seqs: frozenset[int] | None) -> list[JobFrame]:

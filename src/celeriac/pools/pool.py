@@ -55,7 +55,9 @@ def facts_of(pool: PoolPolicy) -> PoolFacts:
 def records_of(facts: PoolFacts) -> int:
     """Return the number of slot table records that one child of this kind needs."""
     slots = facts.slots_per_child
-    return 1 + SUCCESS_RECORDS if facts.by_signal else slots + extra_slots_max(facts.name, slots, _EXTRA_MIN)
+    if facts.by_signal:
+        return 1 + SUCCESS_RECORDS
+    return slots + extra_slots_max(facts.name, slots, _EXTRA_MIN)
 
 
 def records_needed(pools: Sequence[PoolPolicy]) -> int:

@@ -244,7 +244,9 @@ class PreforkHost:
         """Return the run time of a success if that is all that the node needs, and otherwise infinity."""
         if result.records or result.follow_ups or result.summary or result.retires or result.split is not None:
             return inf
-        return result.runtime_s if result.state == SUCCESS and os.getpid() == self._pid else inf
+        if result.state != SUCCESS or os.getpid() != self._pid:
+            return inf
+        return result.runtime_s
 
     def _report(self, job: JobFrame, result: JobResult) -> bool:
         """Send the outcome of a job. Return whether the child must exit."""

@@ -46,9 +46,8 @@ class AtomicRun:
         try:
             if dump is not None and self._needs_value:
                 value = dump(value, env.serializer)
-            record = encode_success(
-                head, [value, {name: attributes[name] for name in LINKS & attributes.keys()}], env.clock.wall()
-            )
+            links = {name: attributes[name] for name in LINKS & attributes.keys()}
+            record = encode_success(head, [value, links], env.clock.wall())
         except EncodeError:
             raise
         except Exception as error:  # serializers call user code

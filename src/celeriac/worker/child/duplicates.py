@@ -156,11 +156,9 @@ def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
             value = builder.run.dump_result(value, env.serializer)
         record = encode_success(head, value, env.clock.wall())
         require_fit(len(record.payload), results.body_bytes_max, "the result")
-        return (
-            record
-            if results.blob_bytes_min is None
-            else builder.run.task._celeriac.large_bodies().offload_record(record)
-        )
+        if results.blob_bytes_min is None:
+            return record
+        return builder.run.task._celeriac.large_bodies().offload_record(record)
     except Exception:  # noqa: BLE001 - serializers call user code, and an ignored result may be of any type
         return None
 
@@ -175,7 +173,9 @@ def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, dup
         builder.finalize(outcome)
     elif duplicate.workflow == "of_caller":
         _open_workflow(tasks, builder)
-        builder.end_workflow(builder.finalize(outcome) if duplicate.error is None else outcome)
+        if duplicate.error is None:
+            outcome = builder.finalize(outcome)
+        builder.end_workflow(outcome)
     else:
         fields = builder.fields
         # Nothing has failed that the callbacks could handle.

@@ -209,9 +209,8 @@ def _warn_of_changed_arguments(message: Message, builder: OutcomeBuilder) -> Non
         changed = [
             key for key, value in builder.run.inherited_arguments if not is_same(sent_arguments.get(key, value), value)
         ]
-        if any(
-            is_same(sent_arguments[key], as_sent()[key]) for key in changed
-        ):  # some values never equal their own copy
+        # Some values never equal their own copy.
+        if any(is_same(sent_arguments[key], as_sent()[key]) for key in changed):
             log_tasks.arguments_changed(builder.fields)
 
 
@@ -260,11 +259,10 @@ async def perform_async(
             outcome = await run_in_thread(builder.end_workflow, outcome)
         elif builder.workflow is not None or builder.run.retry_calls or outcome.state in _HANDED_OVER:
             outcome = builder.end_workflow(outcome)
-        result = (
-            await run_in_thread(builder.performed, outcome)
-            if builder.has_large_payloads()
-            else builder.performed(outcome)
-        )
+        if builder.has_large_payloads():
+            result = await run_in_thread(builder.performed, outcome)
+        else:
+            result = builder.performed(outcome)
         if builder.gate is not None:
             await run_in_thread(partial(share_run, builder, outcome), result)
     except builder.run.propagates:
@@ -519,7 +517,10 @@ def _begin(
     if final_state is not None and final_state.unsent:
         return _fail_unsent(tasks, slot, final_state)
     try:
-        fields = decode_request(_with_body(tasks, message) if message.content_type == BLOB else message, env.accept)
+        whole_message = message
+        if message.content_type == BLOB:
+            whole_message = _with_body(tasks, message)
+        fields = decode_request(whole_message, env.accept)
     except BackendUnavailable as error:
         return _postpone(tasks, message, env, error, final_state)
     except DecodeError as error:
@@ -702,7 +703,9 @@ def _consult_store(
     except (OperationalError, ImproperlyConfigured) as error:
         log_tasks.message_postponed(fields.id, fields.task, error)
         return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
-    return final if run.atomic.completion is None else None
+    if run.atomic.completion is None:
+        return final
+    return None  # the task has committed, so it succeeds
 
 
 def _report_internal_error(builder: OutcomeBuilder, error: BaseException) -> None:

@@ -144,7 +144,9 @@ class OutcomeBuilder(Struct, eq=False):
                 outcome = raised_outcome(error, outcome.runtime_s)
         state = outcome.state
         if state == states.SUCCESS:
-            return outcome if self.ignored else self._store_success(outcome)
+            if self.ignored:
+                return outcome
+            return self._store_success(outcome)
         if state == states.REJECTED and self._is_final_reject(outcome):
             self.store_error(outcome, states.FAILURE)
         elif state in (states.FAILURE, states.RETRY):
@@ -155,7 +157,10 @@ class OutcomeBuilder(Struct, eq=False):
         """Replace the outcome of a body that has not succeeded, if a hard time limit or a termination has ended it."""
         run = self.run
         if outcome.raised is not None and outcome.raised is run.broken_by:  # interrupted before its first line
-            run.ended_by = None if isinstance(outcome.raised, SoftTimeLimitExceeded) else outcome.raised
+            if isinstance(outcome.raised, SoftTimeLimitExceeded):
+                run.ended_by = None
+            else:
+                run.ended_by = outcome.raised
         if run.ended_by is None:
             return outcome
         if isinstance(run.ended_by, run.propagates):  # another error has replaced it, but the process must still end
@@ -233,7 +238,9 @@ class OutcomeBuilder(Struct, eq=False):
             except BackendError as error:  # permanent error: the task was not replaced
                 failed = raised_outcome(error, outcome.runtime_s)
                 self.store_error(failed, states.FAILURE)
-                return failed if self.workflow is None else self._end_all(self.workflow, failed)
+                if self.workflow is None:
+                    return failed
+                return self._end_all(self.workflow, failed)
             finally:
                 leave_run(token)
         self.follow_ups += replaced.messages
@@ -303,7 +310,10 @@ class OutcomeBuilder(Struct, eq=False):
         record = failure_record(self._head(), error, outcome.traceback, now, state, bytes_max)
         is_writer = self.env.results.written_by_task or self.policy.has_own_backend
         writes = is_writer and self.run.ended_by is None  # otherwise the node decides
-        self.run.record = None if writes and self._write(record) else record
+        if writes and self._write(record):
+            self.run.record = None
+        else:
+            self.run.record = record
 
     def _write(self, record: Record) -> bool:
         """Write a record from this process, as the current run, and return whether that succeeded."""

@@ -79,7 +79,9 @@ class TickGuard:
                 return JobResult(states.IGNORED, Ack(), summary=OutcomeSummary(discard_reason="duplicate"))
             may_run = self._take_lock(kv, is_durable=self._task._celeriac.policy.is_durable)
         except (BackendError, ImproperlyConfigured) as error:
-            return final_state if final_state is not None else self._without_store(error, can_wait=can_wait)
+            if final_state is not None:
+                return final_state
+            return self._without_store(error, can_wait=can_wait)
         if may_run or final_state is not None:
             return final_state
         has_begun = self._was_started or self._headers.retries or not is_first
@@ -141,7 +143,7 @@ def _claim(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:
     (old_value,) = kv.get_many([key])
     if old_value is not None and old_value.partition(b" ")[0] != value.partition(b" ")[0]:
         return False
+    if old_value is not None and kv.compare_and_set(key, old_value, value, ttl_s):
+        return True
     # It may have been released in between.
-    return (old_value is not None and kv.compare_and_set(key, old_value, value, ttl_s)) or kv.add_if_absent(
-        key, value, ttl_s
-    )
+    return kv.add_if_absent(key, value, ttl_s)

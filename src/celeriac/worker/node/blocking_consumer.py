@@ -132,11 +132,13 @@ class WakeupAdapter(Wakeups):
                 if self._queues and self._has_demand and not self._buffer:
                     return self._queues
                 left_s = kept_until - time.monotonic()
-                if self._buffer and not self._has_demand and left_s <= 0:
-                    return ()
                 if self._has_demand or not self._buffer:
                     kept_until = time.monotonic() + _BUFFER_S
-                self._state.wait(left_s if self._buffer and not self._has_demand else None)
+                    self._state.wait()
+                elif left_s > 0:
+                    self._state.wait(left_s)
+                else:
+                    break
             return ()
 
     def _hand_back(self) -> None:

@@ -209,11 +209,9 @@ def _assemble(
         control = ControlService(context, channel, commands, components, host.end_worker)
         if config.events.mingle:
             control.mingle()
-    presence = (
-        make_presence(app, lambda: context.record(consumer.status().queues, consumer.outage))
-        if broker.facts.shared
-        else None
-    )
+    presence = None
+    if broker.facts.shared:
+        presence = make_presence(app, lambda: context.record(consumer.status().queues, consumer.outage))
     observers: list[NodeObserver] = []
     for observer in filter(
         None, chain([components], make_observers(worker, context, events, probes), [gossip, presence])

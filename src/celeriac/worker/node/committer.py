@@ -115,12 +115,9 @@ def _is_full(error: Exception) -> bool:
 
 def _are_bare_acks(settlements: Sequence[Settlement]) -> bool:
     for settlement in settlements:
-        if (
-            settlement.records
-            or settlement.follow_ups
-            or type(settlement.verdict) is not Ack
-            or settlement.receipt is None
-        ):
+        if settlement.records or settlement.follow_ups:
+            return False
+        if type(settlement.verdict) is not Ack or settlement.receipt is None:
             return False
     return True
 
@@ -178,9 +175,8 @@ class Committer:
                 return self._commit_around_full_queues(settlements, claim, exc)
             return self._commit_around_refusal(settlements, claim, exc)
         if settled.stale:
-            log_dropped(
-                [settlement for settlement in settlements if settlement.receipt in settled.stale], tasks.LEASE_LOST
-            )
+            stale_settlements = [settlement for settlement in settlements if settlement.receipt in settled.stale]
+            log_dropped(stale_settlements, tasks.LEASE_LOST)
         failures = [
             settlement for settlement in settlements if type(settlement.verdict) is Bury and settlement.verdict.failed
         ]
@@ -224,7 +220,10 @@ class Committer:
                     error = exc
                     full |= self.full_queues([settlement])
                     is_waiting = True
-            (waiting if is_waiting else ready).append(settlement)
+            if is_waiting:
+                waiting.append(settlement)
+            else:
+                ready.append(settlement)
         commit = self.commit(ready, claim)
         if not waiting:
             return commit
@@ -345,7 +344,9 @@ class Committer:
         """Return the verdict for a refused settlement, or None if a child has taken it over and will settle anew."""
         if refusal.needs_child and self._refusals is not None:
             is_taken_over = self._refusals.final_state(settlement, refusal.failure)
-            return None if is_taken_over else Release(cause=Cause.NOT_STORED)
+            if is_taken_over:
+                return None
+            return Release(cause=Cause.NOT_STORED)
         if isinstance(settlement.verdict, Ack):
             return Bury(refusal.failure.args[0])
         return settlement.verdict
@@ -424,12 +425,9 @@ class Committer:
 
     def _lost(self, settlements: Sequence[Settlement]) -> tuple[Receipt, ...]:
         """Return the receipts known to be stale, if the broker can check that before anything is written."""
-        if self._broker.facts.atomic_commit or not any(
-            settlement.records or settlement.follow_ups for settlement in settlements
-        ):
+        if self._broker.facts.atomic_commit:
             return ()
-        return tuple(
-            self._broker.stale_receipts(
-                [settlement.receipt for settlement in settlements if settlement.receipt is not None]
-            )
-        )
+        if not any(settlement.records or settlement.follow_ups for settlement in settlements):
+            return ()
+        receipts = [settlement.receipt for settlement in settlements if settlement.receipt is not None]
+        return tuple(self._broker.stale_receipts(receipts))

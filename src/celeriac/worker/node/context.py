@@ -101,9 +101,8 @@ class NodeContext:
         jobs = [job for child in list(state.children.values()) for job in list(child.in_flight.values())]
         claimed.update(job.arrival.delivery.message.queue for job in jobs if job.acked)
         limited = Counter(job.arrival.delivery.message.queue for job in list(state.limited))
-        deferrals = (
-            deferral for limiter in list(state.limits.limiters.values()) for deferral in list(limiter.deferred.values())
-        )
+        limiters = list(state.limits.limiters.values())
+        deferrals = (deferral for limiter in limiters for deferral in list(limiter.deferred.values()))
         deferred = Counter(deferral.queue for deferral in deferrals if deferral.due_at > now)
         skipped = skipped_counts(state, now)
         waiting = (job.arrival.delivery.message.queue for pool in state.pools.values() for job in list(pool.backlog))

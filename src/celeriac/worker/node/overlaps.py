@@ -64,8 +64,11 @@ class OverlapRenewer:
             with suppress(Empty):
                 change = self._changes.get(timeout=_POLL_S if self._holds else None)
                 is_closing = change is None
-                self._holds.update([change] if change else ())
-            for lock, hold in list(self._holds.items()) if self._changes.empty() or is_closing else ():
+                if change is not None:
+                    self._holds.update([change])
+            if not is_closing and not self._changes.empty():
+                continue
+            for lock, hold in list(self._holds.items()):
                 child = self._state.children.get(hold.child)
                 has_left = is_closing or child is None or hold.seq not in child.in_flight
                 try:

@@ -353,7 +353,9 @@ class ControlListener(threading.Thread):
             if may_be_skew:
                 text += ", or this machine's clock is ahead of the sender's by as much; if so, synchronize the clocks"
             self._report("control_late", text)
-        return replace(request, expires_at=now + NO_REPLY_TTL_S) if is_answered else None
+        if is_answered:
+            return replace(request, expires_at=now + NO_REPLY_TTL_S)
+        return None
 
 
 def _only_reads(request: Request) -> bool:
