@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import mmap
+import os
 import pkgutil
 import signal
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -14,6 +16,7 @@ from typing import NoReturn
 from msgspec import Struct
 
 from celeriac.execution.chords import DeferredParts
+from celeriac.execution.preloads import preloads
 from celeriac.logs.capture import capture_logs
 from celeriac.logs.setup import level_of, setup_logs
 from celeriac.model.context import RunEnvironment
@@ -34,15 +37,24 @@ from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
 from celeriac.pools.slots import SlotRange
 from celeriac.pools.spawner import SHUTDOWN_SIGNAL
 from celeriac.pools.threads import ThreadsHost
+from celeriac.runtime.event_loop import process_loop
+from celeriac.runtime.signals import worker_process_init, worker_process_shutdown
 from celeriac.system.channels import socket_pair
 from celeriac.system.interpreter import set_gc_threshold
-from celeriac.system.processes import EXIT_SOFTWARE, die_with_parent, ignore_signal, name_process, prefer_for_oom
+from celeriac.system.processes import (
+    EXIT_SOFTWARE,
+    die_with_parent,
+    has_green_threads,
+    ignore_signal,
+    name_process,
+    prefer_for_oom,
+)
 from celeriac.system.signals import Signals, die_of, set_handler
 from celeriac.wire.ipc import JobFrame
+from celeriac.worker.agents import flush_agents
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot, MeteredSlot
 from celeriac.worker.child.inspection import start_inspector
-from celeriac.worker.child.signals import process_signals
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.log import name_in_log
 from celeriac.worker.preloads import preload_of
@@ -172,11 +184,38 @@ def serve_in_main(
 
     set_handler(SOFT_SIGNAL, on_signal)
     host.wait_for_jobs = wait_for_jobs or host.wait_for_jobs
-    with process_signals(config.hostname, env.preload):
+    with _process_signals(config.hostname, env.preload):
         on_start()
         capture_logs(lambda: slot.run)
         host.serve(soft_signal=False, measures=env.measures)
     return not env.has_blocked_thread
+
+
+@contextmanager
+def _process_signals(hostname: str, preload: Callable[[], None] | None) -> Iterator[None]:
+    """Enclose the block in which a child serves jobs.
+
+    Before it come `worker_process_init` and `preload`. After it, the preloads are unloaded and `worker_process_shutdown`
+    is sent. If `preload` raises, the block does not run.
+    """
+    exitcode = 1
+    try:
+        with process_loop.starting(is_empty=preload is None and not worker_process_init.has_listeners(hostname)):
+            worker_process_init.send(hostname)
+            if preload is not None:
+                preload()
+        if "asyncio" in sys.modules and not has_green_threads():
+            from celeriac.execution.thread_calls import track_thread_calls_of_all_loops  # lazily: it loads asyncio
+
+            track_thread_calls_of_all_loops()
+        yield
+        exitcode = 0
+    finally:
+        preloads.unload()
+        worker_process_shutdown.send(hostname, pid=os.getpid(), exitcode=exitcode)
+        if not exitcode:
+            process_loop.close()
+        flush_agents()
 
 
 def error_of_signal(signum: int) -> BaseException:
@@ -229,7 +268,7 @@ def _serve_slots(
         else:
             host = ThreadsHost(sockets, slot_range, make_runner, limits)
         env.on_started = host.keep
-        with process_signals(env.run_environment.hostname, env.preload):
+        with _process_signals(env.run_environment.hostname, env.preload):
             on_start()
             capture_logs()
             host.serve()
@@ -288,7 +327,7 @@ def _serve_prefork(
     for signum in _ENDING_SIGNALS:
         set_handler(signum, on_end)
     try:
-        with restored_on_reset(_ENDING_SIGNALS), process_signals(env.run_environment.hostname, env.preload):
+        with restored_on_reset(_ENDING_SIGNALS), _process_signals(env.run_environment.hostname, env.preload):
             capture_logs(lambda: slot.run)
             host.serve(measures=env.measures)
     except _Terminating as terminating:

@@ -18,16 +18,19 @@ import selectors
 import sys
 import time
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from math import inf
 from typing import Union
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import (
     AccessDenied,
+    BackendRejected,
     BrokerMisconfigured,
     BrokerUnavailable,
     SchemaMissing,
@@ -46,11 +49,11 @@ from celeriac.model.ports import (
     OptionalState,
     Wakeups,
 )
+from celeriac.model.run import Runnable
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Commit, Committer, ErrorReporter, log_dropped
 from celeriac.worker.node.deferred import DeferredOutcomes
-from celeriac.worker.node.task_backends import write_to_task_backends
 
 log = logging.getLogger("celeriac.worker")
 
@@ -401,7 +404,7 @@ class BrokerConsumer:
         if self.chords is not None and self.chords.is_due and not self._is_deferring:
             self.chords.before_commit(self._pending)
         if self._committer.tasks_with_backend:
-            write_to_task_backends(self._committer.tasks_with_backend, self._pending)
+            _write_to_task_backends(self._committer.tasks_with_backend, self._pending)
         commit = self._committer.commit(self._pending, claim)
         if self._confirm or commit.settled.stale:
             events.append(self._confirmed(commit))
@@ -603,3 +606,20 @@ class BrokerConsumer:
         self.lost_at = None
         self.outage = ""
         self._backoff.reset()
+
+
+def _write_to_task_backends(tasks: Mapping[str, Runnable], settlements: list[Settlement]) -> None:
+    """Move the records of these tasks from the settlements to their own backends. Raises if a backend is unavailable."""
+    for position, settlement in enumerate(settlements):
+        head = settlement.head
+        if head is None or head.task not in tasks:
+            continue
+        own_records = [record for record in settlement.records if record.id == head.id]
+        if not own_records:
+            continue
+        try:
+            tasks[head.task]._celeriac.write_record(own_records[-1])
+        except BackendRejected as exc:
+            log_server_error("settlement_refused", f"Task {head.task}[{head.id}]: its outcome cannot be stored: {exc}")
+        other_records = tuple(record for record in settlement.records if record.id != head.id)
+        settlements[position] = replace(settlement, records=other_records)

@@ -23,7 +23,7 @@ from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.events import StopRequested
 from celeriac.core.engine.interrupts import limits_of
-from celeriac.core.engine.state import InFlightJob
+from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.core.engine.step import start, step
 from celeriac.execution.failures import final_record
 from celeriac.logs import tasks as log_tasks
@@ -31,7 +31,7 @@ from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Ack, Bury, Delivery, Head, Receipt, Record, Settlement, Verdict, history_of
 from celeriac.model.states import STARTED, SUCCESS
-from celeriac.pools.spawner import Exited, Spawned
+from celeriac.pools.spawner import Exited, Signalled, Spawned
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.system.processes import EXIT_UNAVAILABLE
 from celeriac.wire.ipc import (
@@ -63,8 +63,6 @@ from celeriac.worker.node.pauses import PauseWatch
 from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.skew import on_server_clock
-from celeriac.worker.node.start_failures import StartFailures
-from celeriac.worker.node.stop_signals import StopSignals
 from celeriac.worker.node.threads import LeaseRenewer
 from celeriac.worker.observers.base import NodeObserver, Observers
 
@@ -73,6 +71,7 @@ log = logging.getLogger("celeriac.worker")
 _STEPS_MAX = 64
 """Maximum engine steps per turn, so that reading from children is not starved."""
 _WAIT_MAX_S = 5.0
+_START_ATTEMPTS_MAX = 3
 _MEMORY_WARNING_INTERVAL_S = 60.0
 
 
@@ -116,8 +115,8 @@ class Node:
         self._busy_s = 0.0
         """The seconds between the last two waits."""
         self._records: list[Record] = []
-        self._stops = StopSignals(context.config.grace_s, context.config.soft_grace_s)
-        self._start_failures = StartFailures()
+        self._stops = _StopSignals(context.config.grace_s, context.config.soft_grace_s)
+        self._start_failures = _StartFailures()
         self._on_pools_ready = on_pools_ready
         self._is_starting = True
         self._memory_warnings: dict[str | None, LogThrottle] = defaultdict(
@@ -657,3 +656,59 @@ def _outcomes_in(events: Sequence[ev.Event]) -> Iterator[ev.RunReport]:
             yield event
         elif isinstance(event, ev.JobsSucceeded):
             yield from event.successes
+
+
+class _StopSignals:
+    """The translator of shutdown signals into stop requests.
+
+    Args:
+        grace_s: Seconds that a warm shutdown waits for running tasks, or None for no limit.
+        soft_grace_s: Seconds that the first request for a cold shutdown waits.
+    """
+
+    def __init__(self, grace_s: float | None, soft_grace_s: float) -> None:
+        self._soft_grace_s = soft_grace_s
+        self._grace_s = grace_s
+        self._count = 0
+        self.is_cold = False
+
+    def begin(self) -> bool:
+        """Count a shutdown that no signal caused. Return False if one is already under way."""
+        if self._count:
+            return False
+        self._count = 1
+        return True
+
+    def on_signal(self, signalled: Signalled) -> StopRequested:
+        """Return the stop request for a signal: warm for TERM and INT, cold for QUIT and for any second signal."""
+        self._count += 1
+        self.is_cold = self._count > 1 or signalled.name == "SIGQUIT"
+        code = 0 if signalled.name == "SIGTERM" else 1
+        log.info(
+            "%s shutdown", "cold" if self.is_cold else "warm", extra={"action": "shutdown", "signal": signalled.name}
+        )
+        if not self.is_cold:
+            return StopRequested(self._grace_s, code)
+        grace_s = self._soft_grace_s
+        self._soft_grace_s = 0.0
+        return StopRequested(grace_s, code)
+
+
+class _StartFailures:
+    """Stops a node none of whose children has ever started. Once one has, failures are retried with backoff."""
+
+    def __init__(self) -> None:
+        self.is_settled = False
+        """Whether a child has started, or the node has given up."""
+
+    def on_died(self, state: EngineState, child_id: int, status: str) -> list[StopRequested]:
+        """Return a stop request if this death was the child's last attempt. SIGKILL comes from outside, and never is."""
+        child = state.children.get(child_id)
+        if self.is_settled or child is None or child.failures + 1 < _START_ATTEMPTS_MAX or "SIGKILL" in status:
+            return []
+        if any(not sibling.failures for sibling in state.children.values()):  # it may be loading a model
+            return []
+        self.is_settled = True
+        text = "no child process could start in %d attempts (%s; its error is logged above); the worker exits"
+        log.critical(text, _START_ATTEMPTS_MAX, status, extra={"action": "children_cannot_start"})
+        return [StopRequested(0.0, 1)]
