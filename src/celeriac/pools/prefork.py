@@ -220,11 +220,17 @@ class PreforkHost:
             self._seq = seq
             result = perform(job)
             self._seq = 0
-            runtime_s = result if isinstance(result, float) else self._bare_runtime_s(result)  # pyright: ignore[reportArgumentType] - it is never an int
+            if isinstance(result, float):  # a success that needs only its acknowledgement
+                runtime_s = result
+            else:
+                runtime_s = self._bare_runtime_s(result)  # pyright: ignore[reportArgumentType] - it is never an int
             if runtime_s < SHORT_S and not self._waits.depths:
                 slot_table.note_success(record, len(unsent_successes), seq, runtime_s)
                 unsent_successes[seq] = runtime_s
-            elif self._report(job, JobResult(SUCCESS, ACK, result) if isinstance(result, float) else result):  # pyright: ignore[reportArgumentType]
+                continue
+            if not isinstance(result, JobResult):
+                result = JobResult(SUCCESS, ACK, runtime_s)
+            if self._report(job, result):
                 return True
         self._send_held()
         return False

@@ -434,7 +434,11 @@ class JobSlot(ExecutionSlot):
         return perform
 
     def _execute_quietly(self, run: Run, request: LazyRequest) -> float | Outcome | BaseException | None:
-        """Run a body without a builder. Return its run time if nothing is left to do, or else `ended` for `_carry_out`."""
+        """Run a body without a builder. Return its run time if nothing is left to do, or else `ended` for `_carry_out`.
+
+        This is the only other way to end a synchronous run, so it must leave to `_carry_out` whatever that would act on.
+        Without it, an empty task takes 7% more instructions.
+        """
         self.run = run
         if self.early is not None:
             return None
