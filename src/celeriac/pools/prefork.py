@@ -100,7 +100,7 @@ class PreforkHost:
         self._waiting: deque[JobFrame] = deque()
         self._lock = threading.Lock()
         self._send_lock = threading.Lock()
-        self._held: dict[int, float] = {}
+        self._unsent_successes: dict[int, float] = {}
         """The run times of the unsent successes, by job number. Only `serve` changes it, between jobs."""
         self._leaving = False
         self._pid = os.getpid()
@@ -208,7 +208,7 @@ class PreforkHost:
         slot_table = self._slot_table
         record = self._record
         waiting = self._waiting
-        unsent_successes = self._held
+        unsent_successes = self._unsent_successes
         for job in jobs:
             started_at = time.monotonic()
             with self._lock:
@@ -232,7 +232,7 @@ class PreforkHost:
                 result = JobResult(SUCCESS, ACK, runtime_s)
             if self._report(job, result):
                 return True
-        self._send_held()
+        self._send_successes()
         return False
 
     def _peek_series(self, task: str) -> list[JobFrame]:
@@ -262,8 +262,8 @@ class PreforkHost:
         if os.getpid() != self._pid:
             # The task forked and this is the forked process. Only the original reports the outcome.
             os._exit(0)
-        if self._held:
-            self._send_held()
+        if self._unsent_successes:
+            self._send_successes()
         self._count += 1
         retiring = result.retires or (self._is_limited and self._limits.is_reached(seq, self._count, self._send))
         usage = None
@@ -317,20 +317,20 @@ class PreforkHost:
         """Send a frame after the held successes, from any thread. They stay held; the node drops the repetition."""
         data = pack(frame)
         with self._send_lock:
-            if self._held:
-                data = pack(SuccessesFrame(self._held.copy())) + data
+            if self._unsent_successes:
+                data = pack(SuccessesFrame(self._unsent_successes.copy())) + data
             self._data.sendall(data)
 
-    def _send_held(self) -> None:
+    def _send_successes(self) -> None:
         """Count, send and forget the held successes."""
-        if not self._held:
+        if not self._unsent_successes:
             return
-        self._count += len(self._held)
+        self._count += len(self._unsent_successes)
         if self._meter is not None:
-            self._meter.add_runs(len(self._held))
+            self._meter.add_runs(len(self._unsent_successes))
         with self._send_lock:
-            self._data.sendall(pack(SuccessesFrame(self._held)))
-            self._held.clear()
+            self._data.sendall(pack(SuccessesFrame(self._unsent_successes)))
+            self._unsent_successes.clear()
             self._slot_table.clear_successes(self._record)
 
     def _listen(self) -> None:

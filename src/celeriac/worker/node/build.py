@@ -273,7 +273,7 @@ def _make_renewer(context: NodeContext, host: NodeHost, trimmer: FailureTrimmer 
         skew = SkewWatch(server_clock, log_server_error)
         skew.check()  # before the first task, which may be retried
     node = LeaseOwner(
-        held=lambda: list(context.held),
+        receipts=lambda: list(context.claimed_deliveries),
         running=context.pool.keys_running,
         turn_started_at=lambda: context.turn_started_at,
         unpark=partial(revive_known, context.broker, host.policies),

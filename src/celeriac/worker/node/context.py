@@ -59,7 +59,7 @@ class NodeContext:
         self.state = state
         self.clock = clock
         self.mailbox = EventQueue()
-        self.held: dict[Receipt, Delivery] = {}
+        self.claimed_deliveries: dict[Receipt, Delivery] = {}
         """The deliveries whose leases the node renews."""
         self.totals = dict.fromkeys(tasks, 0)
         """The number of finished jobs, by task name."""
@@ -96,7 +96,7 @@ class NodeContext:
     def _holdings(self) -> dict[str, Holding]:
         state = self.state
         now = self.clock.monotonic()
-        claimed = Counter(delivery.message.queue for delivery in list(self.held.values()))
+        claimed = Counter(delivery.message.queue for delivery in list(self.claimed_deliveries.values()))
         # A task that was acknowledged before it started has no lease.
         jobs = [job for child in list(state.children.values()) for job in list(child.in_flight.values())]
         claimed.update(job.arrival.delivery.message.queue for job in jobs if job.acked)

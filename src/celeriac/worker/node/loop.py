@@ -106,7 +106,7 @@ class Node:
         self._clock = context.clock
         self._state = context.state
         self._pool = context.pool
-        self._held = context.held
+        self._claimed_deliveries = context.claimed_deliveries
         self._consumer = services.consumer
         runs_during_pause = not context.config.policy.single_process
         self._gathering = Gathering(tuple(context.state.pools.values()) if runs_during_pause else ())
@@ -198,7 +198,7 @@ class Node:
         """Wait for a child, a wakeup, the mailbox or the next due time, and return the descriptors that are ready."""
         context = self._context
         self._consumer.wakeups.rearm()
-        if self._services.renewer.is_resting and self._held:
+        if self._services.renewer.is_resting and self._claimed_deliveries:
             self._services.renewer.wake()
         busy_s = self._clock.monotonic() - context.turn_started_at
         pause_s = self._gathering.pause_s(self._gathered, self._pool.is_congested, busy_s)
@@ -327,7 +327,7 @@ class Node:
         for event in self._context.mailbox.collect():
             if isinstance(event, ev.LeaseLost):
                 for receipt in event.receipts:
-                    self._held.pop(receipt, None)
+                    self._claimed_deliveries.pop(receipt, None)
             elif isinstance(event, ControlRequest):
                 events += self._poll_started(events)
                 self._control_requests.append(event)
@@ -466,7 +466,7 @@ class Node:
                 events.append(self._announce_stop(item.name, self._stops.on_signal(item)))
 
     def _arrived(self, deliveries: Sequence[Delivery], refill_s: float) -> ev.Delivered:
-        claimed_deliveries = self._held
+        claimed_deliveries = self._claimed_deliveries
         is_screened = self._config.hidden or self._revoked.any
         arrivals: list[ev.Arrival] = []
         for delivery in deliveries:
@@ -487,7 +487,7 @@ class Node:
         for arrival in arrivals:
             head = arrival.head
             if head is not None and is_likely_to_need_store(head, self._state.tasks.get(head.task)):
-                del self._held[arrival.delivery.receipt]
+                del self._claimed_deliveries[arrival.delivery.receipt]
                 self._consumer.withhold(arrival.delivery)
             else:
                 runnable_arrivals.append(arrival)
@@ -592,7 +592,7 @@ class Node:
     def _settle(self, effect: fx.Settle) -> None:
         settlements: list[Settlement] = []
         confirm: list[Receipt] = []
-        claimed_deliveries = self._held
+        claimed_deliveries = self._claimed_deliveries
         if self._observers.watching:
             self._observers.settled(effect.items)
         for item in effect.items:
@@ -631,7 +631,7 @@ class Node:
 
     def _confirmed(self, committed: Committed) -> ev.Confirmed:
         for receipt in committed.stale:
-            self._held.pop(receipt, None)
+            self._claimed_deliveries.pop(receipt, None)
         return ev.Confirmed(committed.done, committed.stale)
 
     def _write_records(self, events: Sequence[ev.Event]) -> None:

@@ -57,7 +57,7 @@ class PermitStore:
         self._lease_s = lease_s
         self._clock = clock
         self._node = new_id()
-        self._held: Counter[str] = Counter()
+        self._places: Counter[str] = Counter()
         """The number of places that this node holds, by bucket."""
         self._unwritten: set[str] = set()
         """The buckets for which the store may have another count than `_held`."""
@@ -134,7 +134,7 @@ class PermitStore:
             stored, bucket_requests, decision.records, decision.refusals, strict=True
         ):
             if bucket.limit.concurrency_max and decision.starts:
-                self._held[bucket.id] += len(decision.starts)
+                self._places[bucket.id] += len(decision.starts)
             self._unwritten.discard(bucket.id)
             if reserve:
                 self._gather_until[bucket.id] = self._clock.monotonic() + _GATHER_S
@@ -151,7 +151,7 @@ class PermitStore:
 
     def _current_record(self, bucket: StoredBucket, request: RequestPermits) -> BucketRecord:
         """Return a record with this node's places as they are now and, if places are short, without dead nodes."""
-        record = rules.with_places(bucket.record, self._node, self._held[bucket.id])
+        record = rules.with_places(bucket.record, self._node, self._places[bucket.id])
         other_nodes = record.running.keys() - {self._node}
         is_short = rules.free_places(bucket.limit, record) < request.count + len(record.waiters)
         if other_nodes and (is_short or self._should_check_nodes(bucket.id, request)):
@@ -174,20 +174,20 @@ class PermitStore:
 
     def release(self, release: ReleasePermits) -> None:
         """Give places back. The store learns of it with the next `request` for that bucket, or with `flush`."""
-        self._held[release.bucket] -= release.count
-        if not self._held[release.bucket]:
-            del self._held[release.bucket]
+        self._places[release.bucket] -= release.count
+        if not self._places[release.bucket]:
+            del self._places[release.bucket]
         self._unwritten.add(release.bucket)
 
     def flush(self) -> float | None:
         """Renew the lease if that is due and write what has changed. Return the seconds until the next call, if any."""
-        if self._held:
+        if self._places:
             self._renew()
         now = self._clock.monotonic()
         self._gather_until = {name: until for name, until in self._gather_until.items() if until > now}
         for name in self._unwritten.difference(self._gather_until):
             # The count is absolute, so a write with an unknown outcome can be repeated.
-            if self._table.change_bucket(name, partial(rules.with_places, node=self._node, count=self._held[name])):
+            if self._table.change_bucket(name, partial(rules.with_places, node=self._node, count=self._places[name])):
                 self._unwritten.discard(name)
         now = self._clock.monotonic()
         if self._used_keys and now >= self._announce_at:
@@ -196,7 +196,7 @@ class PermitStore:
                 self._table.add_recent_keys(name, self._used_keys.pop(name))
         due_at = min(
             min((self._gather_until.get(name, now) for name in self._unwritten), default=inf),
-            self._renew_at if self._held else inf,
+            self._renew_at if self._places else inf,
             self._announce_at if self._used_keys else inf,
             now + _WATCH_S if self.is_watching else inf,
         )
@@ -234,7 +234,7 @@ class PermitStore:
             return
         if not self._table.renew_lease(self._node, self._lease_s):
             # The lease has ended or the store has lost its data, so other nodes may have removed this node's counts.
-            self._unwritten.update(self._held)
+            self._unwritten.update(self._places)
         self._renew_at = now + self._lease_s / _RENEWALS_PER_LEASE
 
     def _leases_may_end(self) -> bool:

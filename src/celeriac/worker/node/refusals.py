@@ -30,7 +30,7 @@ class RefusedOutcomes:
         if job is None or self._context.exit_code is not None:
             return False
         if job.receipt is not None:
-            self._context.held[job.receipt] = job.arrival.delivery
+            self._context.claimed_deliveries[job.receipt] = job.arrival.delivery
         self.events.append(OutcomeRefused(job.arrival, job.head, job.acked, settlement.verdict, astuple(final)))
         return True
 

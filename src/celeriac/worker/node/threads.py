@@ -87,7 +87,7 @@ class EventQueue:
 class LeaseOwner(Struct, frozen=True):
     """The node, as the thread that renews its leases calls it."""
 
-    held: Callable[[], Sequence[Receipt]]
+    receipts: Callable[[], Sequence[Receipt]]
     """Returns the receipts that the node holds."""
     running: Callable[[], Sequence[int]]
     """Returns the keys of the messages whose tasks have been running for a moment."""
@@ -156,7 +156,7 @@ class LeaseRenewer(threading.Thread):
                 self._sweep(now)
             # Not after a wakeup, or each short task would cause one. And before the look, so that no arrival is missed.
             self.is_resting = self._reports_running and not was_woken
-            if self._node.held():
+            if self._node.receipts():
                 self.is_resting = False
             pause_s = _REPORT_S if self._reports_running and not self.is_resting else _SWEEP_S
             due_in_s = min(renew_at, self._sweep_at) - self._clock.monotonic()
@@ -187,7 +187,7 @@ class LeaseRenewer(threading.Thread):
             )
             self._node.give_up()
         try:
-            lost = self._broker.extend(tuple(self._node.held()), self._lease_s)
+            lost = self._broker.extend(tuple(self._node.receipts()), self._lease_s)
         except UNAVAILABLE_ERRORS as exc:
             self._report("lease_not_renewed", f"the lease could not be renewed, trying again: {exc}")
             return False

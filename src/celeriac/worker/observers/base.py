@@ -265,8 +265,8 @@ class Observers:
 
     def settled(self, items: Sequence[SettleItem]) -> None:
         """Report settlements that are about to be committed, while the node still holds their deliveries."""
-        held = self._context.held
-        rows = [(item, None if item.receipt is None else held.get(item.receipt)) for item in items]
+        deliveries = self._context.claimed_deliveries
+        rows = [(item, None if item.receipt is None else deliveries.get(item.receipt)) for item in items]
         for item, delivery in rows:
             if delivery is not None and (item.is_move or (type(item.verdict) is Release and not item.verdict.crashed)):
                 if len(self._set_aside) >= _SET_ASIDE_MAX:
