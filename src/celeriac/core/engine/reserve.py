@@ -24,26 +24,24 @@ def reserve_max(state: EngineState, pool: PoolState) -> int:
         return 0
     jobs = [job for job in state.limited if state.pool_of(job.task) is pool]
     limiters = {job.limiter for job in jobs if job.limiter is not None}
-    if any(map(_needs_confirmation, jobs)) or not all(map(_may_have_reserve, limiters)):
+    if any(job.needs_idle_slot for job in jobs) or not all(map(_may_have_reserve, limiters)):
         return 0
     return room // len(limiters)
 
 
 def expected_reserve(limiter: Limiter) -> int:
     """Return for how many jobs a limiter may get a reserve, judging by its last answer."""
-    return int(min(limiter.concurrency_max * RESERVE_SHARE, _EXPECTED_MAX)) if limiter.has_reserve else 0
+    if limiter.has_reserve:
+        return int(min(limiter.concurrency_max * RESERVE_SHARE, _EXPECTED_MAX))
+    return 0
 
 
 def child_for_reserve(state: EngineState, pool: PoolState, job: InFlightJob, limiter: Limiter) -> ChildState | None:
     """Return the child in which a job that has its permit may be queued, if there is one."""
-    if _needs_confirmation(job) or not _may_have_reserve(limiter):
+    if job.needs_idle_slot or not _may_have_reserve(limiter):
         return None
     children = [child for child in pool.hosts if _room_in(state, child)]
     return min(children, key=lambda child: len(child.in_flight), default=None)
-
-
-def _needs_confirmation(job: InFlightJob) -> bool:
-    return job.once or job.needs_start_record
 
 
 def _may_have_reserve(limiter: Limiter) -> bool:
@@ -55,7 +53,7 @@ def _may_have_reserve(limiter: Limiter) -> bool:
 
 def _room_in(state: EngineState, child: ChildState) -> int:
     """Return how many more jobs may be queued in a child, beyond its slots."""
-    if child.avg_s is None or child.leaving or child.blocked or child.awaiting or child.recalls:
+    if child.avg_s is None or not child.takes_prefetch:
         return 0
     # The depth alone does not show that jobs are short: it may be fixed, or allow for a distant broker.
     depth = min(child.depth, int(state.policy.reserve_s / max(child.avg_s, EPSILON_S)))
