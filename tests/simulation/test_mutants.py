@@ -117,11 +117,11 @@ def acknowledges_what_it_should_bury(patch):
 
 def asks_for_more_while_it_stops(patch):
     def greedy(original, state, now, out):
-        stopping, state.stopping = state.stopping, False
+        phase, state.phase = state.phase, "serving"
         try:
             original(state, now, out)
         finally:
-            state.stopping = stopping
+            state.phase = phase
 
     wrap(patch, step, "request_messages", greedy)
 
@@ -156,7 +156,11 @@ def runs_what_came_back_twice(patch):
     def twice(original, state, out, now, in_flight):
         in_flight = list(in_flight)
         original(state, out, now, in_flight)
-        again = [msgspec.structs.replace(flight, seq=state.take_seq()) for flight in in_flight if not flight.lost]
+        again = [
+            msgspec.structs.replace(flight, seq=state.take_seq())
+            for flight in in_flight
+            if flight.message_state != "lost"
+        ]
         for flight in again:
             state.backlog_of(flight).append(flight)
 
@@ -174,11 +178,11 @@ def never_replaces_a_dead_child(patch):
 
 def replaces_children_while_it_stops(patch):
     def eager(original, state, event, now, out):
-        stopping, state.stopping = state.stopping, False
+        phase, state.phase = state.phase, "serving"
         try:
             original(state, event, now, out)
         finally:
-            state.stopping = stopping
+            state.phase = phase
 
     handle(patch, ChildDied, eager)
 

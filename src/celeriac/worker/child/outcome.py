@@ -144,7 +144,9 @@ class OutcomeBuilder(Struct, eq=False):
                 outcome = raised_outcome(error, outcome.runtime_s)
         state = outcome.state
         if state == states.SUCCESS:
-            return outcome if self.ignored else self._store_success(outcome)
+            if self.ignored:
+                return outcome
+            return self._store_success(outcome)
         if state == states.REJECTED and self._is_final_reject(outcome):
             self.store_error(outcome, states.FAILURE)
         elif state in (states.FAILURE, states.RETRY):
@@ -155,7 +157,10 @@ class OutcomeBuilder(Struct, eq=False):
         """Replace the outcome of a body that has not succeeded, if a hard time limit or a termination has ended it."""
         run = self.run
         if outcome.raised is not None and outcome.raised is run.broken_by:  # interrupted before its first line
-            run.ended_by = None if isinstance(outcome.raised, SoftTimeLimitExceeded) else outcome.raised
+            if isinstance(outcome.raised, SoftTimeLimitExceeded):
+                run.ended_by = None
+            else:
+                run.ended_by = outcome.raised
         if run.ended_by is None:
             return outcome
         if isinstance(run.ended_by, run.propagates):  # another error has replaced it, but the process must still end
@@ -233,7 +238,9 @@ class OutcomeBuilder(Struct, eq=False):
             except BackendError as error:  # permanent error: the task was not replaced
                 failed = raised_outcome(error, outcome.runtime_s)
                 self.store_error(failed, states.FAILURE)
-                return failed if self.workflow is None else self._end_all(self.workflow, failed)
+                if self.workflow is None:
+                    return failed
+                return self._end_all(self.workflow, failed)
             finally:
                 leave_run(token)
         self.follow_ups += replaced.messages
@@ -303,7 +310,10 @@ class OutcomeBuilder(Struct, eq=False):
         record = failure_record(self._head(), error, outcome.traceback, now, state, bytes_max)
         is_writer = self.env.results.written_by_task or self.policy.has_own_backend
         writes = is_writer and self.run.ended_by is None  # otherwise the node decides
-        self.run.record = None if writes and self._write(record) else record
+        if writes and self._write(record):
+            self.run.record = None
+        else:
+            self.run.record = record
 
     def _write(self, record: Record) -> bool:
         """Write a record from this process, as the current run, and return whether that succeeded."""
@@ -425,11 +435,14 @@ class OutcomeBuilder(Struct, eq=False):
 
     def has_large_payloads(self) -> bool:
         """Return whether `performed` may block by writing to the blob store."""
-        least = self.env.results.blob_bytes_min
-        if least is None:
+        blob_bytes_min = self.env.results.blob_bytes_min
+        if blob_bytes_min is None:
             return False
-        sizes = (*(len(each.payload) for each in self.records()), *(len(each.body) for each in self.messages()))
-        return max(sizes, default=0) >= least
+        sizes = (
+            *(len(record.payload) for record in self.records()),
+            *(len(message.body) for message in self.messages()),
+        )
+        return max(sizes, default=0) >= blob_bytes_min
 
     def _offload_blobs(
         self, records: tuple[Record, ...], messages: tuple[Message, ...]
@@ -493,8 +506,8 @@ class OutcomeBuilder(Struct, eq=False):
 
     def records(self) -> tuple[Record, ...]:
         """Return all records that are committed with the outcome."""
-        own = () if self.run.record is None else (self.run.record,)
-        return own if self.workflow is None else (*own, *self.workflow.records)
+        own_records = () if self.run.record is None else (self.run.record,)
+        return own_records if self.workflow is None else (*own_records, *self.workflow.records)
 
     def messages(self) -> tuple[Message, ...]:
         """Return all messages that are committed with the outcome."""
@@ -579,7 +592,7 @@ def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str |
     """Return the value of a task's `stats_by` in a call, or None if it is not text or its sender has hidden it."""
     if hides_all(fields):
         return None
-    shown = fields.argsrepr + fields.kwargsrepr
+    arguments_text = fields.argsrepr + fields.kwargsrepr
     is_complete = 0 < max(len(fields.argsrepr), len(fields.kwargsrepr)) < _REPR_CUT_CHARS
     try:
         values = argument_values(stats_by, fields.args, fields.kwargs)
@@ -590,7 +603,12 @@ def _split_of(stats_by: tuple[KeyArgument, ...], fields: RequestFields) -> str |
         text = text_of(value)
         if text is None:
             return None
-        if is_complete and value is not argument.default and text not in shown and repr(value) not in shown:
+        if (
+            is_complete
+            and value is not argument.default
+            and text not in arguments_text
+            and repr(value) not in arguments_text
+        ):
             return None  # the sender has replaced `argsrepr` or `kwargsrepr`
         texts.append(text)
     return writable(",".join(texts)[:_SPLIT_CHARS_MAX])
