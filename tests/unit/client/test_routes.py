@@ -64,3 +64,9 @@ def test_a_router_receives_the_call_and_the_tasks_options(app, peek):
     task.apply_async((1,), {"y": 2}, countdown=5)
     app.send_task("elsewhere", (3,))
     assert seen == [("t", (1,), {"y": 2}, 4, 5, task), ("elsewhere", (3,), {}, None, None, None)]
+
+
+def test_none_in_a_call_leaves_the_task_its_own_queue(app, peek):
+    app.conf.task_routes = {"feed.read": "routed"}
+    app.task(lambda: None, name="feed.read", queue="own", shared=False).apply_async(queue=None, priority=1)
+    assert len(peek(app, "own")) == 1

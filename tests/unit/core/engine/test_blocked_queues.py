@@ -3,7 +3,7 @@
 import pytest
 
 from celeriac.core.engine.effects import RequestMessages
-from celeriac.core.engine.events import JobWaiting, StopRequested
+from celeriac.core.engine.events import JobWaiting, PausesChanged, StopRequested
 from celeriac.model.message import Release
 from celeriac.model.policy import PoolPolicy
 
@@ -93,3 +93,25 @@ def test_the_surplus_of_a_pool_that_waits_for_results_is_delayed(engine, functio
 def test_a_stopping_node_withdraws_its_request(engine):
     engine.step(StopRequested(10.0, 0))
     assert engine.asked() == 0
+
+
+@pytest.mark.usefixtures("function")
+def test_several_queues_stay_blocked_until_their_pool_has_room(engine):
+    for queue in ("q", "other"):
+        engine.deliver("late", queue=queue)
+        engine.tick(0.1)
+    assert open_request(engine) == RequestMessages(1, frozenset({"q", "other"}))
+
+
+def test_a_node_whose_pools_are_all_full_leaves_messages_to_other_nodes(engine, function):
+    engine.deliver(*["await"] * 99)
+    assert not open_request(engine).limit
+    engine.finished(function)
+    assert engine.asked() == 1
+
+
+def test_the_calls_of_a_paused_task_do_not_end_the_requests(engine):
+    engine.state.limits.has_lanes = True
+    engine.step(PausesChanged(frozenset({"late"})))
+    assert not engine.deliver("late")
+    assert engine.asked() > 0

@@ -1,0 +1,34 @@
+"""A reader of a stream gets no value twice, and learns of each that is missing."""
+
+import pytest
+
+from celeriac.core.streams import EventBuilder, Page, ScopeAttempt, Section, ValueOrigin
+from celeriac.model.errors import DecodeError
+
+DURABLE_BODY = ValueOrigin("", (ScopeAttempt(b"body", token=b""),))
+
+
+def page(value, **fields):
+    return Page(b"writer", "text/plain", [Section(DURABLE_BODY, [value])], **fields)
+
+
+def decode(data, _content_type):
+    if not data:
+        raise DecodeError("empty")
+    return data, data
+
+
+@pytest.mark.parametrize(
+    ("pages", "kinds"),
+    [
+        pytest.param([page(b"a"), page(b"a")], ["value"], id="replayed"),
+        pytest.param([page(b"a"), page(b"b")], ["value", "discard", "value"], id="changed in a replay"),
+        pytest.param([page(b"a", is_open=True)], ["value", "gap"], id="unfinished"),
+        pytest.param([page(b"a", is_open=True, gap="limit")], ["value", "gap"], id="too long"),
+        pytest.param([page(b"")], ["gap"], id="unreadable"),
+    ],
+)
+def test_the_events_of_an_ended_task(pages, kinds):
+    builder = EventBuilder(decode)
+    events = [event for stored_page in pages for event in builder.events_of(stored_page)]
+    assert [event.kind for event in events + builder.final_events()] == kinds
