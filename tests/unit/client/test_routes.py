@@ -6,6 +6,8 @@ import re
 
 import pytest
 
+from celeriac.model.message import Routing
+
 
 class Classy:
     """A router of earlier times."""
@@ -70,3 +72,15 @@ def test_none_in_a_call_leaves_the_task_its_own_queue(app, peek):
     app.conf.task_routes = {"feed.read": "routed"}
     app.task(lambda: None, name="feed.read", queue="own", shared=False).apply_async(queue=None, priority=1)
     assert len(peek(app, "own")) == 1
+
+
+@pytest.mark.parametrize(("key", "routing"), [("video", Routing("media", "video")), (None, None)])
+def test_a_broker_without_exchanges_is_told_of_one_only_together_with_a_key(app, key, routing):
+    destination = app._celeriac.router().address_of({"queue": "videos", "exchange": "media", "routing_key": key})
+    assert (destination.queue, destination.routing) == ("videos", routing)
+
+
+def test_a_call_with_its_own_queue_keeps_its_countdown(app):
+    app.task(lambda: None, name="feed.read", shared=False).apply_async(queue="own", countdown=3600)
+    (depth,) = app._celeriac.producer.broker().admin.depth(["own"])
+    assert (depth.ready, depth.delayed) == (0, 1)

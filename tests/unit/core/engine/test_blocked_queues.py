@@ -115,3 +115,13 @@ def test_the_calls_of_a_paused_task_do_not_end_the_requests(engine):
     engine.step(PausesChanged(frozenset({"late"})))
     assert not engine.deliver("late")
     assert engine.asked() > 0
+
+
+def test_an_unused_pool_does_not_hide_the_room_of_a_later_one(driver):
+    unused_pool = PoolPolicy("gevent", 1, 100, kills=False, on_demand=True)
+    engine = driver(pools=(POOLS[0], unused_pool, POOLS[1]), searches=False, extra_max=0)
+    engine.up()
+    engine.deliver("await")
+    engine.up(2, slots=100)
+    engine.started(*engine.deliver("late"))
+    assert open_request(engine) == RequestMessages(1, NONE)
