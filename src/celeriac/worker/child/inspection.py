@@ -54,8 +54,8 @@ def _stacks(env: ProcessEnv, slot: ExecutionSlot) -> Iterator[Stack]:
     elif id(slot) in performing:
         yield _stack("The task", performing[id(slot)])
         return
-    elif found := _performer(_callers(getattr(getattr(slot.guard, "greenlet", None), "gr_frame", None))):
-        _, frames = found
+    elif performer := _performer(_callers(getattr(getattr(slot.guard, "greenlet", None), "gr_frame", None))):
+        _, frames = performer
         yield _stack("The task's greenlet", frames)
     else:
         return
@@ -112,7 +112,7 @@ def _coroutine_stacks(title: str, task: Any, threads: list[list[FrameType]]) -> 
     frames: list[FrameType] = []
     while (frame := _attribute(awaited, "frame")) is not None:
         # A coroutine that runs is in the stack of its thread, with the plain functions that it has called.
-        if running := next((each[each.index(frame) :] for each in threads if frame in each), None):
+        if running := next((stack[stack.index(frame) :] for stack in threads if frame in stack), None):
             yield _stack(f"{title} (running)", frames + running)
             return
         frames.append(frame)
@@ -136,4 +136,6 @@ def _attribute(awaitable: object, name: str) -> Any:
 
 
 def _stack(title: str, frames: list[FrameType]) -> Stack:
-    return make_stack(title, [StackFrame(f.f_code.co_filename, f.f_lineno or 0, f.f_code.co_name) for f in frames])
+    return make_stack(
+        title, [StackFrame(frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name) for frame in frames]
+    )
