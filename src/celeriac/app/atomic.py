@@ -55,6 +55,7 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
     assert run is not None, "a body is only called in a run"
     control = run.atomic
     if control is None:
+        _refuse_in_task_body(run)
         return _perform_unrecorded(app, run, body)
     if _is_simulated(app):
         return _perform_simulated(app, run, control, body)
@@ -86,6 +87,25 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
             _requeue_if_passing(run, control, transaction, error)
             raise
     return restore_result(run, control.replay(completion))
+
+
+def _refuse_in_task_body(run: Run) -> None:
+    """Refuse a call without a completion record if a worker may start its caller again after the commit."""
+    caller = run.parent
+    while caller is not None and (caller.context.is_eager or caller.context.called_directly):
+        caller = caller.parent
+    if caller is None or not caller.in_body or _enclosing(run) is not None:
+        return
+    if caller.durable is not None and caller.durable.may_bypass_options:
+        return
+    from celeriac.app.durable.run import refuse  # imported lazily: not every app needs it
+
+    text = (
+        f"task {run.task.name} is atomic, but task {caller.task.name} runs it in its own process, so it would commit "
+        "again whenever that task starts again; send it with delay() or durable.call(name, task.s()), or make the "
+        "caller atomic too"
+    )
+    refuse(RuntimeError(text))
 
 
 def find_completion(app: AppLike, call: AtomicCall) -> Record | None:

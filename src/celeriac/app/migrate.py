@@ -7,6 +7,8 @@ the keys ``id``, ``task``, ``args`` and ``kwargs``, and `message` is a `QueuedMe
 
 from __future__ import annotations
 
+import logging
+import sys
 import time
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -23,12 +25,15 @@ from celeriac.model.entities import DIRECT
 from celeriac.model.errors import CeleriacError, DecodeError
 from celeriac.model.message import Ack, Message, PeekedMessage, Receipt, Release, Settlement, Verdict, confirmed
 from celeriac.model.ports import Broker
+from celeriac.runtime.batches import batched
 from celeriac.settings.serializers import accepted_content, key_ring_names
 from celeriac.wire.headers import decode_mapping
 from celeriac.wire.protocol2 import decode_request
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
+
+log = logging.getLogger("celeriac.operations")
 
 _BATCH = 100
 _LEASE_S = 60.0
@@ -272,6 +277,7 @@ def migrate_tasks(
 
     Delayed messages are copied with their due time. They cannot be removed from the source before they are due, so a
     move leaves them there and counts them in `MigrationState.delayed`. The calls that are ordered behind them stay too.
+    Revoked tasks stay in the source. Their ids are revoked in the destination too, for the later steps of workflows.
 
     Args:
         source: The broker to read, as a URL or a result of `Celeriac.connection_for_read`.
@@ -297,6 +303,9 @@ def migrate_tasks(
         broker = reader.broker
         if broker.facts.queues_id == writer.broker.facts.queues_id and any(renamed.get(n, n) in names for n in names):
             raise ValueError("source and destination are the same; give another broker, or rename the queue as OLD:NEW")
+        revoked_ids = _revoked_ids(broker)
+        if broker.facts.queues_id != writer.broker.facts.queues_id:
+            _copy_revocations(revoked_ids, writer.broker)
         copy: Filter = partial(migrate, writer, queues=renamed)
         # Listed first, so that a message that becomes due during the scan is not missed.
         unseen = {} if kwargs.get("ack_messages") or kwargs.get("forever") else _unclaimable_messages(broker, names)
@@ -311,6 +320,8 @@ def migrate_tasks(
         limit = kwargs.get("limit")
         callback = kwargs.get("callback")
         for message in unseen.values():
+            if message.id in revoked_ids:
+                continue
             body = _body_of(message, accept)
             queued = QueuedMessage(message, broker.facts.name)
             if (not wanted or body["task"] in wanted) and (not limit or state.count < limit):
@@ -319,6 +330,27 @@ def migrate_tasks(
                 if callback is not None:
                     callback(state, body, queued)
         return state
+
+
+def _revoked_ids(broker: Broker) -> set[str]:
+    if broker.admin is None or not broker.facts.cancels:
+        return set()
+    if broker.facts.is_movable:
+        return {task_id for task_id, _ in broker.transfer().cancellations()}
+    return set(broker.admin.list_cancelled(sys.maxsize))
+
+
+def _copy_revocations(task_ids: Collection[str], destination: Broker) -> None:
+    if destination.admin is not None and destination.facts.cancels:
+        for batch in batched(sorted(task_ids), _BATCH):
+            destination.admin.cancel(batch)
+    elif task_ids:
+        log.warning(
+            "The destination cannot store the source's %d revoked ids. Their messages are left out, but a revoked later "
+            "step of a workflow would run. To copy the ids, set state_backend to a Redis or SQL database URL.",
+            len(task_ids),
+            extra={"action": "revocation_not_stored"},
+        )
 
 
 def _unclaimable_messages(broker: Broker, queues: Sequence[str]) -> dict[tuple[str, str], Message]:

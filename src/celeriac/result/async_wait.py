@@ -56,7 +56,7 @@ async def await_end(
         record, state = await wait_for_record(listener, task_id, first_s)
         if record is not None or first_s == timeout_s:
             return record, state
-    with waiting():
+    with waiting((task_id,)):
         return await wait_for_record(listener, task_id, timeout_s)
 
 
@@ -98,9 +98,9 @@ async def _stream_records(
             yield records
         if not left:
             return
-        with waiting() if single_wait else nullcontext():
+        with waiting(left) if single_wait else nullcontext():
             while left:
-                with nullcontext() if single_wait else waiting():
+                with nullcontext() if single_wait else waiting(left):
                     records = await arrivals.next(None if deadline is None else max(0.0, deadline - loop.time()))
                 if not records:
                     return

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import cast
@@ -59,14 +59,19 @@ def _is_applied_like_celery(run: Run) -> bool:
     return is_local and cast("TaskLike", run.task).app._celeriac.is_eager_like_celery
 
 
-def waiting() -> AbstractContextManager[None]:
+def waiting(task_ids: Collection[str] = ()) -> AbstractContextManager[None]:
     """Return a context manager to enter around a wait that does not finish immediately.
 
     Inside a task, it notifies the pool that the task's slot is available to other tasks for the duration.
 
     Raises:
-        RuntimeError: No other slot could run the awaited task.
+        RuntimeError: No other slot could run the awaited task, or a unique task finds its own id in `task_ids`.
     """
     run = get_worker_run()
+    if run is not None and run.task._celeriac.policy.unique is not None and run.context.id in task_ids:
+        raise RuntimeError(
+            f"unique_for: {run.task.name}[{run.context.id}] waits for its own result, which an equal call shares; "
+            "use retry() to run again, or let unique_by tell the calls apart"
+        )
     enter = None if run is None else getattr(run, "waiting", None)
     return _NO_OP_CONTEXT if enter is None else enter()

@@ -51,7 +51,7 @@ def wait_for_end(
         record = app._celeriac.result_consumer.read(task_id)
         if record is not None and record.state in states.READY_STATES:
             return record
-    with waiting():
+    with waiting((task_id,)):
         if not followed:
             return app._celeriac.result_consumer.wait(task_id, timeout_s, notify, on_interval, interval_s)
         for records in app._celeriac.result_consumer.wait_many(
@@ -109,9 +109,9 @@ def wait_for_ends(
     arriving = app._celeriac.result_consumer.wait_many(
         wanted, timeout_s, make_record_callback(app, on_message, waited.ids), on_interval, interval_s
     )
-    with closing(arriving), waiting() if single_wait else nullcontext():
+    with closing(arriving), waiting(missing) if single_wait else nullcontext():
         while missing:
-            with nullcontext() if single_wait else waiting():
+            with nullcontext() if single_wait else waiting(missing):
                 records = next(arriving, ())
             if not records:
                 raise make_timeout_error(app, missing, waited, timeout_s)

@@ -362,6 +362,20 @@ def test_plain_calls_eager_runs_and_the_sandbox_have_a_transaction(bank):
         assert bank.take_effects() == 4
 
 
+@pytest.mark.parametrize(
+    ("caller", "args"), [("book_in_place", ["call"]), ("book_in_place", ["apply"]), ("book_in_step", [])]
+)
+def test_a_body_that_may_start_again_cannot_call_it_as_a_function(bank, caller, args):
+    with pytest.raises(RuntimeError, match=f"task book is atomic, but task {caller} runs it"):
+        bank.app.send_task(caller, args).get(WAIT_S)
+    assert bank.take_effects() == 0
+
+
+def test_a_hook_can_call_it_as_a_function(bank):
+    bank.app.send_task("call_in_hook").get(WAIT_S)
+    assert len(lines(bank.folder / "hooks")) == 1
+
+
 def test_a_worker_on_another_broker_refuses_to_start(make_bank, tmp_path):
     make_bank("postgres")
     worker = Worker(tmp_path, app="atomic_jobs", environment={"BANK_URL": f"sqlite:///{tmp_path}/queue.db"})

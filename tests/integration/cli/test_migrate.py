@@ -10,6 +10,7 @@ import pytest
 from celeriac import Celeriac, Exchange, Queue
 from celeriac.cli import main
 from celeriac.contrib import migrate
+from celeriac.exceptions import TaskRevokedError
 from celeriac.testing import start_worker
 from support.waiting import SCALE
 
@@ -66,12 +67,34 @@ def test_a_copy_includes_delayed_tasks_and_leaves_the_source_as_it_was(urls, kin
         ready = [old.send_task("add", (n, 1)).id for n in range(3)]
         later = old.send_task("add", (1, 1), countdown=3600).id
         old.send_task("add", (0, 0)).revoke()
+        old.send_task("add", (0, 0), countdown=3600).revoke()
         before = ids(old)
         state = migrate.migrate_tasks(urls(kind), new.connection_for_write(), app=old, **QUICK)
         assert state.count == 4
         assert ids(old) == before
         assert (ids(new, state="ready"), ids(new, state="delayed")) == (ready, [later])
         assert waiting(new, state="delayed")[0].eta_at == pytest.approx(waiting(old, state="delayed")[0].eta_at, abs=1)
+
+
+@pytest.mark.parametrize("kinds", [("sqlite", "redis"), ("redis", "rabbit"), ("rabbit", "sqlite")], ids="-".join)
+def test_a_revoked_later_step_does_not_run_on_the_new_broker(urls, kinds):
+    source, destination = map(urls, kinds)
+    results = urls("sqlite-results")
+    with make_app(source, backend=results) as old, make_app(destination, backend=results) as new:
+        last = (old.tasks["add"].s(1, 2) | old.tasks["add"].s(3)).delay()
+        old.control.revoke(last.id)
+        old.backend.forget(last.id)
+        migrate.migrate_tasks(source, destination, app=old, limit=1, timeout=30 * SCALE)
+        with start_worker(new, perform_ping_check=False), pytest.raises(TaskRevokedError):
+            last.get(30 * SCALE)
+        assert last.parent.result == 3
+
+
+def test_a_destination_that_cannot_store_revocations_is_reported(urls, caplog):
+    with make_app(urls("sqlite")) as old, make_app(urls("rabbit")) as new:
+        old.send_task("add", (0, 0), countdown=3600).revoke()
+        assert migrate.migrate_tasks(urls("sqlite"), urls("rabbit"), app=new, **QUICK).count == 0
+    assert "cannot store the source's 1 revoked ids" in caplog.text
 
 
 def test_the_options_select_and_rename_and_a_move_reports_delayed_tasks(urls, capsys):

@@ -7,13 +7,13 @@ import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from pathlib import Path
 
 import sqlalchemy as sa
 from sqlalchemy.orm import Session, registry
 
-from celeriac import Celeriac, Task, group
+from celeriac import Celeriac, Task, durable, group
 from celeriac.exceptions import BrokerRejected, Ignore, Reject
 
 IS_DJANGO = "SITE_DATABASE" in os.environ
@@ -245,10 +245,34 @@ def leave_context(fails):
 @app.task(name="send_late")
 def send_late(how, fails):
     with suppress(ValueError):
-        leave_context(fails)
+        Context().run(leave_context, fails)  # a task's body must not call it
     signature = group([book.s("late")]) if how == "group" else book.s("late")
     with ThreadPoolExecutor(1) as executor:
         executor.submit(contexts.pop().run, signature.delay).result()
+
+
+@app.task(name="book_in_place")
+def book_in_place(how):
+    if how == "apply":
+        book.apply(["in place"], throw=True)
+    else:
+        book("in place")
+
+
+@app.task(name="book_in_step", durable=True)
+def book_in_step():
+    with suppress(Exception):
+        durable.step("book", book, "in place")
+
+
+@app.task(name="call_in_hook", on_success=lambda *_: leave_note())
+def call_in_hook():
+    pass
+
+
+@app.task(name="leave_note", atomic=True)
+def leave_note():
+    note("hooks")
 
 
 @app.task(name="echo")

@@ -394,6 +394,22 @@ def test_a_call_that_its_owner_waits_for_fails(app, sandbox):
         work.delay(1).get(30)
 
 
+@pytest.mark.parametrize("wait", ["get", "join", "aget"])
+def test_a_task_that_waits_for_its_own_plain_call_fails(app, sandbox, wait):
+    def get():
+        work.delay().get(5, disable_sync_subtasks=False)
+
+    def join():
+        app.ResultSet([work.delay()]).join(5, disable_sync_subtasks=False)
+
+    async def aget():
+        await (await work.adelay()).aget(5)
+
+    work = app.task({"get": get, "join": join, "aget": aget}[wait], name="work", unique_for=60, shared=False)
+    with pytest.raises(RuntimeError, match="waits for its own result"):
+        work.delay().get(30)
+
+
 def test_a_call_fails_that_blocks_the_replacement_of_its_owner_in_an_ordered_lane(app, sandbox):
     work, _ = define(app, UNIQUE, replace_by_itself, ordered_by="doc")
     owner = in_chain(work, 1)

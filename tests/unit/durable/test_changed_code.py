@@ -424,6 +424,94 @@ def test_a_failed_task_stops_if_its_retry_takes_another_path(app, sandbox, did, 
     assert (type(retry(result).result), did) == (JournalMismatch, [])
 
 
+async def _use_added(step, is_edited):
+    for recipient in ["boss"] * is_edited + ["ann", "bob"]:
+        await step("mail", recipient)
+    await step("ship", "broken")
+
+
+async def _use_added_before_the_failed_one(step, is_edited):
+    for recipient in ["boss"] * is_edited + ["ann", "broken"]:
+        await step("mail", recipient)
+
+
+async def _renamed_beside_the_failed_one(step, is_edited):
+    await asyncio.gather(step("bill" if is_edited else "charge", "ann"), step("log", "bob"), step("mail", "broken"))
+
+
+async def _renamed_behind_a_lock(step, is_edited):
+    lock = asyncio.Lock()
+
+    async def branch(customer):
+        async with lock:
+            await step(f"bill {customer}" if is_edited else f"charge {customer}", customer)
+
+    await asyncio.gather(*map(branch, ["ann", "bob", "broken"]))
+
+
+async def _renamed_on_a_thread(step, is_edited):
+    await step("bill" if is_edited else "charge", "ann", call=partial(asyncio.to_thread, durable.step))
+    await step("ship", "broken")
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        _use_added,
+        _use_added_before_the_failed_one,
+        _renamed_beside_the_failed_one,
+        _renamed_behind_a_lock,
+        _renamed_on_a_thread,
+    ],
+)
+def test_a_retry_does_not_repeat_a_step_under_another_key(app, sandbox, did, release, retry, body, monkeypatch):
+    monkeypatch.setattr("celeriac.app.durable.calls.GRACE_S", 0.05)
+
+    def request(client, customer, key):
+        assert customer != "broken" or release
+        did(customer)
+
+    async def step(name, customer, call=durable.astep):
+        await call(name, request, object(), customer, key=durable.key(name))
+
+    @app.task(durable=True)
+    async def task():
+        await body(step, is_edited="edit" in release)
+
+    result = task.delay()
+    sandbox.drain()
+    release.update({"repair", "edit"})
+    for _ in range(2):
+        with pytest.raises(JournalMismatch, match="would repeat the recorded step"):
+            retry(result).get()
+    release.remove("edit")
+    monkeypatch.undo()
+    assert retry(result).state == "SUCCESS"
+    assert len(did) == len(set(did))
+
+
+@pytest.mark.parametrize("names", ["aaaa", "abcd"])
+@pytest.mark.parametrize("failed_position", [1, 2])
+def test_a_retry_makes_the_equal_calls_that_are_left(app, sandbox, did, release, retry, names, failed_position):
+    @app.task(durable=True)
+    def task():
+        for position, name in enumerate(names):
+            assert release or position < failed_position
+            durable.step(name, did, "remind")
+
+    result = task.delay()
+    sandbox.drain()
+    release.add("repair")
+    assert (retry(result).state, did) == ("SUCCESS", ["remind"] * 4)
+
+
+def test_a_task_with_hidden_arguments_stores_no_checksum(app, sandbox):
+    app.conf.task_hidden_arguments = ["pin"]
+    result = app.task(durable=True, name="task")(lambda pin: durable.step("check", bool, pin)).delay(1234)
+    result.get()
+    assert find_stored(app, result.id).steps["check"].checksum == 0
+
+
 def test_branches_that_take_a_lock_in_another_order_go_on_with_a_warning(app, sandbox, did, release, retry, caplog):
     async def branch(lock, name):
         async with lock:

@@ -11,6 +11,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac.app.durable.children import revoke_children
+from celeriac.app.durable.repeats import RepeatCheck
 from celeriac.app.durable.run import DurableRun, refuse
 from celeriac.app.output.lifetimes import expire_with_result, is_renewal_due, renew_output
 from celeriac.client.journals.call_outcomes import recover_call
@@ -68,6 +69,7 @@ class _Claim(Struct):
     is_of_other_task: bool = False
     """Whether the first journal of the id belongs to a task of another name."""
     follows_retry: bool = False
+    follows_failure: bool = False
     renews_output: bool = False
 
     def apply_to_first(self, journal: Journal) -> Journal | None:
@@ -82,7 +84,7 @@ class _Claim(Struct):
         claimant = self.claimant
         final_state = self.job.final_state
         self.follows_retry |= journal.wait is not None and journal.wait.kind == "retry"
-        self.follows_retry |= journal.end == states.FAILURE
+        self.follows_failure |= journal.end == states.FAILURE
         if journal.end:
             self.renews_output |= journal.has_stream and not journal.is_over
         elif journal.owner is not None:
@@ -149,7 +151,9 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
     if stored.journal.token != claim.token:
         return _REVOKE
     durable_run = DurableRun(task, run, stored, job.on_record)
-    durable_run.follows_retry = claim.follows_retry
+    durable_run.follows_retry = claim.follows_retry or claim.follows_failure
+    if claim.follows_failure:
+        durable_run.repeat_check = RepeatCheck(stored.steps)
     durable_run.stays.is_allowed = job.may_stay
     if not task._celeriac.is_durable and stored.journal.result is None:  # its body would repeat the recorded work
         text = f"task {task.name} began as a durable task; restore durable=True and its steps, and retry the task"

@@ -54,6 +54,7 @@ class DurableCall(ABC):
     """Whether it does any work. Such a call may be a refund."""
     _arguments: object = ()
     """What it passes to the user's code."""
+    _checksum = 0
     _use: Use
     _is_in_handler: bool
     _is_cleanup: bool
@@ -78,6 +79,10 @@ class DurableCall(ABC):
 
     def _check_unread_values(self) -> None:
         """In a dry run, fail the task if a value is stored for this unfinished call that it could not read."""
+
+    def _make_checksum(self) -> int:
+        """Return the value for `RecordedStep.checksum`."""
+        return 0
 
     async def perform(self) -> Any:
         """Make the call, and return or raise its outcome."""
@@ -224,6 +229,8 @@ class DurableCall(ABC):
         is_work = self._outcome() is None
         if is_work:
             problem = await self._problem_of_work("body" if is_in_body else "branch")
+        if problem is None:
+            problem = await self._problem_of_repeat(is_work=is_work)
         if is_work and not is_in_body and problem is None:
             problem = await self._problem_among_branches()
         if problem is not None and self.run.branches.is_handling_failure():  # that error is the likely cause
@@ -241,6 +248,19 @@ class DurableCall(ABC):
         is_concurrent = run.replay.is_concurrent or run.branches.has_others or run.branches.body.caller is None
         find_problem = partial(run.replay.problem_of_work, place)
         return await self._lasting_problem(find_problem) if is_concurrent else find_problem()
+
+    async def _problem_of_repeat(self, *, is_work: bool) -> str | None:
+        """Take the checksum, before the function can change its arguments, and return whose work this call would repeat."""
+        check = self.run.repeat_check
+        if is_work or check is not None:
+            self._checksum = self._make_checksum()
+        if check is None:
+            return None
+        if not is_work:
+            check.note_replayed(self._checksum)
+            return None
+        find_problem = partial(check.problem_of_work, self._checksum)
+        return await self._lasting_problem(find_problem) if self.run.replay.is_concurrent else find_problem()
 
     async def _problem_among_branches(self) -> str | None:
         """Return why a branch must not do work before the records of other branches have been reached.
@@ -355,6 +375,7 @@ class DurableCall(ABC):
             place=run.branches.place_of(self._use),
             is_cleanup=self._is_cleanup and self.has_effect,
             is_in_handler=self._is_in_handler,
+            checksum=self._checksum,
             **fields,
         )
 

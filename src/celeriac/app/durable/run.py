@@ -24,6 +24,7 @@ from celeriac.app.durable.continuations import as_continuation, delayed, encode_
 from celeriac.app.durable.drivers import ON_LOOP, Driver
 from celeriac.app.durable.errors import RecordedErrors
 from celeriac.app.durable.keys import ADVICE, IdempotencyKeys
+from celeriac.app.durable.repeats import RepeatCheck
 from celeriac.app.durable.replay import Replay
 from celeriac.app.durable.sessions import SessionCheck
 from celeriac.app.durable.stays import Stays
@@ -115,6 +116,8 @@ class DurableRun:
         self.errors = RecordedErrors(self.writer)
         self.branches = Branches()
         self.replay = Replay(self.writer, self.branches)
+        self.repeat_check: RepeatCheck | None = None
+        """Set if this run resumes a task that has failed."""
         self.keys = IdempotencyKeys(task.name, stored)
         self.stays = Stays(run, self.writer)
         self.limits_lock = threading.Lock()
@@ -180,6 +183,11 @@ class DurableRun:
     def is_replaying(self) -> bool:
         """See `DurableControl`."""
         return self.replay.key_ahead() is not None
+
+    @property
+    def may_bypass_options(self) -> bool:
+        """See `DurableControl`."""
+        return not self.is_eager and self.writer.journal.version == 0
 
     @property
     def fields(self) -> RequestFields:
