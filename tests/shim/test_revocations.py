@@ -96,16 +96,23 @@ def test_celerys_state_file_is_imported_and_not_changed(site):
     revoke_as_celery_does(site, "revoked")
     expired_tick = site.send("note", "late", task_id="tick", expires=-1, queue="old")
     eventually(lambda: expired_tick.state == "REVOKED")
+    has_state_store = site.url.startswith("redis")
+    if has_state_store:
+        with pytest.warns(Warning, match="sent by name"):
+            site.app.schedules.add("stored", task="jobs.note", schedule=3600, options={"task_id": "stored"})
+        stored_tick = site.send("note", "late", task_id="stored", expires=-1, queue="old")
+        eventually(lambda: stored_tick.state == "REVOKED")
     assert old.stop() == 0
     files = {path: path.read_bytes() for path in site.folder.glob("h.state*")}
     assert files
     assert not runs_on_new_worker(site, "revoked", SHIM_PYTHON, "new", "--statedb=%h.state")
     assert site.worker.stop() == 0
-    options = () if site.url.startswith("redis") else ("--statedb=%h.state",)
+    options = () if has_state_store else ("--statedb=%h.state",)
     assert not runs_on_new_worker(site, "revoked", SHIM_PYTHON, "restarted", *options)
     assert {path: path.read_bytes() for path in files} == files
     site.send("note", "next tick", task_id="tick", queue="restarted")
-    eventually(lambda: "next tick" in site.lines("notes"))
+    site.send("note", "next stored tick", task_id="stored", queue="restarted")
+    eventually(lambda: {"next tick", "next stored tick"} <= set(site.lines("notes")))
 
 
 @DEPENDS_ON_SPEED

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import importlib
+import json
 import warnings
 from collections.abc import Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, suppress
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
@@ -35,7 +36,7 @@ from celeriac.core.route import Router
 from celeriac.model.blobs import BLOB
 from celeriac.model.canvas import Node
 from celeriac.model.clock import AppClock, SystemClock
-from celeriac.model.errors import BrokerMisconfigured, CeleriacWarning
+from celeriac.model.errors import BrokerMisconfigured, CeleriacError, CeleriacWarning
 from celeriac.model.message import PeekedMessage, Record
 from celeriac.model.ports import Backend, Broker, StateBackend
 from celeriac.model.tolerance import refuse_or_warn
@@ -293,8 +294,14 @@ class AppInternals:
         return settings
 
     def periodic_task_ids(self) -> list[object]:
-        """Return the ``task_id`` options in ``beat_schedule``. A malformed entry concerns only the scheduler."""
-        entries = (self.app.conf["beat_schedule"] or {}).values()
+        """Return the ``task_id`` options of the periodic tasks. A malformed entry concerns only the scheduler."""
+        from celeriac.beat.store import ScheduleStore  # imported lazily: few workers need it
+
+        entries = [*(self.app.conf["beat_schedule"] or {}).values()]
+        with suppress(CeleriacError, ValueError):  # the revocations matter more than a store that cannot be read
+            store = ScheduleStore(self.app)
+            if store.local_file is None:  # that file belongs to the scheduler
+                entries += [json.loads(row.fields) for row in store.entries.read().values()]
         option_sets = [entry.get("options") for entry in entries if isinstance(entry, Mapping)]
         return [options["task_id"] for options in option_sets if isinstance(options, Mapping) and "task_id" in options]
 

@@ -226,7 +226,7 @@ class WorkerAppInternals(Protocol):
         ...
 
     def periodic_task_ids(self) -> list[object]:
-        """Return the ``task_id`` options in ``beat_schedule``."""
+        """Return the ``task_id`` options of the periodic tasks."""
         ...
 
     def revoke_maps(self, task_ids: Sequence[str]) -> list[str]:

@@ -76,7 +76,14 @@ def test_a_copy_includes_delayed_tasks_and_leaves_the_source_as_it_was(urls, kin
         assert waiting(new, state="delayed")[0].eta_at == pytest.approx(waiting(old, state="delayed")[0].eta_at, abs=1)
 
 
-@pytest.mark.parametrize("kinds", [("sqlite", "redis"), ("redis", "rabbit"), ("rabbit", "sqlite")], ids="-".join)
+@pytest.fixture
+def folder_url(tmp_path):
+    return f"filesystem://{tmp_path}/messages"
+
+
+@pytest.mark.parametrize(
+    "kinds", [("sqlite", "redis"), ("redis", "rabbit"), ("rabbit", "sqlite"), ("folder", "sqlite")], ids="-".join
+)
 def test_a_revoked_later_step_does_not_run_on_the_new_broker(urls, kinds):
     source, destination = map(urls, kinds)
     results = urls("sqlite-results")

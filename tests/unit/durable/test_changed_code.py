@@ -505,6 +505,28 @@ def test_a_retry_makes_the_equal_calls_that_are_left(app, sandbox, did, release,
     assert (retry(result).state, did) == ("SUCCESS", ["remind"] * 4)
 
 
+def test_a_retry_may_send_another_task_with_the_same_arguments(app, sandbox, did, release, retry):
+    @app.task
+    def mail(customer):
+        did("mail")
+
+    @app.task
+    def sms(customer):
+        did("sms")
+
+    @app.task(durable=True)
+    def task():
+        if not release:
+            durable.step("mail", mail.delay, "ann")
+        durable.step("check", min, release)
+        durable.step("sms", sms.delay, "ann")
+
+    result = task.delay()
+    sandbox.drain()
+    release.add("no mail")
+    assert (retry(result).state, did) == ("SUCCESS", ["mail", "sms"])
+
+
 def test_a_task_with_hidden_arguments_stores_no_checksum(app, sandbox):
     app.conf.task_hidden_arguments = ["pin"]
     result = app.task(durable=True, name="task")(lambda pin: durable.step("check", bool, pin)).delay(1234)

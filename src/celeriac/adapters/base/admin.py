@@ -6,6 +6,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
+from itertools import islice
 from typing import Protocol
 
 from celeriac.adapters.base.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore
@@ -173,6 +174,10 @@ class SimpleAdmin(BrokerAdmin):
             state.cancel(ids, keep_s)
             wanted = set(ids)
             self._revive((PARKED_QUEUE,), lambda each: each.message.id in wanted)
+
+    def list_cancelled(self, limit: int) -> Iterable[str]:
+        """Yield ids from the state store, in any order."""
+        return islice(self._broker.state.scan_cancelled(), limit)
 
 
 def _peeked(envelope: Envelope, state: MessageState) -> PeekedMessage:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 import zlib
 from collections.abc import Mapping
+from types import BuiltinFunctionType, FunctionType, MethodType
 
 import msgspec
 
@@ -18,14 +19,18 @@ from celeriac.core.durable import RecordedStep, name_of
 def checksum_of(function: object, arguments: object, idempotency_key: str) -> int:
     """Return the checksum of a step's call, or 0 if it has none. It leaves out the key, which changes with the name."""
     try:
-        function_name = getattr(function, "__qualname__", None) or _class_name(function)
-        data = msgspec.msgpack.encode((function_name, arguments), enc_hook=_class_name)
+        data = msgspec.msgpack.encode((_stand_in(function), arguments), enc_hook=_stand_in)
     except Exception:  # noqa: BLE001 - the arguments of a step need not be serializable
         return 0
     return zlib.crc32(data.replace(idempotency_key.encode(), b""))
 
 
-def _class_name(value: object) -> str:
+def _stand_in(value: object) -> object:
+    """Return what represents a value that cannot be encoded. It has to be the same in every process."""
+    if type(value) is MethodType:
+        return type(value.__self__).__name__, value.__func__
+    if type(value) is FunctionType or type(value) is BuiltinFunctionType:
+        return value.__qualname__
     return type(value).__name__
 
 

@@ -130,7 +130,7 @@ class BrokerAdmin(ABC):
         """
 
     def list_cancelled(self, limit: int) -> Iterable[str]:
-        """Return up to `limit` cancelled ids, for Celery's workers. A broker on which they do not mingle needs none."""
+        """Return up to `limit` cancelled ids, for Celery's workers and, unless ``facts.is_movable``, for a migration."""
         return ()
 
     def find_unclaimed(self, ids: Sequence[str]) -> Sequence[str]:

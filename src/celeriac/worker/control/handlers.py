@@ -484,6 +484,8 @@ class CommandHandlers:
 
     def store_revoked(self, ids: Sequence[str]) -> bool:
         """Adopt revoked ids and record them in the store. If that fails, log the error and return False."""
+        if not ids:
+            return True
         # Celery counts an expired call as revoked, so one late tick would stop all later ones.
         periodic_ids = self._worker_app._celeriac.periodic_task_ids()
         ids = [task_id for task_id in ids if task_id not in periodic_ids]
