@@ -7,13 +7,13 @@ its methods here, and adds only documented names to `Task`.
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
-from celeriac.app.resources import checked_preload, refuse_dependencies
 from celeriac.app.retry import raise_original
 from celeriac.canvas.shared_chords import share_chords
 from celeriac.client.blobs import make_blobs
@@ -58,7 +58,7 @@ from celeriac.model.equal_calls import CallGate
 from celeriac.model.errors import Retry
 from celeriac.model.exception_groups import soft_limit_in
 from celeriac.model.ids import new_id
-from celeriac.model.introspection import passes_arguments_on, wrapper_parameters
+from celeriac.model.introspection import passes_arguments_on, signature_of, wrapper_parameters
 from celeriac.model.message import Message, Record
 from celeriac.model.options import OPTIONS, TASK_OPTIONS
 from celeriac.model.policy import Batching, TaskLimits, TaskPolicy
@@ -252,14 +252,14 @@ class TaskInternals:
         self.is_atomic = explicit_option(self.task, "atomic") is True
 
     def _find_preload(self) -> None:
-        given = getattr(self.task, "preload", None) if hasattr(self.task, "_has_preload_option") else None
-        self.preload_function = checked_preload(self.task.name, given)
+        preload = getattr(self.task, "preload", None) if hasattr(self.task, "_has_preload_option") else None
+        self.preload_function = checked_preload(self.task.name, preload)
 
     def _find_hooks(self) -> None:
-        own = {
+        own_hooks = {
             name for name in HOOKS if getattr(getattr(self.task, name), "__func__", None) is not vars(TaskOptions)[name]
         }
-        self.own_hooks = frozenset(own)
+        self.own_hooks = frozenset(own_hooks)
 
     def annotate(self) -> None:
         """See `Task.annotate`."""
@@ -267,16 +267,16 @@ class TaskInternals:
             self.bind_on_use()
         if self._has_unread_options:
             self.read_options()
-        given = self.task.app.conf["task_annotations"]
-        if given is self._annotations:
+        annotations_setting = self.task.app.conf["task_annotations"]
+        if annotations_setting is self._annotations:
             return
         earlier = self._annotations
-        self._annotations = given
-        if given or earlier:
+        self._annotations = annotations_setting
+        if annotations_setting or earlier:
             from celeriac.app.annotations import annotate  # imported lazily: rarely needed
 
             try:
-                annotate(self.task, given or ())
+                annotate(self.task, annotations_setting or ())
                 self.read_options()
             except Exception:
                 self._annotations = object()  # so that the next use raises too, or undoes them
@@ -321,9 +321,9 @@ class TaskInternals:
         backend.
         """
         version = self.task.app.conf.version
-        known = self._policy
-        if known is not None:
-            known_version, policy = known
+        cached_policy = self._policy
+        if cached_policy is not None:
+            known_version, policy = cached_policy
             if known_version == version:
                 return policy
         self.annotate()
@@ -420,8 +420,8 @@ class TaskInternals:
         """Return the codecs of the task's annotations, or None if there are none."""
         read = self._read_models
         if read is not None:
-            found = read()
-            self._models = found if found.has_parameters or found.result is not None else None
+            models = read()
+            self._models = models if models.has_parameters or models.result is not None else None
             self._read_models = None
         return self._models
 
@@ -497,10 +497,10 @@ class TaskInternals:
             run = get_current_run()
             if run is not None and run.atomic is not None and run.atomic.release_after_s:
                 raise  # it may have committed, so it must not use up its retries and fail
-            again = self.retry_automatically(exc)
-            if again is exc:
+            retry_error = self.retry_automatically(exc)
+            if retry_error is exc:
                 raise
-            raise again from exc
+            raise retry_error from exc
         return self._awaited(value) if type(value) is CoroutineType else value
 
     def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -522,10 +522,10 @@ class TaskInternals:
                 value = self._enclosed(partial(self.task.run, *args, **kwargs))
             return value
         except self.retried_errors as exc:
-            again = self.retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
-            if again is exc:
+            retry_error = self.retry_automatically(exc)  # raises `exc`, unless a test has replaced `retry`
+            if retry_error is exc:
                 raise
-            raise again from exc
+            raise retry_error from exc
         finally:
             run.is_over = True
             leave_run(token)
@@ -557,10 +557,10 @@ class TaskInternals:
             return await coroutine
         except BaseException as error:
             exc = soft_limit_in(error) or error
-            again = self.retry_automatically(exc)
-            if again is exc:
+            retry_error = self.retry_automatically(exc)
+            if retry_error is exc:
                 raise
-            raise again from exc
+            raise retry_error from exc
 
     def retry_automatically(self, error: BaseException) -> BaseException:
         """Return the Retry to raise for `error`, or `error` itself. Raises like `retry` when no retries are left."""
@@ -582,9 +582,9 @@ class TaskInternals:
             options["countdown"] = backoff_s(
                 float(self.task.retry_backoff), request.retries, self.task.retry_backoff_max, chance
             )
-        asked = request.get("_max_retries")
-        if asked is not None:
-            options["max_retries"] = asked
+        requested_max_retries = request.get("_max_retries")
+        if requested_max_retries is not None:
+            options["max_retries"] = requested_max_retries
         try:
             return self.task.retry(exc=error, **options)  # an override or a mock expects only these arguments
         except Retry as again:
@@ -716,3 +716,58 @@ class TaskInternals:
     ) -> Sequence[Message]:
         """Build the messages for a call that follows from the current task. Raises the same errors as sending it."""
         return make_follow_ups(self.task.app, name, args, kwargs, options)
+
+
+def checked_preload(task_name: str, value: Any) -> Callable[[], object] | None:
+    """Return the value of the option `preload`. Raises TypeError, naming the task and the fix, if it cannot be used."""
+    problem = None if value is None else _problem_of_preload(value)
+    if problem is not None:
+        refuse_or_warn(TypeError(f"task {task_name}: preload={value!r} {problem}"), "it is only an attribute")
+        return None
+    function: Callable[[], object] | None = value
+    return function
+
+
+def _problem_of_preload(value: Any) -> str | None:
+    if not callable(value):
+        return "is not a function; pass the function that loads the resource, without calling it"
+    if hasattr(value, "cache_clear") and _runs_only_once(inspect.unwrap(value)):
+        return "caches a coroutine or a context manager, which can run only once; remove the cache"
+    if inspect.isgeneratorfunction(value):
+        return "is a generator function; decorate it with @contextlib.contextmanager"
+    if inspect.isasyncgenfunction(value):
+        return "is a generator function; decorate it with @contextlib.asynccontextmanager"
+    try:
+        hash(value)
+    except TypeError:
+        return "is not hashable; call it from a function, and pass that"
+    try:
+        signature_of(value).bind()
+    except TypeError:
+        return "needs arguments; pass a function without parameters, such as a functools.partial, and do not call it"
+    except ValueError:
+        pass  # built in or compiled: there is no signature to check
+    return None
+
+
+def _runs_only_once(function: Callable[..., Any]) -> bool:
+    kinds = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+    return any(is_kind(function) for is_kind in kinds)
+
+
+def refuse_dependencies(task_name: str, function: Callable[..., Any]) -> None:
+    """Raise TypeError if a parameter defaults to FastAPI's `Depends`, for which the task would get the marker itself.
+
+    A function behind a decorator passes, because the decorator may inject the value.
+    """
+    depends = getattr(sys.modules.get("fastapi.params"), "Depends", None)
+    if depends is None or not inspect.isfunction(function) or hasattr(function, "__wrapped__"):
+        return
+    for parameter in signature_of(function).parameters.values():
+        if isinstance(parameter.default, depends):
+            error = TypeError(
+                f"task {task_name}: the parameter {parameter.name} defaults to Depends(...), which only FastAPI resolves. "
+                "Remove it: open what lasts, such as a connection pool, in a function given as preload=, and what one run "
+                "needs with a `with` block in the task"
+            )
+            refuse_or_warn(error, "the task gets the marker unless the call passes a value")

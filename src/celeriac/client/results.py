@@ -82,18 +82,18 @@ class PolledWatch:
             records = self._read(ids) if ids else ()
             now = time.monotonic()
             with self._changed:
-                found = [
+                changed_records = [
                     record
                     for record in records
                     if record is not None and self._last_payloads.get(record.id, record.payload) != record.payload
                 ]
-                for record in found:
+                for record in changed_records:
                     self._last_payloads[record.id] = record.payload
-                if found:
+                if changed_records:
                     self._active_at = now
-                if found or self._woken or now >= deadline:
+                if changed_records or self._woken or now >= deadline:
                     self._woken = False
-                    return found
+                    return changed_records
                 pause_s = min(max((now - self._active_at) * _PAUSE_SHARE, _PAUSE_S_MIN), _PAUSE_S_MAX)
                 # Pause at least as long as the read took, so that polling uses at most half of the time.
                 pause_s = max(pause_s, now - began_at) if ids else _IDLE_S
@@ -116,6 +116,8 @@ _WAIT_S_MAX = 5.0
 """The longest single wait in a backend, which bounds the cost of a missed wakeup."""
 _STALL_S = 5.0
 """For how long a wait without a timeout has no news before that is reported."""
+_NEVER_STALLS = -inf
+"""A time without news that never reaches `_STALL_S`, whatever is added to it."""
 _READ_S_MIN = 1.0
 _STEP_S_MIN = 0.002
 """The shortest interval between calls of `on_interval`."""
@@ -198,7 +200,9 @@ class ResultConsumer:
     def address(self) -> str:
         """Return the `reply_to` that pushes results to this process, or "" if there is none. Does not connect."""
         backend = self._unopened()
-        return "" if backend is None or backend.waits is None else backend.waits.address
+        if backend is None or backend.waits is None:
+            return ""
+        return backend.waits.address
 
     def before_sends(self) -> Callable[[], None] | None:
         """Return the hook that must run before each send for its result to reach this process, if any.
@@ -206,7 +210,9 @@ class ResultConsumer:
         Does not connect.
         """
         facts = self.facts()
-        return self._declare_reply_queue if facts is not None and facts.addressed else None
+        if facts is not None and facts.addressed:
+            return self._declare_reply_queue
+        return None
 
     def _declare_reply_queue(self) -> None:
         waits = self.backend().waits
@@ -235,7 +241,9 @@ class ResultConsumer:
     def shared_chord_form(self) -> SharedForm | None:
         """Return the `shared_form` of the backend's chord store, if it has one. Does not connect."""
         backend = self._unopened()
-        return None if backend is None or backend.chords is None else backend.chords.shared_form()
+        if backend is None or backend.chords is None:
+            return None
+        return backend.chords.shared_form()
 
     def require_chords(self) -> None:
         """Raise NotImplementedError, naming the setting to change, unless the backend supports chords."""
@@ -284,8 +292,8 @@ class ResultConsumer:
         Raises:
             TimeoutError: The store has not answered within `timeout_s`.
         """
-        if peek_run() is not None and (own := uncommitted_record(task_id)) is not None:
-            return own
+        if peek_run() is not None and (own_record := uncommitted_record(task_id)) is not None:
+            return own_record
         if timeout_s is not None and timeout_s < _WAIT_S_MAX:
             return self._read_within((task_id,), timeout_s)[0]
         backend = self.backend()
@@ -298,8 +306,10 @@ class ResultConsumer:
 
     def read_many(self, ids: Sequence[str], timeout_s: float | None = None) -> Sequence[Record | None]:
         """Return the current record of each task, as `read` does, with one request."""
-        is_short = timeout_s is not None and timeout_s < _WAIT_S_MAX
-        records = self._read_within(ids, timeout_s or 0.0) if is_short else self.backend().read(ids)
+        if timeout_s is not None and timeout_s < _WAIT_S_MAX:
+            records = self._read_within(ids, timeout_s)
+        else:
+            records = self.backend().read(ids)
         if peek_run() is None:
             return records
         return [uncommitted_record(task_id) or record for task_id, record in zip(ids, records, strict=True)]
@@ -358,12 +368,12 @@ class ResultConsumer:
             return None
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
-        quiet_s = 0.0 if timeout_s is None else -inf
+        quiet_s = 0.0 if timeout_s is None else _NEVER_STALLS
         while True:
             left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
-            found = waits.wait((task_id,), max(0.0, left_s), final=True)
-            if found:
-                return found[0]
+            final_records = waits.wait((task_id,), max(0.0, left_s), final=True)
+            if final_records:
+                return final_records[0]
             if deadline is not None and self._clock.monotonic() >= deadline:
                 return None
             quiet_s = self._count_quiet(quiet_s + step_s, (task_id,))
@@ -381,26 +391,28 @@ class ResultConsumer:
         """Yield lists of final records as they arrive, until all have arrived or `timeout_s` seconds have passed."""
         deadline = None if timeout_s is None else self._clock.monotonic() + timeout_s
         step_s = _WAIT_S_MAX if on_interval is None else max(_STEP_S_MIN, interval_s)
-        left = set(ids)
-        quiet_s = 0.0 if timeout_s is None else -inf
+        pending_ids = set(ids)
+        quiet_s = 0.0 if timeout_s is None else _NEVER_STALLS
         with closing(self.watch(deadline)) as watch:
-            watch.add(tuple(left))
-            while left:
+            watch.add(tuple(pending_ids))
+            while pending_ids:
                 left_s = step_s if deadline is None else min(step_s, deadline - self._clock.monotonic())
                 records = watch.wait(max(0.0, left_s))
                 if on_record is not None:
                     for record in records:
                         on_record(record)
-                final = [record for record in records if record.state in READY_STATES and record.id in left]
-                if final:
-                    done = [record.id for record in final]
-                    left.difference_update(done)
-                    watch.discard(done)
-                    yield final
-                if deadline is not None and left and self._clock.monotonic() >= deadline:
+                final_records = [
+                    record for record in records if record.state in READY_STATES and record.id in pending_ids
+                ]
+                if final_records:
+                    finished_ids = [record.id for record in final_records]
+                    pending_ids.difference_update(finished_ids)
+                    watch.discard(finished_ids)
+                    yield final_records
+                if deadline is not None and pending_ids and self._clock.monotonic() >= deadline:
                     return
                 if not records:
-                    quiet_s = self._count_quiet(quiet_s + step_s, left)
+                    quiet_s = self._count_quiet(quiet_s + step_s, pending_ids)
                     if on_interval is not None:
                         on_interval()
 
@@ -421,11 +433,11 @@ class ResultConsumer:
                 return
 
     def _count_quiet(self, quiet_s: float, ids: Iterable[str]) -> float:
-        """Return `quiet_s`, or report the stall and return a time that never reaches the limit again."""
+        """Return `quiet_s`, or report the stall and return `_NEVER_STALLS`."""
         if quiet_s < _STALL_S:
             return quiet_s
         self._on_stall(frozenset(ids))
-        return -inf
+        return _NEVER_STALLS
 
     def close(self) -> None:
         """Close the backend. Coroutines that await a result get BackendUnavailable; the next use opens a new backend."""

@@ -71,7 +71,7 @@ def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutpu
     if child is None:
         return
     job = child.in_flight.get(event.seq)
-    if job is not None and not job.confirming:  # a confirming job was never sent, so no child can have finished it
+    if job is not None and job.phase != "confirming":  # a confirming job was never sent
         _free_slot(state, child, job, event, now, out)
         _settle_finished(state, job, event, now, out)
     _after_finished(state, child, now, out, is_retiring=event.retiring)
@@ -88,7 +88,7 @@ def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOu
     count = len(event.successes)
     for success in event.successes:
         job = in_flight.get(success.seq)
-        if job is None or not job.is_plain or job.started_at is not None or job.lost:
+        if job is None or not job.is_plain or job.started_at is not None or job.message_state == "lost":
             finished = JobFinished(child.id, success.seq, SUCCESS, ACK, success.runtime_s, success.records)
             on_finished(state, finished, now, out)
             count -= 1
@@ -128,14 +128,14 @@ def _free_slot(
         child.done_s += least_time_s(job, event, event.follow_ups)
     if job.started_at is not None:
         child.seen -= 1
-        if job.waiting:
+        if job.phase == "waiting":
             stop_waiting(state, child, job, now, out)
 
 
 def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
     """Settle a job with the outcome that its child has reported, unless the node knows better."""
     was_stopped = job.interrupted and event.state in _CUT_SHORT
-    if job.lost:
+    if job.message_state == "lost":
         out.effects.append(OutcomeDropped(job.head, was_stopped=was_stopped))
     elif was_stopped and job.final is not None and not job.is_failure_path:
         finish_interrupted(state, out, now, job, job.final)
@@ -161,7 +161,9 @@ def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOut
     head = event.head
     final = FinalState(*event.final)
     task = state.tasks.get(head.task) or TaskPolicy(head.task)
-    job = InFlightJob(state.take_seq(), event.arrival, head, task, acked=event.acked)
+    job = InFlightJob(state.take_seq(), event.arrival, head, task)
+    if event.acked:
+        job.message_state = "acked"
     reason = f"{UNSENT_REASON}; {final.args[0]}" if final.unsent else final.args[0]
     verdict = event.verdict if isinstance(event.verdict, Bury) else Bury(reason)
     schedule_failure_path(state, out, now, job, verdict, final)
@@ -170,8 +172,10 @@ def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOut
 def on_started(state: EngineState, event: JobStarted, now: Now, out: StepOutput) -> None:
     """Start the time limits of a job that was observed running."""
     child = state.children.get(event.child)
-    job = child.in_flight.get(event.seq) if child is not None else None
-    if child is not None and job is not None and job.started_at is None and not job.confirming:
+    if child is None:
+        return
+    job = child.in_flight.get(event.seq)
+    if job is not None and job.phase in ("pending", "recalled"):
         mark_started(state, child, job, event.at, now, out)
 
 
@@ -183,27 +187,26 @@ def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutp
     child = state.children.get(event.child)
     if child is None:
         return
-    asked = child.recalls.popleft() if child.recalls else ()
-    back: list[InFlightJob] = []
+    recalled_seqs = child.recalls.popleft() if child.recalls else ()
+    returned_jobs: list[InFlightJob] = []
     for seq in event.seqs:
         job = child.in_flight.get(seq)
-        if job is None or job.confirming:
+        if job is None or job.phase == "confirming":
             continue
         del child.in_flight[seq]
         if job.started_at is not None:
             child.seen -= 1
-            job.started_at = None
-            if job.waiting:
+            if job.phase == "waiting":
                 stop_waiting(state, child, job, now, out)
-        back.append(job)
-    requeue_jobs(state, out, now, back)
-    for seq in () if child.retired else asked:
+        returned_jobs.append(job)
+    requeue_jobs(state, out, now, returned_jobs)
+    if child.retired:
+        return
+    for seq in recalled_seqs:
         job = child.in_flight.get(seq)
-        if job is not None:
-            job.recalled = False
-            if job.started_at is None:
-                mark_started(state, child, job, now.monotonic, now, out)
-    if child.leaving and not child.retired:
+        if job is not None and job.started_at is None:
+            mark_started(state, child, job, now.monotonic, now, out)
+    if child.leaving:
         leave_if_empty(state, child, now, out)
 
 
@@ -249,16 +252,16 @@ def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now
 def _drop_stale_alarms(state: EngineState) -> None:
     """Remove the alarms of finished jobs. With long limits and short jobs they would accumulate for hours."""
     children = state.children
-    live = sum(len(child.in_flight) for child in children.values()) + len(children)
-    if len(state.alarms) < _STALE_PER_LIVE * live:
+    live_count = sum(len(child.in_flight) for child in children.values()) + len(children)
+    if len(state.alarms) < _STALE_PER_LIVE * live_count:
         return
-    kept = [
+    live_alarms = [
         alarm
         for alarm in state.alarms
         if alarm.child in children and (alarm.kind in (END, SPARE) or alarm.seq in children[alarm.child].in_flight)
     ]
-    heapq.heapify(kept)
-    state.alarms = kept
+    heapq.heapify(live_alarms)
+    state.alarms = live_alarms
 
 
 def _end(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
@@ -288,18 +291,18 @@ def _cancel_in_child(
     state: EngineState, child: ChildState, ids: set[str], signal: str, now: Now, out: StepOutput
 ) -> None:
     """Recall a child's cancelled jobs that were not seen to start, and terminate the others if there is a `signal`."""
-    unseen: list[InFlightJob] = []
+    jobs_to_recall: list[InFlightJob] = []
     for job in child.in_flight.values():
-        if job.head.id not in ids or job.is_failure_path or job.lost or job.confirming:
+        if job.head.id not in ids or job.is_failure_path or job.message_state == "lost" or job.phase == "confirming":
             continue
         if job.started_at is None:
             job.cancel = signal
-            if not job.recalled:
-                unseen.append(job)
+            if job.phase == "pending":
+                jobs_to_recall.append(job)
         elif signal:
             terminate(state, child, job, signal, now, out)
-    if unseen:
-        recall(child, unseen, out)
+    if jobs_to_recall:
+        recall(child, jobs_to_recall, out)
 
 
 def on_terminated_to_keep(state: EngineState, event: TasksTerminatedToKeep, now: Now, out: StepOutput) -> None:
@@ -312,10 +315,10 @@ def on_terminated_to_keep(state: EngineState, event: TasksTerminatedToKeep, now:
 
 def on_limits(state: EngineState, event: TimeLimitsChanged, now: Now, out: StepOutput) -> None:  # noqa: ARG001 - nothing is done at once
     """Change a task's time limits. Running jobs keep the limits that they started with."""
-    known = state.tasks.get(event.task)
-    if known is None:
+    old_policy = state.tasks.get(event.task)
+    if old_policy is None:
         return
-    policy = replace(known, soft_time_limit_s=event.soft_s, time_limit_s=event.hard_s)
+    policy = replace(old_policy, soft_time_limit_s=event.soft_s, time_limit_s=event.hard_s)
     state.override_policy(event.task, policy)
     for job in chain(state.backlog, *(child.in_flight.values() for child in state.children.values())):
         if job.task.name == event.task and job.started_at is None:
@@ -333,14 +336,14 @@ def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: StepOutpu
         for job in [job for job in queue if job.receipt in receipts]:
             queue.remove(job)
     for child in state.children.values():
-        unseen: list[InFlightJob] = []
+        jobs_to_recall: list[InFlightJob] = []
         for job in child.in_flight.values():
-            if job.confirming or job.lost or job.receipt not in receipts:
+            if job.phase == "confirming" or job.message_state == "lost" or job.receipt not in receipts:
                 continue
-            job.lost = True
+            job.message_state = "lost"
             if job.started_at is not None:
                 interrupt_job(state, child, job, now, out)
-            elif not job.recalled:
-                unseen.append(job)
-        if unseen:
-            recall(child, unseen, out)
+            elif job.phase == "pending":
+                jobs_to_recall.append(job)
+        if jobs_to_recall:
+            recall(child, jobs_to_recall, out)

@@ -156,11 +156,9 @@ def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
             value = builder.run.dump_result(value, env.serializer)
         record = encode_success(head, value, env.clock.wall())
         require_fit(len(record.payload), results.body_bytes_max, "the result")
-        return (
-            record
-            if results.blob_bytes_min is None
-            else builder.run.task._celeriac.large_bodies().offload_record(record)
-        )
+        if results.blob_bytes_min is None:
+            return record
+        return builder.run.task._celeriac.large_bodies().offload_record(record)
     except Exception:  # noqa: BLE001 - serializers call user code, and an ignored result may be of any type
         return None
 
@@ -168,14 +166,16 @@ def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
 def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, duplicate: Duplicate) -> JobResult:
     """Give the second call of a durable task, and the steps after it, their outcome. Raises BackendUnavailable."""
     value = restore_result(builder.run, duplicate.value)
-    own = Outcome(states.SUCCESS, value) if duplicate.error is None else raised_outcome(duplicate.error)
+    outcome = Outcome(states.SUCCESS, value) if duplicate.error is None else raised_outcome(duplicate.error)
     if duplicate.workflow == "same" and isinstance(duplicate.error, TaskRevokedError):
-        builder.store_error(own, states.REVOKED)
+        builder.store_error(outcome, states.REVOKED)
     elif duplicate.workflow == "same":
-        builder.finalize(own)
+        builder.finalize(outcome)
     elif duplicate.workflow == "of_caller":
         _open_workflow(tasks, builder)
-        builder.end_workflow(builder.finalize(own) if duplicate.error is None else own)
+        if duplicate.error is None:
+            outcome = builder.finalize(outcome)
+        builder.end_workflow(outcome)
     else:
         fields = builder.fields
         # Nothing has failed that the callbacks could handle.

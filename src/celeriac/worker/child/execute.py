@@ -205,9 +205,12 @@ def _warn_of_changed_arguments(message: Message, builder: OutcomeBuilder) -> Non
         return dict([*enumerate(fields.args), *fields.kwargs.items()])
 
     with suppress(Exception):  # advice must not fail the task; a body in the blob store is not downloaded again
-        sent = as_sent()
-        changed = [key for key, value in builder.run.inherited_arguments if not is_same(sent.get(key, value), value)]
-        if any(is_same(sent[key], as_sent()[key]) for key in changed):  # some values never equal their own copy
+        sent_arguments = as_sent()
+        changed = [
+            key for key, value in builder.run.inherited_arguments if not is_same(sent_arguments.get(key, value), value)
+        ]
+        # Some values never equal their own copy.
+        if any(is_same(sent_arguments[key], as_sent()[key]) for key in changed):
             log_tasks.arguments_changed(builder.fields)
 
 
@@ -256,11 +259,10 @@ async def perform_async(
             outcome = await run_in_thread(builder.end_workflow, outcome)
         elif builder.workflow is not None or builder.run.retry_calls or outcome.state in _HANDED_OVER:
             outcome = builder.end_workflow(outcome)
-        result = (
-            await run_in_thread(builder.performed, outcome)
-            if builder.has_large_payloads()
-            else builder.performed(outcome)
-        )
+        if builder.has_large_payloads():
+            result = await run_in_thread(builder.performed, outcome)
+        else:
+            result = builder.performed(outcome)
         if builder.gate is not None:
             await run_in_thread(partial(share_run, builder, outcome), result)
     except builder.run.propagates:
@@ -432,7 +434,11 @@ class JobSlot(ExecutionSlot):
         return perform
 
     def _execute_quietly(self, run: Run, request: LazyRequest) -> float | Outcome | BaseException | None:
-        """Run a body without a builder. Return its run time if nothing is left to do, or else `ended` for `_carry_out`."""
+        """Run a body without a builder. Return its run time if nothing is left to do, or else `ended` for `_carry_out`.
+
+        This is the only other way to end a synchronous run, so it must leave to `_carry_out` whatever that would act on.
+        Without it, an empty task takes 7% more instructions.
+        """
         self.run = run
         if self.early is not None:
             return None
@@ -464,8 +470,8 @@ class JobSlot(ExecutionSlot):
         guard = TickGuard(self._tasks, job)
         result = None
         try:
-            instead = guard.admit(final_state)
-            result = instead if isinstance(instead, JobResult) else self._perform_as(job, instead)
+            decision = guard.admit(final_state)
+            result = decision if isinstance(decision, JobResult) else self._perform_as(job, decision)
             return result
         finally:
             guard.release(result)
@@ -474,13 +480,13 @@ class JobSlot(ExecutionSlot):
         guard = TickGuard(self._tasks, job)
         result = None
         try:
-            instead = await run_in_thread(guard.admit, None)
-            if instead is None:
+            decision = await run_in_thread(guard.admit, None)
+            if decision is None:
                 result = await perform_async(self._tasks, job.message, self, history=job.history)
-            elif isinstance(instead, JobResult):
-                result = instead
+            elif isinstance(decision, JobResult):
+                result = decision
             else:
-                result = await run_in_thread(partial(self._perform_as, job), instead)
+                result = await run_in_thread(partial(self._perform_as, job), decision)
             return result
         finally:
             await run_in_thread(guard.release, result)
@@ -515,7 +521,10 @@ def _begin(
     if final_state is not None and final_state.unsent:
         return _fail_unsent(tasks, slot, final_state)
     try:
-        fields = decode_request(_with_body(tasks, message) if message.content_type == BLOB else message, env.accept)
+        whole_message = message
+        if message.content_type == BLOB:
+            whole_message = _with_body(tasks, message)
+        fields = decode_request(whole_message, env.accept)
     except BackendUnavailable as error:
         return _postpone(tasks, message, env, error, final_state)
     except DecodeError as error:
@@ -582,16 +591,16 @@ def _prepare_run(
     fields = builder.fields
     if policy.unique is not None or policy.debounce is not None:
         builder.gate = builder.run.task._celeriac.open_gate(fields)
-        decided = final_state or pass_gate(tasks, message, builder, slot, history)
-        if isinstance(decided, JobResult):
-            return decided
-        final_state = decided
+        gate_decision = final_state or pass_gate(tasks, message, builder, slot, history)
+        if isinstance(gate_decision, JobResult):
+            return gate_decision
+        final_state = gate_decision
     # The timers of a durable task outlive the removal of the option.
     if policy.is_durable or policy.is_atomic or COPY_PROPERTY in fields.properties:
-        known = _consult_store(tasks, builder, slot, history, final_state)
-        if isinstance(known, JobResult):
-            return known
-        final_state = known
+        store_decision = _consult_store(tasks, builder, slot, history, final_state)
+        if isinstance(store_decision, JobResult):
+            return store_decision
+        final_state = store_decision
     _attach_hooks(builder, slot)
     if fields.is_linked:
         refused = _open_workflow(tasks, message, builder, slot, final_state)
@@ -698,7 +707,9 @@ def _consult_store(
     except (OperationalError, ImproperlyConfigured) as error:
         log_tasks.message_postponed(fields.id, fields.task, error)
         return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
-    return final if run.atomic.completion is None else None
+    if run.atomic.completion is None:
+        return final
+    return None  # the task has committed, so it succeeds
 
 
 def _report_internal_error(builder: OutcomeBuilder, error: BaseException) -> None:

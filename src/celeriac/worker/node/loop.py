@@ -23,7 +23,7 @@ from celeriac.core.engine import effects as fx
 from celeriac.core.engine import events as ev
 from celeriac.core.engine.events import StopRequested
 from celeriac.core.engine.interrupts import limits_of
-from celeriac.core.engine.state import InFlightJob
+from celeriac.core.engine.state import EngineState, InFlightJob
 from celeriac.core.engine.step import start, step
 from celeriac.execution.failures import final_record
 from celeriac.logs import tasks as log_tasks
@@ -31,7 +31,7 @@ from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import SchemaTooNew
 from celeriac.model.message import Ack, Bury, Delivery, Head, Receipt, Record, Settlement, Verdict, history_of
 from celeriac.model.states import STARTED, SUCCESS
-from celeriac.pools.spawner import Exited, Spawned
+from celeriac.pools.spawner import Exited, Signalled, Spawned
 from celeriac.runtime.throttle import LogThrottle
 from celeriac.system.processes import EXIT_UNAVAILABLE
 from celeriac.wire.ipc import (
@@ -63,8 +63,6 @@ from celeriac.worker.node.pauses import PauseWatch
 from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
 from celeriac.worker.node.skew import on_server_clock
-from celeriac.worker.node.start_failures import StartFailures
-from celeriac.worker.node.stop_signals import StopSignals
 from celeriac.worker.node.threads import LeaseRenewer
 from celeriac.worker.observers.base import NodeObserver, Observers
 
@@ -73,6 +71,7 @@ log = logging.getLogger("celeriac.worker")
 _STEPS_MAX = 64
 """Maximum engine steps per turn, so that reading from children is not starved."""
 _WAIT_MAX_S = 5.0
+_START_ATTEMPTS_MAX = 3
 _MEMORY_WARNING_INTERVAL_S = 60.0
 
 
@@ -107,7 +106,7 @@ class Node:
         self._clock = context.clock
         self._state = context.state
         self._pool = context.pool
-        self._held = context.held
+        self._claimed_deliveries = context.claimed_deliveries
         self._consumer = services.consumer
         runs_during_pause = not context.config.policy.single_process
         self._gathering = Gathering(tuple(context.state.pools.values()) if runs_during_pause else ())
@@ -116,8 +115,8 @@ class Node:
         self._busy_s = 0.0
         """The seconds between the last two waits."""
         self._records: list[Record] = []
-        self._stops = StopSignals(context.config.grace_s, context.config.soft_grace_s)
-        self._start_failures = StartFailures()
+        self._stops = _StopSignals(context.config.grace_s, context.config.soft_grace_s)
+        self._start_failures = _StartFailures()
         self._on_pools_ready = on_pools_ready
         self._is_starting = True
         self._memory_warnings: dict[str | None, LogThrottle] = defaultdict(
@@ -199,7 +198,7 @@ class Node:
         """Wait for a child, a wakeup, the mailbox or the next due time, and return the descriptors that are ready."""
         context = self._context
         self._consumer.wakeups.rearm()
-        if self._services.renewer.is_resting and self._held:
+        if self._services.renewer.is_resting and self._claimed_deliveries:
             self._services.renewer.wake()
         busy_s = self._clock.monotonic() - context.turn_started_at
         pause_s = self._gathering.pause_s(self._gathered, self._pool.is_congested, busy_s)
@@ -216,7 +215,7 @@ class Node:
     def _collect_events(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         """Add the events of the ready descriptors, the engine's timer and an outage of the broker."""
         now = self._context.turn_started_at
-        watching = [each for each in self._observers.all if each.watches_tasks]
+        watching = [observer for observer in self._observers.all if observer.watches_tasks]
         if watching != self._observers.watching:
             self._observers.set_watching(watching)
         self._gathered = 0
@@ -294,15 +293,17 @@ class Node:
 
     def _poll_started(self, events: Sequence[ev.Event]) -> list[ev.Event]:
         """Poll the slot table for starts, which children do not report, and for successes that wait behind a slow job."""
-        seen = self._pool.newly_started()
+        starts = self._pool.newly_started()
         successes: list[ev.Event] = []
         for child, frames in self._pool.newly_succeeded():
             self._from_child(child, frames, successes)
         if self._observers.watching:
             # A child clears its slot after it has sent the outcome, which the engine may not have seen yet.
             finished = {outcome.seq for outcome in _outcomes_in([*events, *successes])}
-            self._observers.started([(child, seq, at) for child, seq, at in seen if seq not in finished])
-        return [*successes, *(ev.JobStarted(child, seq, at) for child, seq, at in seen)]
+            self._observers.started(
+                [(child, seq, started_at) for child, seq, started_at in starts if seq not in finished]
+            )
+        return [*successes, *(ev.JobStarted(child, seq, started_at) for child, seq, started_at in starts)]
 
     def _gather(self, ready: Sequence[tuple[selectors.SelectorKey, int]], events: list[ev.Event]) -> None:
         uncommitted = self._services.refusals.uncommitted
@@ -326,7 +327,7 @@ class Node:
         for event in self._context.mailbox.collect():
             if isinstance(event, ev.LeaseLost):
                 for receipt in event.receipts:
-                    self._held.pop(receipt, None)
+                    self._claimed_deliveries.pop(receipt, None)
             elif isinstance(event, ControlRequest):
                 events += self._poll_started(events)
                 self._control_requests.append(event)
@@ -347,8 +348,8 @@ class Node:
             events.append(event)
 
     def _from_child(self, child: int, frames: Sequence[FromChild], events: list[ev.Event]) -> None:
-        known = self._state.children.get(child)
-        in_flight = {} if known is None else known.in_flight
+        child_state = self._state.children.get(child)
+        in_flight = {} if child_state is None else child_state.in_flight
         self._gathered += len(frames)
         successes: list[DoneFrame] = []
         successes_by_task: dict[str, list[DoneFrame]] = defaultdict(list)
@@ -367,9 +368,9 @@ class Node:
             self._on_frame(child, in_flight, frame, events)
         if successes:
             events.append(self._succeeded(child, in_flight, successes))
-        for task, of_task in successes_by_task.items():
-            self._count_finished(task, len(of_task))
-            self._observers.tell(self._observers.reading, "on_successes", task, of_task, in_flight)
+        for task, task_successes in successes_by_task.items():
+            self._count_finished(task, len(task_successes))
+            self._observers.tell(self._observers.reading, "on_successes", task, task_successes, in_flight)
         if other_frames:
             self._observers.tell(self._observers.reading, "on_frames", other_frames, in_flight)
 
@@ -450,26 +451,26 @@ class Node:
             if isinstance(item, Spawned):
                 self._pool.adopt(item)
             elif isinstance(item, Exited):
-                gone = self._pool.gone(item)
+                child_exit = self._pool.gone(item)
                 # A child that started and died at once is reported only as dead.
                 self._from_child(
-                    gone.child,
-                    [last_frame for last_frame in gone.unread_frames if not isinstance(last_frame, ReadyFrame)],
+                    child_exit.child,
+                    [last_frame for last_frame in child_exit.unread_frames if not isinstance(last_frame, ReadyFrame)],
                     events,
                 )
-                self._observers.child_lost(gone, finished={outcome.seq for outcome in _outcomes_in(events)})
+                self._observers.child_lost(child_exit, finished={outcome.seq for outcome in _outcomes_in(events)})
                 self._consumer.count_chords()  # before its other jobs can be counted by another child
-                events.append(ev.ChildDied(gone.child, gone.running, gone.status, gone.garbled))
-                events += self._start_failures.on_died(self._state, gone.child, gone.status)
+                events.append(ev.ChildDied(child_exit.child, child_exit.running, child_exit.status, child_exit.garbled))
+                events += self._start_failures.on_died(self._state, child_exit.child, child_exit.status)
             else:
                 events.append(self._announce_stop(item.name, self._stops.on_signal(item)))
 
     def _arrived(self, deliveries: Sequence[Delivery], refill_s: float) -> ev.Delivered:
-        held = self._held
+        claimed_deliveries = self._claimed_deliveries
         is_screened = self._config.hidden or self._revoked.any
         arrivals: list[ev.Arrival] = []
         for delivery in deliveries:
-            held[delivery.receipt] = delivery
+            claimed_deliveries[delivery.receipt] = delivery
             if delivery.head is None or is_screened:
                 arrivals.append(self._arrival_of(delivery))
             else:
@@ -482,15 +483,15 @@ class Node:
 
     def _withhold_for_store(self, arrivals: Sequence[ev.Arrival]) -> list[ev.Arrival]:
         """Set aside the calls whose outcomes could not be stored now, and return the others."""
-        others: list[ev.Arrival] = []
+        runnable_arrivals: list[ev.Arrival] = []
         for arrival in arrivals:
             head = arrival.head
             if head is not None and is_likely_to_need_store(head, self._state.tasks.get(head.task)):
-                del self._held[arrival.delivery.receipt]
+                del self._claimed_deliveries[arrival.delivery.receipt]
                 self._consumer.withhold(arrival.delivery)
             else:
-                others.append(arrival)
-        return others
+                runnable_arrivals.append(arrival)
+        return runnable_arrivals
 
     def _arrival_of(self, delivery: Delivery) -> ev.Arrival:
         """Decode the head of a delivery, hide its arguments, and apply the revocations that only this node knows."""
@@ -591,12 +592,12 @@ class Node:
     def _settle(self, effect: fx.Settle) -> None:
         settlements: list[Settlement] = []
         confirm: list[Receipt] = []
-        held = self._held
+        claimed_deliveries = self._claimed_deliveries
         if self._observers.watching:
             self._observers.settled(effect.items)
         for item in effect.items:
             if item.receipt is not None:
-                held.pop(item.receipt, None)
+                claimed_deliveries.pop(item.receipt, None)
                 if item.confirm:
                     confirm.append(item.receipt)
             is_complete = item.ended is None and type(item.verdict) is not Bury
@@ -630,7 +631,7 @@ class Node:
 
     def _confirmed(self, committed: Committed) -> ev.Confirmed:
         for receipt in committed.stale:
-            self._held.pop(receipt, None)
+            self._claimed_deliveries.pop(receipt, None)
         return ev.Confirmed(committed.done, committed.stale)
 
     def _write_records(self, events: Sequence[ev.Event]) -> None:
@@ -655,3 +656,59 @@ def _outcomes_in(events: Sequence[ev.Event]) -> Iterator[ev.RunReport]:
             yield event
         elif isinstance(event, ev.JobsSucceeded):
             yield from event.successes
+
+
+class _StopSignals:
+    """The translator of shutdown signals into stop requests.
+
+    Args:
+        grace_s: Seconds that a warm shutdown waits for running tasks, or None for no limit.
+        soft_grace_s: Seconds that the first request for a cold shutdown waits.
+    """
+
+    def __init__(self, grace_s: float | None, soft_grace_s: float) -> None:
+        self._soft_grace_s = soft_grace_s
+        self._grace_s = grace_s
+        self._count = 0
+        self.is_cold = False
+
+    def begin(self) -> bool:
+        """Count a shutdown that no signal caused. Return False if one is already under way."""
+        if self._count:
+            return False
+        self._count = 1
+        return True
+
+    def on_signal(self, signalled: Signalled) -> StopRequested:
+        """Return the stop request for a signal: warm for TERM and INT, cold for QUIT and for any second signal."""
+        self._count += 1
+        self.is_cold = self._count > 1 or signalled.name == "SIGQUIT"
+        code = 0 if signalled.name == "SIGTERM" else 1
+        log.info(
+            "%s shutdown", "cold" if self.is_cold else "warm", extra={"action": "shutdown", "signal": signalled.name}
+        )
+        if not self.is_cold:
+            return StopRequested(self._grace_s, code)
+        grace_s = self._soft_grace_s
+        self._soft_grace_s = 0.0
+        return StopRequested(grace_s, code)
+
+
+class _StartFailures:
+    """Stops a node none of whose children has ever started. Once one has, failures are retried with backoff."""
+
+    def __init__(self) -> None:
+        self.is_settled = False
+        """Whether a child has started, or the node has given up."""
+
+    def on_died(self, state: EngineState, child_id: int, status: str) -> list[StopRequested]:
+        """Return a stop request if this death was the child's last attempt. SIGKILL comes from outside, and never is."""
+        child = state.children.get(child_id)
+        if self.is_settled or child is None or child.failures + 1 < _START_ATTEMPTS_MAX or "SIGKILL" in status:
+            return []
+        if any(not sibling.failures for sibling in state.children.values()):  # it may be loading a model
+            return []
+        self.is_settled = True
+        text = "no child process could start in %d attempts (%s; its error is logged above); the worker exits"
+        log.critical(text, _START_ATTEMPTS_MAX, status, extra={"action": "children_cannot_start"})
+        return [StopRequested(0.0, 1)]
