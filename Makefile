@@ -31,11 +31,12 @@ RUN_FILES := $(PYTEST) -n $(JOBS) --dist loadfile
 FLAKY := out/flaky
 RUN_TIER := $(PYTEST) --flaky-dir=$(FLAKY) --tier
 
+# Lists the targets that have a `##` comment, under the headings that begin with `##@`.
 .PHONY: help
-help: ## this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-20s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+help:
+	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z-]+:.*## / { printf "  %-20s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-# ---------------------------------------------------------------- setting up
+##@ Set up
 
 # The first python that really runs, is new enough and can make environments. Version managers put commands on the
 # PATH that only print an error, hence the trial run.
@@ -54,7 +55,20 @@ upgrade: $(PY) ## pin the newest versions in constraints/ (ONLY=package for one,
 	.ci/install $(VENV) uv
 	scripts/pin-versions $(if $(ONLY),--upgrade-package '$(ONLY)',--upgrade)
 
-# ---------------------------------------------------------------- the job
+.PHONY: servers
+servers: ## install the servers that tests use, where that is possible; say what is left out without them
+	.ci/servers
+
+.PHONY: peers
+peers: $(STAMP) ## install real Celery and the `import celery` shim, each in an environment of its own
+	@.ci/celery-venv
+	@.ci/shim-venv
+
+.PHONY: clean
+clean: ## remove what was built and cached, the environments too
+	rm -rf $(VENV) .venvs build dist out .mypy_cache .ruff_cache .pytest_cache .hypothesis
+
+##@ Try it
 
 FOLDER ?=
 .PHONY: demo
@@ -69,43 +83,7 @@ console: $(STAMP) ## the web console on the demo's job, at http://127.0.0.1:5555
 shop: $(STAMP) ## the example Django site with PostgreSQL and workers, at http://127.0.0.1:8000 (PORT=...), until Ctrl-C
 	$(PY) examples/shop/run.py $(if $(PORT),--port $(PORT))
 
-# ---------------------------------------------------------------- documentation
-
-$(VENV)/.docs-installed: $(STAMP)
-	.ci/install $(VENV) --group docs
-	@touch $@
-
-SITE ?= out/site
-.PHONY: docs
-docs: $(VENV)/.docs-installed ## build the documentation site into out/site; any warning is an error
-	$(PY) -m mkdocs build --strict --site-dir '$(SITE)'
-	@echo "built $(SITE); to read and search it, run: make docs-serve"
-
-DOCS_PORT ?= 8000
-.PHONY: docs-serve
-docs-serve: docs ## build the site and serve it on this machine; its search needs a server
-	$(PY) -m http.server --bind 127.0.0.1 --directory '$(SITE)' $(DOCS_PORT)
-
-# ---------------------------------------------------------------- distributions
-
-$(VENV)/.dist-installed: $(STAMP)
-	.ci/install $(VENV) --group dist
-	@touch $@
-
-# Each wheel is built from its sdist, which shows that the sdist is complete.
-.PHONY: dist
-dist: $(VENV)/.dist-installed ## build and check the wheels and sdists of Celeriac, the shim and the conformance suites, in dist/
-	rm -rf dist
-	$(PY) -m build --outdir dist .
-	$(PY) -m build --outdir dist shim
-	$(PY) -m build --outdir dist conformance
-	$(PY) -m twine check --strict dist/*
-
-.PHONY: test-dist
-test-dist: dist ## install the wheel in a clean environment and use it; resolve every extra
-	$(PYTEST) tests/release
-
-# ---------------------------------------------------------------- checks
+##@ Check a change
 
 .PHONY: format
 format: $(STAMP) ## put the source into its canonical form
@@ -124,15 +102,6 @@ lint: $(STAMP) ## format, lint and types
 .PHONY: pyright
 pyright: $(STAMP) ## a second opinion on the types; part of make proof
 	$(VENV)/bin/basedpyright
-
-.PHONY: servers
-servers: ## install the servers that tests use, where that is possible; say what is left out without them
-	.ci/servers
-
-.PHONY: peers
-peers: $(STAMP) ## install real Celery and the `import celery` shim, each in an environment of its own
-	@.ci/celery-venv
-	@.ci/shim-venv
 
 .PHONY: check
 check: lint ## lint, types and unit tests; needs no server
@@ -176,6 +145,8 @@ coverage: $(STAMP) ## the lines and branches that the fast tier runs, in workers
 	$(PY) -m coverage html; \
 	echo "$$($(PY) -m coverage report --format=total)% covered"; \
 	exit $$status
+
+##@ Further tests
 
 .PHONY: test-as-macos
 test-as-macos: $(STAMP) ## on Linux, the worker's tests with the paths that it takes on macOS (ONLY=crashes for some)
@@ -225,10 +196,6 @@ test-hosts: $(STAMP) ## failovers of real clusters on network namespaces; needs 
 test-ecosystem: $(STAMP) ## other projects' packages with ours, each installed in an environment of its own (ONLY=tryton for some)
 	$(RUN_FILES) -m '' tests/ecosystem $(if $(ONLY),-k '$(ONLY)')
 
-.PHONY: adapter-table
-adapter-table: adapter-venvs ## rewrite the tables of docs/guides/brokers/other-systems.md from the adapters' facts
-	CELERIAC_WRITE_DOCS=1 .venvs/adapters/bin/python -m pytest -q tests/adapters/test_table.py
-
 .PHONY: interpreters
 interpreters: $(STAMP) ## unit tests and a real worker under every other Python from 3.10 on
 	.ci/interpreters
@@ -252,6 +219,8 @@ else
 	.ci/interpreters
 endif
 
+##@ Measure
+
 .PHONY: bench-ordinary
 bench-ordinary: $(STAMP) ## ordinary workloads beside other task queues, for the performance guide; or beside BASELINE=commit
 	$(PY) -m bench.ordinary --store redis --store sqlite --store postgres --store rabbitmq \
@@ -261,6 +230,42 @@ bench-ordinary: $(STAMP) ## ordinary workloads beside other task queues, for the
 bench-instructions: $(STAMP) ## instructions per task beside BASELINE=commit; fails if a row grows by over 3%; needs Valgrind (ONLY=usual for some)
 	$(PY) -m bench.instructions --baseline '$(BASELINE)' $(if $(ONLY),--only '$(ONLY)')
 
-.PHONY: clean
-clean: ## remove what was built and cached, the environments too
-	rm -rf $(VENV) .venvs build dist out .mypy_cache .ruff_cache .pytest_cache .hypothesis
+##@ Documentation
+
+$(VENV)/.docs-installed: $(STAMP)
+	.ci/install $(VENV) --group docs
+	@touch $@
+
+SITE ?= out/site
+.PHONY: docs
+docs: $(VENV)/.docs-installed ## build the documentation site into out/site; any warning is an error
+	$(PY) -m mkdocs build --strict --site-dir '$(SITE)'
+	@echo "built $(SITE); to read and search it, run: make docs-serve"
+
+DOCS_PORT ?= 8000
+.PHONY: docs-serve
+docs-serve: docs ## build the site and serve it on this machine; its search needs a server
+	$(PY) -m http.server --bind 127.0.0.1 --directory '$(SITE)' $(DOCS_PORT)
+
+.PHONY: adapter-table
+adapter-table: adapter-venvs ## rewrite the tables of docs/guides/brokers/other-systems.md from the adapters' facts
+	CELERIAC_WRITE_DOCS=1 .venvs/adapters/bin/python -m pytest -q tests/adapters/test_table.py
+
+##@ Release
+
+$(VENV)/.dist-installed: $(STAMP)
+	.ci/install $(VENV) --group dist
+	@touch $@
+
+# Each wheel is built from its sdist, which shows that the sdist is complete.
+.PHONY: dist
+dist: $(VENV)/.dist-installed ## build and check the wheels and sdists of Celeriac, the shim and the conformance suites, in dist/
+	rm -rf dist
+	$(PY) -m build --outdir dist .
+	$(PY) -m build --outdir dist shim
+	$(PY) -m build --outdir dist conformance
+	$(PY) -m twine check --strict dist/*
+
+.PHONY: test-dist
+test-dist: dist ## install the wheel in a clean environment and use it; resolve every extra
+	$(PYTEST) tests/release

@@ -162,6 +162,12 @@ def test_the_example_with_several_brokers_runs_on_each(tmp_path: Path, make_redi
         assert _run(["program.py"], tmp_path).splitlines() == _PRINTS.findall(page.program)
 
 
+def test_the_first_example_of_the_readme_is_an_excerpt_of_its_first_program():
+    _, excerpt = _BLOCK.findall((ROOT / "README.md").read_text(encoding="utf-8"))[0]
+    program = _read(ROOT / "README.md").modules["hello.py"]
+    assert [line for line in excerpt.splitlines() if line not in program] == []
+
+
 def test_the_readme_can_be_pasted_into_a_python_shell(tmp_path: Path):
     page = _read(ROOT / "README.md")
     for name, text in page.modules.items():

@@ -42,6 +42,17 @@ def test_the_navigation_has_every_guide_and_reference_once(site):
     assert {path for path in site.pages if path.startswith(("guides/", "reference/"))} <= set(listed) <= set(site.pages)
 
 
+@pytest.mark.parametrize("tab", ["Guides", "Reference"])
+def test_each_section_of_the_navigation_has_a_folder_of_its_own(site, tab):
+    sections = next(entry[tab] for entry in site.navigation if tab in entry)
+    folders = []
+    for section in sections:
+        (folder,) = {Path(path).parent for path in _paths([section])}
+        assert folder.parent == Path(tab.lower())
+        folders.append(folder)
+    assert len(folders) == len(set(folders))
+
+
 def test_every_link_leads_to_a_page_and_a_heading_of_the_site(site):
     prose = {path: _CODE.sub("", text) for path, text in site.pages.items()}
     broken = []
