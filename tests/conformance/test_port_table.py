@@ -22,7 +22,7 @@ from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.model.ports import Backend, Broker
 from support.paths import ROOT
 
-PAGE = ROOT / "docs/guides/integrating/write-a-broker.md"
+PAGE = ROOT / "docs/reference/behaviour/adapters.md"
 
 
 class Part(NamedTuple):

@@ -160,7 +160,7 @@ def _check_tls_options(cls: Any, url: str, options: Mapping[str, Any]) -> None:
     """Refuse TLS options, unless the class declares that it applies or refuses each of them itself."""
     if not getattr(cls, "handles_tls_options", False):
         refuse_tls_options(
-            url, options, mask_url(url), "set up TLS for this system as docs/guides/production/security.md describes"
+            url, options, mask_url(url), "set up TLS for this system as docs/reference/setup/tls.md describes"
         )
 
 
