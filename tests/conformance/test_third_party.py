@@ -27,6 +27,7 @@ except ImportError:  # Python 3.10, where pytest brings it
 
 PACKAGE = Path(__file__).parent / "third_party"
 PAGE = ROOT / "docs/guides/integrating/write-a-broker.md"
+REFERENCE = ROOT / "docs/reference/behaviour/adapters.md"
 
 APP = """
 import os
@@ -232,5 +233,5 @@ def test_the_package_imports_nothing_of_ours_but_the_model():
 
 
 def test_the_page_has_a_row_for_each_fact():
-    rows = re.findall(r"^\| `(\w+)` \|", PAGE.read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \|", REFERENCE.read_text(), re.MULTILINE)
     assert set(facts.BrokerFacts.__struct_fields__) - {"name"} <= set(rows)
