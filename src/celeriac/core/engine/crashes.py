@@ -42,7 +42,8 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
         return
     pool = child.pool_state
     was_host = child in pool.hosts
-    pool.is_failing |= not (child.up or child.killed)
+    if not child.up and not child.killed:
+        pool.is_failing = True
     for children in (pool.hosts, pool.spares, pool.alone):
         if child in children:
             children.remove(child)
@@ -53,7 +54,8 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     requeue_jobs(state, out, now, unstarted)
     _note_death(state, child, event, crashed, dispositions, now, out)
     if not state.stopping:
-        failures = 0 if child.has_finished_job or crashed else child.failures + 1
+        has_run_job = child.has_finished_job or bool(crashed)
+        failures = 0 if has_run_job else child.failures + 1
         _replace_child(state, child, failures, now, out, was_host=was_host)
 
 
@@ -62,15 +64,15 @@ def _replace_child(
 ) -> None:
     """Schedule the successor of a dead child if one is needed. `failures` counts the consecutive failed starts."""
     pool = child.pool_state
-    again_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
+    respawn_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
     if child.alone:
         if failures and pool.suspects:
-            state.spawns.append(PendingSpawn(again_at, pool, failures, alone=True))
+            state.spawns.append(PendingSpawn(respawn_at, pool, failures, alone=True))
     elif was_host and child.replace and count_missing(state, pool) > 0:
         if pool.spares:
             adjust_children(state, pool, now, out)
         else:
-            state.spawns.append(PendingSpawn(again_at, pool, failures))
+            state.spawns.append(PendingSpawn(respawn_at, pool, failures))
 
 
 def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
@@ -79,9 +81,9 @@ def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[lis
     unstarted: list[InFlightJob] = []
     crashed: list[InFlightJob] = []
     for job in child.in_flight.values():
-        if job.lost and (job.interrupted or job.seq in running):
+        if job.message_state == "lost" and (job.interrupted or job.seq in running):
             out.effects.append(OutcomeDropped(job.head, was_stopped=job.interrupted))
-        if job.confirming or job.lost:
+        if job.phase == "confirming" or job.message_state == "lost":
             continue  # a confirming job only awaits its confirmation; a lost job belongs to another node
         # A job that started but is no longer in its body was about to report, which is not a crash. It still cannot be
         # run again if it is at-most-once or was being stopped.
@@ -115,18 +117,18 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
     if job.final is not None:
         finish_interrupted(state, out, now, job, job.final)
         return f"it was being stopped ({'shutdown' if job.final is SHUTDOWN_FINAL else job.final.error})"
-    lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
+    worker_lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
     if job.acked:
-        schedule_failure_path(state, out, now, job, ACK, lost)
+        schedule_failure_path(state, out, now, job, ACK, worker_lost)
         return "it fails, because it was already acknowledged"
     if is_blameless:
         cause = Cause.SHUTDOWN if state.is_grace_over else Cause.NEIGHBOUR
         out.items.append(SettleItem(job.receipt, Release(cause=cause), head=job.head))
         return "requeued without counting an attempt"
     if task.acks_late is True and task.reject_on_worker_lost is False:
-        schedule_failure_path(state, out, now, job, ACK, lost)
+        schedule_failure_path(state, out, now, job, ACK, worker_lost)
         return "it fails, because reject_on_worker_lost is off"
-    return count_crash(state, out, now, job, Bury(str(lost.args[0]), crashed=True), lost)
+    return count_crash(state, out, now, job, Bury(str(worker_lost.args[0]), crashed=True), worker_lost)
 
 
 def _crash_failure_path(
@@ -141,7 +143,8 @@ def _crash_failure_path(
 ) -> None:
     """Handle a crash in a failure path. Retry it a few times if other tasks depend on it, else just settle."""
     # An interrupted job caused its child's death, so it always counts a try. Otherwise it would be retried forever.
-    job.tries += job.interrupted or not is_blameless
+    if job.interrupted or not is_blameless:
+        job.tries += 1
     if job.head.linked and job.tries < FAILURE_PATH_TRIES_MAX:
         schedule_failure_path(state, out, now, job, verdict, final)
     else:
@@ -157,22 +160,22 @@ def _note_death(
     now: Now,
     out: StepOutput,
 ) -> None:
-    lost = [job for job in child.in_flight.values() if job.lost and job.seq in event.running]
+    lost_jobs = [job for job in child.in_flight.values() if job.message_state == "lost" and job.seq in event.running]
     # The signal that stops a job ends a process of its own, even if the job has just finished.
     was_stopped = not child.pool_state.shared and (
-        _died_of_interrupt(child, now) or any(job.interrupted for job in lost)
+        _died_of_interrupt(child, now) or any(job.interrupted for job in lost_jobs)
     )
-    expected = child.retired or child.killed or was_stopped or (child.leaving and not crashed)
-    if not expected:
-        crashed = [*crashed, *lost]
-        dispositions = [*dispositions, *("its lease was already lost" for _ in lost)]
+    is_expected = child.retired or child.killed or was_stopped or (child.leaving and not crashed)
+    if not is_expected:
+        crashed = [*crashed, *lost_jobs]
+        dispositions = [*dispositions, *("its lease was already lost" for _ in lost_jobs)]
     fields = {
         "child": child.id,
         "reason": event.reason,
         "running": [job.head.id for job in crashed],
         "tasks": sorted({job.head.task for job in crashed}),
     }
-    if expected and not crashed:
+    if is_expected and not crashed:
         out.effects.append(LogMessage("debug", "child_ended", "A child process exited.", fields))
     elif child.up and _was_intended(child, crashed):
         text = _describe_death(event.reason, crashed, dispositions)

@@ -70,7 +70,9 @@ def final_verdict(job: InFlightJob, reported: Verdict) -> Verdict:
         return verdict
     if job.acked:
         verdict = replace(verdict, failed=True, message=job.arrival.delivery.message)
-    return ACK if verdict.failed and not job.task.keep_failures else verdict
+    if verdict.failed and (not job.task.keep_failures):
+        return ACK
+    return verdict
 
 
 def _with_failure(decided: Verdict, reported: Verdict, final: FinalState) -> Verdict:
@@ -105,8 +107,8 @@ def settle_final(out: StepOutput, job: InFlightJob, verdict: Verdict, final: Fin
 def _item(
     receipt: Receipt | None, verdict: Verdict, final: FinalState, head: Head, task: TaskPolicy | None, reply_to: str
 ) -> SettleItem:
-    kept = final if should_store(final, head, task) else None
-    return SettleItem(receipt, verdict, final=kept, head=head, reply_to=reply_to, ended=final)
+    stored_final = final if should_store(final, head, task) else None
+    return SettleItem(receipt, verdict, final=stored_final, head=head, reply_to=reply_to, ended=final)
 
 
 def hand_back(out: StepOutput, job: InFlightJob) -> None:
@@ -133,8 +135,12 @@ def move_to_lane(out: StepOutput, delivery: Delivery, lane: str) -> None:
 def revocation_of(delivery: Delivery, head: Head, task: TaskPolicy | None, now: Now) -> FinalState | None:
     """Return the final state of a message that is cancelled or has expired, or None."""
     if delivery.cancelled:
-        return _SUPERSEDED if task is not None and task.debounce else REVOKED_FINAL
-    return _EXPIRED if head.expires_at is not None and head.expires_at <= now.wall else None
+        if task is not None and task.debounce:
+            return _SUPERSEDED
+        return REVOKED_FINAL
+    if head.expires_at is not None and head.expires_at <= now.wall:
+        return _EXPIRED
+    return None
 
 
 def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> None:
@@ -163,26 +169,32 @@ def schedule_failure_path(
     other tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
     would end the same way (`again`), after a timeout.
     """
-    waits = job.head.linked and (job.acked or not again)
-    has_user_code = final.state == FAILURE or job.task.is_durable
-    may_give_up = again and (needs_failure_path(job) or not has_user_code)
-    wait_s = FAILURE_PATH_SHORT_WAIT_S if may_give_up else FAILURE_PATH_WAIT_S
     failure_job = InFlightJob(
         state.take_seq(),
         job.arrival,
         job.head,
         job.task,
-        acked=job.acked,
-        release_at=inf if waits else now.monotonic + wait_s,
+        message_state="acked" if job.acked else "leased",
+        release_at=now.monotonic + _failure_path_wait_s(job, final, again=again),
         final=final,
         verdict=verdict,
         tries=job.tries,
         ran=job.ran if job.is_failure_path else not again,
     )
-    if state.is_overdue:
+    if state.phase == "overdue":
         settle_without_child(out, failure_job)
     else:
         state.pool_of(job.task).backlog.appendleft(failure_job)
+
+
+def _failure_path_wait_s(job: InFlightJob, final: FinalState, *, again: bool) -> float:
+    """Return how long the failure path of a job may wait for a child."""
+    if job.head.linked and (job.acked or not again):
+        return inf
+    has_user_code = final.state == FAILURE or job.task.is_durable
+    if again and (needs_failure_path(job) or not has_user_code):
+        return FAILURE_PATH_SHORT_WAIT_S
+    return FAILURE_PATH_WAIT_S
 
 
 def needs_failure_path(job: InFlightJob) -> bool:
@@ -243,34 +255,34 @@ def count_crash(
     cause: Cause = Cause.NONE,
 ) -> str:
     """Requeue a job with one more crash, or fail and bury it at the crash limit. Return what was done, for the log."""
-    before = job.arrival.delivery.crashes
+    crashes = job.arrival.delivery.crashes
     limit = state.policy.crash_limit
     delays = state.policy.crash_delays_s
-    if before + 1 >= limit:
+    if crashes + 1 >= limit:
         schedule_failure_path(state, out, now, job, bury, final)
-        return f"it fails and becomes a dead letter after attempt {before + 1} of {limit}"
-    after_s = delays[min(before, len(delays) - 1)] if delays else 0.0
+        return f"it fails and becomes a dead letter after attempt {crashes + 1} of {limit}"
+    after_s = delays[min(crashes, len(delays) - 1)] if delays else 0.0
     out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True, cause=cause)))
-    return f"retrying, attempt {before + 2} of {limit}"
+    return f"retrying, attempt {crashes + 2} of {limit}"
 
 
-def requeue_jobs(state: EngineState, out: StepOutput, now: Now, in_flight: Sequence[InFlightJob]) -> None:
+def requeue_jobs(state: EngineState, out: StepOutput, now: Now, jobs: Sequence[InFlightJob]) -> None:
     """Put unstarted jobs that have left their child back in the backlog, in their original order."""
     policy = state.policy
-    for job in reversed(in_flight):
-        job.recalled = False
+    for job in reversed(jobs):
+        job.phase = "pending"
         job.sent_at = 0.0
-        if job.lost:
+        job.started_at = None  # a dead child's job may have been seen to start
+        if job.message_state == "lost":
             continue
-        is_too_late = state.is_grace_over if job.acked else state.stopping
-        if job.cancel is not None and not job.is_failure_path:
+        if job.is_failure_path:  # it keeps the deadline with which it was queued
+            state.backlog_of(job).appendleft(job)
+        elif job.cancel is not None:
             revoke(state, out, now, job)
-        elif (is_too_late or job.task.name in state.limits.paused) and not job.is_failure_path:
+        elif not state.may_start(job) or job.task.name in state.limits.paused:
             hand_back(out, job)
         else:
-            if job.is_failure_path:
-                pass  # its deadline was set when the failure path was queued
-            elif state.pinned or job.acked:
+            if state.pinned or job.acked:
                 job.release_at = inf
             elif job.release_at == inf:
                 job.release_at = now.monotonic + policy.hand_back_s - policy.overrun_s

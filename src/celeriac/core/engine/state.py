@@ -12,7 +12,7 @@ from collections import ChainMap, deque
 from collections.abc import Mapping
 from itertools import chain
 from math import inf
-from typing import Any, NamedTuple, cast
+from typing import Any, Literal, NamedTuple, cast
 
 from msgspec import Struct
 
@@ -68,6 +68,38 @@ END = 3
 SPARE = 4
 """The alarm for a child that may have been unneeded for long enough to retire."""
 
+# The states are strings, because looking up the member of an enum is slow on the path of every task.
+JobPhase = Literal["pending", "confirming", "recalled", "running", "waiting"]
+"""How far a job has come. One that leaves its child without an outcome is pending again.
+
+- ``pending``: It is in a backlog, or in a child where it was not seen to start. Most short jobs finish in this phase.
+- ``confirming``: It is not sent to its child before the broker confirms its early acknowledgement or start record.
+- ``recalled``: Its child was asked to return it, unless it has started.
+- ``running``: It was seen to start.
+- ``waiting``: It has started, and waits for another task's result, which frees its slot.
+"""
+
+MessageState = Literal["leased", "needs_start_record", "needs_early_ack", "acked", "lost"]
+"""What the broker knows of a job's message, and must learn before the job starts.
+
+- ``leased``: This node holds its lease, and settles it with the outcome.
+- ``needs_start_record``: It may have crashed a worker. Once it has a slot, its start is recorded and it is ``leased``.
+- ``needs_early_ack``: It runs at most once. Once it has a slot, it is acknowledged.
+- ``acked``: It has left the broker, so only the result remains to be committed.
+- ``lost``: Its lease has ended, so the outcome is discarded.
+"""
+NEEDS_CONFIRMATION: frozenset[MessageState] = frozenset({"needs_start_record", "needs_early_ack"})
+
+NodePhase = Literal["serving", "draining", "interrupting", "overdue", "exited"]
+"""How far a node has come. It passes the phases in this order, and exits from any of a shutdown once it is empty.
+
+- ``serving``: It takes messages.
+- ``draining``: It was asked to stop, and its running jobs have the grace period to finish.
+- ``interrupting``: The grace period is over. Jobs are interrupted, and only failure paths may start.
+- ``overdue``: `EXIT_WAIT_S` has passed too, so no child may run any more.
+- ``exited``: It has no children, and returns any late delivery.
+"""
+
 
 class InFlightJob(Struct, gc=False):
     """A job that this node has claimed and not yet settled."""
@@ -80,19 +112,12 @@ class InFlightJob(Struct, gc=False):
     """When the job is handed back, or settled without its failure path, if it is still in the backlog."""
     is_plain: bool = False
     """Whether the job passes the allow-list in `celeriac.core.engine.plain`."""
-    once: bool = False
-    """Whether the job runs at most once, and so is acknowledged before it starts."""
-    acked: bool = False
-    """Whether the message is already acknowledged, so that only the result remains to be committed."""
-    needs_start_record: bool = False
-    """Whether the message may have crashed a worker. Its start is recorded in the broker once it has a slot, not earlier."""
-    confirming: bool = False
+    message_state: MessageState = "leased"
+    phase: JobPhase = "pending"
     sent_at: float = 0.0
     """When it was given to a child. It is 0 again if the child has returned it."""
     started_at: float | None = None
-    recalled: bool = False
-    lost: bool = False
-    """Whether the lease is lost, in which case the outcome is discarded."""
+    """When it was seen to start. Only a running or waiting job has this."""
     interrupted: bool = False
     """Whether the job was interrupted."""
     cancel: str | None = None
@@ -101,8 +126,6 @@ class InFlightJob(Struct, gc=False):
     """The state to record if the child dies. For a concluding job, the state that it concludes with."""
     verdict: Verdict | None = None
     """For a concluding job, the verdict that was already decided."""
-    waiting: bool = False
-    """Whether the job is waiting for another task's result, which frees its slot."""
     tries: int = 0
     """For a concluding job: the number of children that died while handling it, or were started for it at shutdown."""
     ran: bool = False
@@ -115,6 +138,18 @@ class InFlightJob(Struct, gc=False):
     permit_at: float | None = None
     """The start time that the state store has granted, if any."""
     costs: LimitCosts | None = None
+
+    @property
+    def acked(self) -> bool:
+        """Whether the message has left the broker, so that it cannot be delivered again."""
+        return self.message_state == "acked"
+
+    @property
+    def needs_idle_slot(self) -> bool:
+        """Whether the job must not be prefetched, because the broker takes it for started as soon as it has a child."""
+        if self.message_state == "acked":
+            return not self.is_failure_path
+        return self.message_state in NEEDS_CONFIRMATION
 
     @property
     def is_failure_path(self) -> bool:
@@ -134,7 +169,7 @@ class InFlightJob(Struct, gc=False):
     @property
     def receipt(self) -> Receipt | None:
         """The receipt to settle the job with, or None if it is already acknowledged."""
-        return None if self.acked else self.arrival.delivery.receipt
+        return None if self.message_state == "acked" else self.arrival.delivery.receipt
 
 
 class ChildState:
@@ -184,8 +219,9 @@ class ChildState:
         self.waits = 0
         """The number of jobs that are waiting for results."""
         self.up = False
+        """Whether the child has reported that it is ready."""
         self.leaving = False
-        """Whether the child gets no more jobs."""
+        """Whether the child gets no more jobs. `retired`, `marked_for_kill` and `killed` imply it, and may coincide."""
         self.replace = not alone
         """Whether a replacement is started when the child dies."""
         self.has_idle_alarm = False
@@ -231,6 +267,16 @@ class ChildState:
     def pool(self) -> str:
         """The name of the child's pool."""
         return self.pool_state.name
+
+    @property
+    def takes_jobs(self) -> bool:
+        """Whether the child has started and is not on its way out."""
+        return self.up and not self.leaving
+
+    @property
+    def takes_prefetch(self) -> bool:
+        """Whether a job may be queued here. It must not wait behind an overrun, or pass a confirming or recalled job."""
+        return not (self.leaving or self.blocked or self.awaiting or self.recalls)
 
 
 class PoolState:
@@ -374,10 +420,7 @@ class EngineState:
         "deferral_budget_at",
         "drain_at",
         "ends_at",
-        "exited",
         "first_calls",
-        "is_grace_over",
-        "is_overdue",
         "lane_search",
         "last_queue",
         "limited",
@@ -385,6 +428,7 @@ class EngineState:
         "mixed",
         "next_child",
         "next_seq",
+        "phase",
         "pinned",
         "policy",
         "pools",
@@ -395,7 +439,6 @@ class EngineState:
         "shared_lanes",
         "skipped",
         "spawns",
-        "stopping",
         "streak_length",
         "streak_pool",
         "tasks",
@@ -412,7 +455,8 @@ class EngineState:
         self.pinned = policy.prefetch_multiplier is not None
         # The default pool is never started on demand, because its demand is what brings in the first messages.
         self.pools = {
-            pool.name: PoolState(pool, on_demand=pool.on_demand and n > 0) for n, pool in enumerate(policy.pools)
+            pool.name: PoolState(pool, on_demand=pool.on_demand and index > 0)
+            for index, pool in enumerate(policy.pools)
         }
         assert len(self.pools) == len(policy.pools) > 0, (
             "a worker needs at least one pool, and pool names must be unique"
@@ -464,23 +508,35 @@ class EngineState:
         """When the set-aside budget or a block allows another request, if the node is waiting for that."""
         self.next_seq = 1
         self.next_child = 1
-        self.stopping = False
-        self.is_grace_over = False
-        """Whether the grace period has expired."""
+        self.phase: NodePhase = "serving"
         self.ends_at = inf
-        self.is_overdue = False
-        """Whether `EXIT_WAIT_S` has passed too, so that no child may run any more."""
+        """When the grace period ends."""
         self.drain_at = inf
         """The next deadline of the shutdown."""
         self.waits_note_at = inf
         """When to warn that all running jobs are waiting for results, if that is still true then."""
         self.waits_noted = False
         self.code = 0
-        self.exited = False
         self.unfit_calls: dict[tuple[str, float], str] = {}
         """Why calls do not fit this worker's tasks, by task id and `UnfitMark.since_at`."""
         self.unknown_noted: dict[str, float] = {}
         self.wake_at: float | None = None
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the node was asked to stop."""
+        return self.phase != "serving"
+
+    @property
+    def is_grace_over(self) -> bool:
+        """Whether the jobs of a stopping node have had their time to finish."""
+        return self.phase not in ("serving", "draining")
+
+    def may_start(self, job: InFlightJob) -> bool:
+        """Return whether it is early enough to start a job. In the grace period, only an acknowledged one starts."""
+        if self.phase == "draining":
+            return job.acked
+        return self.phase == "serving"
 
     @property
     def backlog(self) -> list[InFlightJob]:
@@ -506,14 +562,16 @@ class EngineState:
         for task in self.tasks.values():
             if task.lane is not None and not task.lane.is_ordered:
                 pools.setdefault(frozenset(task.lane.names), set()).add(self.pool_of(task).name)
-        return frozenset(names for names, its_pools in pools.items() if len(its_pools) > 1)
+        return frozenset(names for names, pool_names in pools.items() if len(pool_names) > 1)
 
     def backlog_of(self, job: InFlightJob) -> deque[InFlightJob]:
         """Return the queue in which a job waits for a child."""
         if job.limiter is not None and self.first_calls.get(job.limiter) is not job:
             return self.limited
         pool = self.pool_of(job.task)
-        return pool.suspects if job.verdict is None and self.is_suspect(job, pool) else pool.backlog
+        if not job.is_failure_path and self.is_suspect(job, pool):
+            return pool.suspects
+        return pool.backlog
 
     def is_suspect(self, job: InFlightJob, pool: PoolState) -> bool:
         """Return whether the job must run in a process of its own.
@@ -536,8 +594,8 @@ class EngineState:
 
     def idle(self) -> bool:
         """Return whether the node holds no jobs."""
-        held = any(self.backlogs) or any(child.in_flight for child in self.children.values())
-        return not held and not self.confirming
+        has_jobs = any(self.backlogs) or any(child.in_flight for child in self.children.values())
+        return not has_jobs and not self.confirming
 
 
 class StepOutput(Struct):

@@ -18,16 +18,19 @@ import selectors
 import sys
 import time
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from math import inf
 from typing import Union
 
 from msgspec import Struct
+from msgspec.structs import replace
 
+from celeriac.logs.errors import log_server_error
 from celeriac.model.errors import (
     AccessDenied,
+    BackendRejected,
     BrokerMisconfigured,
     BrokerUnavailable,
     SchemaMissing,
@@ -46,11 +49,11 @@ from celeriac.model.ports import (
     OptionalState,
     Wakeups,
 )
+from celeriac.model.run import Runnable
 from celeriac.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Commit, Committer, ErrorReporter, log_dropped
 from celeriac.worker.node.deferred import DeferredOutcomes
-from celeriac.worker.node.task_backends import write_to_task_backends
 
 log = logging.getLogger("celeriac.worker")
 
@@ -276,10 +279,10 @@ class BrokerConsumer:
 
     def record_pending_starts(self) -> Committed:
         """Record the start of all `pending_start_records`, and return which of them may run."""
-        asked = self.pending_start_records
+        receipts = self.pending_start_records
         self.pending_start_records = []
-        stale = tuple(self._broker.record_start(asked))
-        return Committed(done=tuple(receipt for receipt in asked if receipt not in stale), stale=stale)
+        stale = tuple(self._broker.record_start(receipts))
+        return Committed(done=tuple(receipt for receipt in receipts if receipt not in stale), stale=stale)
 
     def count_chords(self) -> None:
         """Count the header results that children have left to the node now, if the store is available."""
@@ -292,8 +295,8 @@ class BrokerConsumer:
         An at-most-once task must not be acknowledged when no child is left to run it.
         """
         self._open_request = 0
-        self._pending = [one for one in self._pending if one.receipt not in self._confirm]
-        self._rejected = [one for one in self._rejected if one.receipt not in self._confirm]
+        self._pending = [settlement for settlement in self._pending if settlement.receipt not in self._confirm]
+        self._rejected = [settlement for settlement in self._rejected if settlement.receipt not in self._confirm]
         self._confirm.clear()
 
     def commit_last(self) -> None:
@@ -401,7 +404,7 @@ class BrokerConsumer:
         if self.chords is not None and self.chords.is_due and not self._is_deferring:
             self.chords.before_commit(self._pending)
         if self._committer.tasks_with_backend:
-            write_to_task_backends(self._committer.tasks_with_backend, self._pending)
+            _write_to_task_backends(self._committer.tasks_with_backend, self._pending)
         commit = self._committer.commit(self._pending, claim)
         if self._confirm or commit.settled.stale:
             events.append(self._confirmed(commit))
@@ -416,12 +419,12 @@ class BrokerConsumer:
     def _confirmed(self, commit: Commit) -> Committed:
         """Return which acknowledgements of at-most-once tasks are committed, so that these may start."""
         stale = commit.settled.stale
-        left = {one.receipt for one in (*self._rejected, *commit.left)}
-        done = tuple(receipt for receipt in self._confirm if receipt not in stale and receipt not in left)
-        self._confirm = {receipt for receipt in self._confirm if receipt in left}
-        if done:
+        uncommitted = {settlement.receipt for settlement in (*self._rejected, *commit.left)}
+        committed = tuple(receipt for receipt in self._confirm if receipt not in stale and receipt not in uncommitted)
+        self._confirm = {receipt for receipt in self._confirm if receipt in uncommitted}
+        if committed:
             self._broker.flush_acks()
-        return Committed(done, stale)
+        return Committed(committed, stale)
 
     def _keep_rejected(self, commit: Commit) -> None:
         """Keep the settlements that the store has rejected for a later retry."""
@@ -475,8 +478,8 @@ class BrokerConsumer:
         """Return whether a commit claims from drained queues. That delays its results, but may spare a wakeup."""
         if not self._can_claim_in_commit():
             return False
-        first = self._pending[0]
-        is_lone_ack = len(self._pending) == 1 and type(first.verdict) is Ack and not first.follow_ups
+        settlement = self._pending[0]
+        is_lone_ack = len(self._pending) == 1 and type(settlement.verdict) is Ack and not settlement.follow_ups
         return not (is_lone_ack and self.wakeups.is_claiming())
 
     def _may_claim_selectively(self) -> bool:
@@ -490,7 +493,7 @@ class BrokerConsumer:
     def _likely_queues(self, woken: Collection[str]) -> tuple[str, ...]:
         """Return the queues that may have messages, given that all were empty and that no poll is due."""
         self._recent_queues = woken or self._recent_queues
-        follow_ups = (message.queue for one in self._pending for message in one.follow_ups)
+        follow_ups = (message.queue for settlement in self._pending for message in settlement.follow_ups)
         likely = {*self._recent_queues, *follow_ups}
         return tuple(filter(likely.__contains__, self._queues)) or self._queues[:1]
 
@@ -521,7 +524,7 @@ class BrokerConsumer:
             return
         if self._take_max == sys.maxsize and len(deliveries[-1].message.body) <= _SMALL_BODY_BYTES:
             return
-        body_bytes = sum([len(one.message.body) for one in deliveries], 1)
+        body_bytes = sum([len(delivery.message.body) for delivery in deliveries], 1)
         if body_bytes <= _SMALL_BODY_BYTES * len(deliveries):
             self._take_max = sys.maxsize
         else:
@@ -603,3 +606,20 @@ class BrokerConsumer:
         self.lost_at = None
         self.outage = ""
         self._backoff.reset()
+
+
+def _write_to_task_backends(tasks: Mapping[str, Runnable], settlements: list[Settlement]) -> None:
+    """Move the records of these tasks from the settlements to their own backends. Raises if a backend is unavailable."""
+    for position, settlement in enumerate(settlements):
+        head = settlement.head
+        if head is None or head.task not in tasks:
+            continue
+        own_records = [record for record in settlement.records if record.id == head.id]
+        if not own_records:
+            continue
+        try:
+            tasks[head.task]._celeriac.write_record(own_records[-1])
+        except BackendRejected as exc:
+            log_server_error("settlement_refused", f"Task {head.task}[{head.id}]: its outcome cannot be stored: {exc}")
+        other_records = tuple(record for record in settlement.records if record.id != head.id)
+        settlements[position] = replace(settlement, records=other_records)

@@ -59,7 +59,7 @@ class NodeContext:
         self.state = state
         self.clock = clock
         self.mailbox = EventQueue()
-        self.held: dict[Receipt, Delivery] = {}
+        self.claimed_deliveries: dict[Receipt, Delivery] = {}
         """The deliveries whose leases the node renews."""
         self.totals = dict.fromkeys(tasks, 0)
         """The number of finished jobs, by task name."""
@@ -96,13 +96,14 @@ class NodeContext:
     def _holdings(self) -> dict[str, Holding]:
         state = self.state
         now = self.clock.monotonic()
-        claimed = Counter(delivery.message.queue for delivery in list(self.held.values()))
+        claimed = Counter(delivery.message.queue for delivery in list(self.claimed_deliveries.values()))
         # A task that was acknowledged before it started has no lease.
         jobs = [job for child in list(state.children.values()) for job in list(child.in_flight.values())]
         claimed.update(job.arrival.delivery.message.queue for job in jobs if job.acked)
         limited = Counter(job.arrival.delivery.message.queue for job in list(state.limited))
-        deferrals = (each for one in list(state.limits.limiters.values()) for each in list(one.deferred.values()))
-        deferred = Counter(each.queue for each in deferrals if each.due_at > now)
+        limiters = list(state.limits.limiters.values())
+        deferrals = (deferral for limiter in limiters for deferral in list(limiter.deferred.values()))
+        deferred = Counter(deferral.queue for deferral in deferrals if deferral.due_at > now)
         skipped = skipped_counts(state, now)
         waiting = (job.arrival.delivery.message.queue for pool in state.pools.values() for job in list(pool.backlog))
         claimed -= Counter(queue for queue in waiting if queue in skipped)
@@ -129,6 +130,6 @@ class NodeContext:
         """Return the node's state, from another thread. Raises TimeoutError if the node's thread does not answer."""
         if not self.is_running:
             return self.take_snapshot()
-        asked: Future[NodeSnapshot] = Future()
-        self.mailbox.post(asked)
-        return asked.result(_SNAPSHOT_S)
+        future: Future[NodeSnapshot] = Future()
+        self.mailbox.post(future)
+        return future.result(_SNAPSHOT_S)
