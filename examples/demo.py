@@ -1,7 +1,7 @@
 """A real job on real files: `make demo`, or `python examples/demo.py [FOLDER]`.
 
-For every file below a folder (Python's standard library unless you name another) a task computes digest, line and
-word counts and language, and parses Python source to count its functions. The files are sent in chunks, because most
+For every file below a folder (Python's standard library unless you name another) a task computes digest and language,
+and counts the lines and words of text and the functions of Python source. The files are sent in chunks, because most
 are too small for a message of their own. While two or more worker processes are at it, one is killed with SIGKILL. The
 summary is checked against a plain sequential run: nothing lost, nothing counted twice. Exit code 0 says so.
 """
@@ -193,7 +193,7 @@ def table_of(surveys: Sequence[Survey]) -> Table:
         footer = f"{sum(row[place] for _, row in rows):,}"
         table.add_column(title, footer=footer, justify="right")
     for language, row in shown:
-        table.add_row(language, *(f"{value:,}" for value in row))
+        table.add_row(language, *(f"{value:,}" if value else "-" for value in row))
     return table
 
 

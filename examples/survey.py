@@ -100,7 +100,7 @@ BY_SHEBANG = (
 
 
 class Survey(TypedDict):
-    """What there is to say about one file."""
+    """What there is to say about one file. Only text has lines and words."""
 
     path: str
     sha256: str
@@ -117,6 +117,11 @@ class Answer(Survey):
     pid: int
 
 
+def is_binary(head: bytes) -> bool:
+    """Whether the first bytes of a file show that it is not text."""
+    return b"\0" in head
+
+
 def language_of(path: str, head: bytes) -> str:
     """Name the language by the file's suffix or name, else by its first bytes."""
     name = Path(path).name
@@ -131,7 +136,7 @@ def language_of(path: str, head: bytes) -> str:
             return language
     if not head:
         return "Empty"
-    return "Binary" if b"\0" in head else "Text"
+    return "Binary" if is_binary(head) else "Text"
 
 
 def functions_in(source: bytes) -> int:
@@ -158,6 +163,8 @@ def survey_file(path: str) -> Survey:
                     head = chunk
                 digest.update(chunk)
                 size += len(chunk)
+                if is_binary(head):
+                    continue
                 lines += chunk.count(b"\n")
                 # A word that two pieces share is one word.
                 words += len(chunk.split()) - (in_word and not chunk[:1].isspace())
@@ -165,7 +172,7 @@ def survey_file(path: str) -> Survey:
     except OSError as exc:
         language = f"Unreadable ({exc.strerror})"
         return Survey(path=path, sha256="", bytes=0, lines=0, words=0, functions=0, language=language)
-    language = language_of(path, head[:512])
+    language = language_of(path, head)
     return Survey(
         path=path,
         sha256=digest.hexdigest(),

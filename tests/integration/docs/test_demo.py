@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -28,14 +29,17 @@ def test_every_file_is_counted_once_although_a_process_is_killed(tmp_path: Path)
         (tmp_path / f"{number}.py").write_text("a line of words\n" * number)
     (tmp_path / "empty").touch()
     (tmp_path / "no end of line").write_text("one two")
+    (tmp_path / "0.pyc").write_bytes(b"\0 no lines\nand no words\n")
     (tmp_path / "link").symlink_to(tmp_path / "0.py")
     os.mkfifo(tmp_path / "pipe")
     done = _demo(str(tmp_path))
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "202 files" in done.stdout
+    assert "203 files" in done.stdout
     assert "lost: 0, counted twice: 0" in done.stdout
     assert "was killed with SIGKILL" in done.stdout
-    assert f"{sum(range(200)):,}" in done.stdout
+    lines = sum(range(200))
+    words = 4 * lines + 2
+    assert re.search(rf"all\W+203\W+{lines:,}\W+{words:,}\W", done.stdout), done.stdout
 
 
 def test_a_folder_without_files_is_an_error_that_says_so(tmp_path: Path):
