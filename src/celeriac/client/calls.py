@@ -78,8 +78,8 @@ def make_call(
     defaults = resolved.send
     parent = None
     on_published = None
-    in_task = peek_run() is not None
-    if in_task:
+    is_in_task = peek_run() is not None
+    if is_in_task:
         parent = _calling_request()
         # A time limit raised here would be mistaken for an encoding error.
         shield.mine.enter()
@@ -87,17 +87,24 @@ def make_call(
         if defaults.task in MAP_TASKS:
             options = map_options(app, defaults.task, kwargs, options)
         elif options and options.get("route_name"):
-            explicit = override_route(defaults.for_call(options).own, options)
-            options = routed_as(app, options["route_name"], args, kwargs, explicit)
-        chosen = options if defaults.router.is_static else defaults.routed(args, kwargs, options, task)
-        now = app._celeriac.times.wall() if chosen or defaults.is_timed else 0.0
-        placed = app._celeriac.times.placed(chosen) if chosen else chosen
-        call = prepare(defaults, args, kwargs, placed, parent, now, new_id)
+            explicit_options = override_route(defaults.for_call(options).own, options)
+            options = routed_as(app, options["route_name"], args, kwargs, explicit_options)
+        routed_options = options
+        if not defaults.router.is_static:
+            routed_options = defaults.routed(args, kwargs, options, task)
+        now = 0.0  # the clock is read only for a call that may have a start time or an expiry
+        placed_options = routed_options
+        if routed_options:
+            now = app._celeriac.times.wall()
+            placed_options = app._celeriac.times.placed(routed_options)
+        elif defaults.is_timed:
+            now = app._celeriac.times.wall()
+        call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
         if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
         call, serializer = _for_serializer(app, resolved, call)
         if is_sent and has_publish_receivers():
-            call, on_published = before_publish(app, call, resolved.protocol, chosen.get("retry_policy"))
+            call, on_published = before_publish(app, call, resolved.protocol, routed_options.get("retry_policy"))
         if resolved.is_stamped:
             call = _stamped(app, resolved, call, stamp)
         if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
@@ -106,7 +113,7 @@ def make_call(
         if call.confirm_publish is not None and is_sent:
             message = _with_confirm_option(producer_for(app, options).facts(), message, call.confirm_publish)
     finally:
-        if in_task:
+        if is_in_task:
             shield.mine.leave()
     return _ready_to_publish(resolved, call, message, options, on_published)
 
@@ -215,11 +222,13 @@ def make_follow_ups(
         options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
     if args and type(args[0]) is PassedResult:
         args = (passed_argument(args[0], resolved, options), *args[1:])
-    is_own = resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
+    has_custom_send = (
+        resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
+    )
     is_eager = run is not None and run.context.is_eager
-    if not (is_own or is_eager or resolved.names_shadow) and resolved.models is None:
+    if not (has_custom_send or is_eager or resolved.names_shadow) and resolved.models is None:
         return (_as_published(make_call(app, resolved, args, kwargs, options, task)),)
-    if not is_own or resolved.always_eager or is_eager:
+    if not has_custom_send or resolved.always_eager or is_eager:
         return (make_message(app, name, args, kwargs, options, is_sent=not is_eager),)
     send = partial(app.send_task, name) if task is None else task.apply_async
     options = with_signatures(app, options)

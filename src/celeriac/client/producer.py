@@ -87,14 +87,12 @@ def send_target_of(batch: Batch | None, savepoint: object = None) -> SendTarget:
     return SendTarget.REFUSED if batch.awaits_commit else SendTarget.BROKER
 
 
-def _joins_batch(target: SendTarget) -> bool:
-    """Return whether a send is added to the caller's batch. Raises BrokerRejected if it is refused."""
+def _raise_if_refused(target: SendTarget) -> None:
     if target is SendTarget.REFUSED:
         raise BrokerRejected(
             "a thread of an atomic task sends a task after the body has ended, and the transaction has not "
             "committed; wait for the thread before the body ends, or send the task from the body"
         )
-    return target is not SendTarget.BROKER
 
 
 class Batch:
@@ -135,13 +133,16 @@ class Batch:
         """Add messages, or return False if they go to the broker. Raises BrokerRejected if they are refused."""
         savepoint = self.implicit and self.implicit.current()
         with self._lock:
-            # The usual case comes first, because every member of a group is added here.
-            is_added = (self.is_open and savepoint is None) or _joins_batch(send_target_of(self, savepoint))
-            if is_added:
-                self._messages.extend(messages)
-                self.on_published += on_published
-                self.retries = retries
-            return is_added
+            # The usual case needs no call, because every member of a group is added here.
+            if not self.is_open or savepoint is not None:
+                target = send_target_of(self, savepoint)
+                _raise_if_refused(target)
+                if target is SendTarget.BROKER:
+                    return False
+            self._messages.extend(messages)
+            self.on_published += on_published
+            self.retries = retries
+            return True
 
     def add_elsewhere(
         self,
@@ -189,10 +190,10 @@ class Batch:
     def take(self) -> tuple[list[Message], list[Callable[[], None]]]:
         """Remove and return the messages that were added so far, and their `on_published` functions."""
         with self._lock:
-            taken = self._messages, self.on_published
+            contents = self._messages, self.on_published
             self._messages = []
             self.on_published = []
-            return taken
+            return contents
 
     def end(self) -> list[Message]:
         """Close the batch and return its messages."""
@@ -362,8 +363,8 @@ class MessageProducer:
     def at(self, address: BrokerAddress) -> MessageProducer:
         """Return the producer for an address, which may be this one. Does not connect."""
         with self._others_lock:
-            for known, other in self._others:
-                if known == address:
+            for other_address, other in self._others:
+                if other_address == address:
                     return other or self
             other = self._make_other(address)
             self._others.append((address, other))
@@ -414,7 +415,10 @@ class MessageProducer:
                     broker = self.checked_broker()
                 if self.on_sending is not None:
                     self.on_sending()
-                broker.publish((message,) if self.offload_bodies is None else self.offload_bodies((message,)))
+                if self.offload_bodies is None:
+                    broker.publish((message,))
+                else:
+                    broker.publish(self.offload_bodies((message,)))
             finally:
                 guard.inside -= 1
                 if guard.pending_interrupt is not None:
@@ -475,26 +479,30 @@ class MessageProducer:
             return call()
         batch, token = entered
         try:
-            made = call()
+            result = call()
         except BaseException:
             batch.end()
             raise
         finally:
             _batch.reset(token)
         await self.asend_batch(batch)
-        return made
+        return result
 
     async def run_sync(self, call: Callable[[], T]) -> T:
         """Run a blocking `call` that sends or prepares a send, on the thread that has the coroutine's transaction."""
         import asyncio  # loaded already: this runs on a loop
 
         transactions = self.transactions()
-        return await (asyncio.to_thread if transactions is None else transactions.run_sync)(call)
+        if transactions is None:
+            return await asyncio.to_thread(call)
+        return await transactions.run_sync(call)
 
     def open_transaction(self) -> ImplicitTransactions | None:
         """Return `transactions()` if the caller is in one of them, else None."""
         transactions = self.transactions()
-        return None if transactions is None or transactions.current() is None else transactions
+        if transactions is None or transactions.current() is None:
+            return None
+        return transactions
 
     def is_in_transaction(self) -> bool:
         """Return whether a rollback could undo what the caller publishes now."""
@@ -549,8 +557,11 @@ class MessageProducer:
         self, transaction: object, implicit: ImplicitTransactions | None, savepoint: object
     ) -> tuple[Batch, Token[Batch | None]] | None:
         batch = self._own_batch()
-        if batch is not None and transaction is None and _joins_batch(send_target_of(batch, savepoint)):
-            return None
+        if batch is not None and transaction is None:
+            target = send_target_of(batch, savepoint)
+            _raise_if_refused(target)
+            if target is not SendTarget.BROKER:
+                return None
         batch = Batch(self, _batch.get(), transaction, implicit, savepoint)
         return batch, _batch.set(batch)
 

@@ -19,6 +19,7 @@ from celeriac.core.engine.state import (
     UNKNOWN_NOTE_S,
     EngineState,
     InFlightJob,
+    MessageState,
     PoolState,
     StepOutput,
 )
@@ -67,7 +68,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
             _queue_crashed(state, job, now)
         else:
             state.pool_of(job.task).backlog.append(job)
-            if job.once or job.needs_start_record:
+            if job.needs_idle_slot:
                 once_count += 1
     if limited:
         admit(state, limited, now, out)
@@ -104,7 +105,9 @@ def _release_time(state: EngineState, now: Now) -> float:
     """Return when a job that arrives now is handed back if it has found no slot."""
     if not state.pinned:
         return now.monotonic + state.policy.hand_back_s - state.policy.overrun_s
-    return now.monotonic + _PINNED_HOLD_S if state.mixed or state.limits.paused_arrivals else inf
+    if state.mixed or state.limits.paused_arrivals:
+        return now.monotonic + _PINNED_HOLD_S
+    return inf
 
 
 def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, out: StepOutput) -> InFlightJob | None:
@@ -128,15 +131,21 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         return None
     if state.mixed and head.task in INTERNAL_TASKS:
         task = _in_served_pool(state, task, delivery)
-    is_once = task.acks_late is False and not delivery.message.ordered  # an acknowledgement frees the lane
-    job = InFlightJob(state.take_seq(), arrival, head, task, once=is_once, release_at=release_at)
-    # A task can end a single process before it is reported as running, and would then end every worker in turn.
-    may_crash_unseen = delivery.needs_start_record or (state.policy.single_process and history_of(delivery) > 0)
-    job.needs_start_record = may_crash_unseen and not is_once
+    job = InFlightJob(state.take_seq(), arrival, head, task, release_at)
+    job.message_state = _first_message_state(state, task, delivery)
     if delivery.crashes and delivery.crashes >= state.policy.crash_limit:
         _fail_at_crash_limit(state, job, now, out)
         return None
     return job
+
+
+def _first_message_state(state: EngineState, task: TaskPolicy, delivery: Delivery) -> MessageState:
+    if task.acks_late is False and not delivery.message.ordered:  # an acknowledgement frees the lane
+        return "needs_early_ack"
+    # A task can end a single process before it is reported as running, and would then end every worker in turn.
+    if delivery.needs_start_record or (state.policy.single_process and history_of(delivery) > 0):
+        return "needs_start_record"
+    return "leased"
 
 
 def _in_served_pool(state: EngineState, task: TaskPolicy, delivery: Delivery) -> TaskPolicy:
@@ -165,20 +174,20 @@ def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, ou
 
 
 def _learn_once_mixed(state: EngineState, pool: PoolState, first_seq: int) -> None:
-    new = [job.once or job.needs_start_record for job in pool.backlog if job.seq >= first_seq]
-    once = sum(new)
-    if once or (new and pool.once_share):
-        _learn_once(state, pool, once, len(new), first_seq)
+    new_jobs = [job for job in pool.backlog if job.seq >= first_seq]
+    once_count = sum(job.needs_idle_slot for job in new_jobs if not job.is_plain)
+    if once_count or (new_jobs and pool.once_share):
+        _learn_once(state, pool, once_count, len(new_jobs), first_seq)
 
 
-def _learn_once(state: EngineState, pool: PoolState, once: int, arrivals: int, first_seq: int) -> None:
-    """Update a pool's share of jobs that need an idle slot, after `once` of them among `arrivals` new messages."""
-    if not arrivals:
+def _learn_once(state: EngineState, pool: PoolState, once_count: int, arrival_count: int, first_seq: int) -> None:
+    """Update a pool's share of jobs that need an idle slot, after `once_count` of them among `arrival_count` new messages."""
+    if not arrival_count:
         return
     share = pool.once_share
-    share += (once / arrivals - share) * arrivals / (arrivals + _ONCE_MEMORY)
+    share += (once_count / arrival_count - share) * arrival_count / (arrival_count + _ONCE_MEMORY)
     pool.once_share = share if share > _ONCE_RARE else 0.0
-    if once and not state.pinned:
+    if once_count and not state.pinned:
         # At-most-once jobs need an empty slot and delay the rest of their batch, so hold all for `reserve_s` longer.
         for job in pool.backlog:
             if job.seq >= first_seq and not job.is_failure_path:
@@ -224,19 +233,19 @@ def _fail_at_crash_limit(state: EngineState, job: InFlightJob, now: Now, out: St
 
 def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: StepOutput) -> None:
     name = head.task
-    shown = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
+    shown_name = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
     if state.policy.task_unknown == "fail":
         final = FinalState(FAILURE, "NotRegistered", (name,), discard_reason="unregistered")
         _end(state, arrival, head, TaskPolicy(name), final, now, out)
     else:
-        reason = f"no task {shown!r} is registered in this worker"
+        reason = f"no task {shown_name!r} is registered in this worker"
         out.items.append(SettleItem(arrival.delivery.receipt, Bury(reason, parked=True), head=head))
-    noted = state.unknown_noted
-    if now.monotonic - noted.get(shown, -inf) >= UNKNOWN_NOTE_S:
-        if len(noted) >= UNKNOWN_NAMES_MAX:
-            noted.clear()
-        noted[shown] = now.monotonic
-        fields = {"task": shown, "id": head.id[:_NAME_CHARS_MAX], "queue": arrival.delivery.message.queue}
+    logged_at = state.unknown_noted
+    if now.monotonic - logged_at.get(shown_name, -inf) >= UNKNOWN_NOTE_S:
+        if len(logged_at) >= UNKNOWN_NAMES_MAX:
+            logged_at.clear()
+        logged_at[shown_name] = now.monotonic
+        fields = {"task": shown_name, "id": head.id[:_NAME_CHARS_MAX], "queue": arrival.delivery.message.queue}
         disposition = "fail" if state.policy.task_unknown == "fail" else "are parked until a worker registers it"
-        text = f"Received an unregistered task {shown}[{fields['id']}]; its messages {disposition}."
+        text = f"Received an unregistered task {shown_name}[{fields['id']}]; its messages {disposition}."
         out.effects.append(LogMessage("warning", "task_unknown", text, fields))

@@ -166,7 +166,7 @@ def _make_context(
     facts = broker.facts
     state = new_state(policy_for_broker(config.policy, facts), host.policies)
     configure_limits(state.limits, facts, config.results.accept)
-    broker.report_slots(sum(each.target * each.policy.slots for each in state.pools.values()))
+    broker.report_slots(sum(pool_state.target * pool_state.policy.slots for pool_state in state.pools.values()))
     return NodeContext(config, tasks, broker, backend, pool, state, SystemClock())
 
 
@@ -209,11 +209,9 @@ def _assemble(
         control = ControlService(context, channel, commands, components, host.end_worker)
         if config.events.mingle:
             control.mingle()
-    presence = (
-        make_presence(app, lambda: context.record(consumer.status().queues, consumer.outage))
-        if broker.facts.shared
-        else None
-    )
+    presence = None
+    if broker.facts.shared:
+        presence = make_presence(app, lambda: context.record(consumer.status().queues, consumer.outage))
     observers: list[NodeObserver] = []
     for observer in filter(
         None, chain([components], make_observers(worker, context, events, probes), [gossip, presence])
@@ -275,7 +273,7 @@ def _make_renewer(context: NodeContext, host: NodeHost, trimmer: FailureTrimmer 
         skew = SkewWatch(server_clock, log_server_error)
         skew.check()  # before the first task, which may be retried
     node = LeaseOwner(
-        held=lambda: list(context.held),
+        receipts=lambda: list(context.claimed_deliveries),
         running=context.pool.keys_running,
         turn_started_at=lambda: context.turn_started_at,
         unpark=partial(revive_known, context.broker, host.policies),
