@@ -56,7 +56,7 @@ def wait_for_end(
         record = app._celeriac.result_consumer.read(task_id)
         if record is not None and record.state in states.READY_STATES:
             return record
-    with waiting():
+    with waiting((task_id,)):
         if not followed:
             return app._celeriac.result_consumer.wait(task_id, timeout_s, notify, on_interval, interval_s)
         for records in app._celeriac.result_consumer.wait_many(
@@ -114,9 +114,9 @@ def wait_for_ends(
     batches = app._celeriac.result_consumer.wait_many(
         watched_ids, timeout_s, make_record_callback(app, on_message, pending.ids), on_interval, interval_s
     )
-    with closing(batches), waiting() if single_wait else nullcontext():
+    with closing(batches), waiting(missing) if single_wait else nullcontext():
         while missing:
-            with nullcontext() if single_wait else waiting():
+            with nullcontext() if single_wait else waiting(missing):
                 records = next(batches, ())
             if not records:
                 raise make_timeout_error(app, missing, pending, timeout_s)
