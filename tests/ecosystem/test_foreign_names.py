@@ -2,12 +2,12 @@
 
 import subprocess
 
-from arch import foreign_names
 from ecosystem.conftest import install_python
+from support.paths import ROOT
 
 
 def test_the_newest_versions_have_the_names_that_are_private_or_patched(tmp_path):
     libraries = ["pg8000", "sphinx", "wrapt"]
     web2py = ["web2py-gluon", "pydal", "legacy-cgi; python_version >= '3.13'"]
     python = install_python("foreign-names", *libraries, *web2py)
-    subprocess.run([python, foreign_names.__file__, *libraries, "gluon"], cwd=tmp_path, check=True)
+    subprocess.run([python, ROOT / "tests/arch/foreign_names.py", *libraries, "gluon"], cwd=tmp_path, check=True)
