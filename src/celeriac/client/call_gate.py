@@ -20,11 +20,13 @@ from msgspec.structs import replace
 
 from celeriac.client.debounce import SENT_KEY, is_repeat_superseded
 from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.client.streams import StoredPages
 from celeriac.client.unique import CALL_KEY, RUN_KEY, SKIPPED_KEY, call_key, last_purge, update_state
 from celeriac.core import equal_calls as rules
 from celeriac.core.durable import JOURNAL_S
 from celeriac.core.equal_calls import Burst, ComparedCall, KeyHistory
 from celeriac.core.lanes import ORDER
+from celeriac.core.streams import digest
 from celeriac.execution.chords import resolve_next_step, retry_backend_call
 from celeriac.model.call import RequestFields
 from celeriac.model.canvas import Chain, Chord, Leaf, Node, parts_of
@@ -54,6 +56,7 @@ from celeriac.model.errors import (
 from celeriac.model.message import Record
 from celeriac.model.policy import Debounce, Uniqueness
 from celeriac.model.ports import AtomicKvStore
+from celeriac.model.run import ResultPolicy
 from celeriac.model.states import READY_STATES, REVOKED, SUCCESS
 from celeriac.model.ticks import TICK_HEADER
 from celeriac.model.unfit import UNFIT_PROPERTY
@@ -318,6 +321,9 @@ class StoredGate:
         return self._failure(owner, EncodeError, "has left no result that could be stored")
 
     def _outcome_in(self, record: Record, owner: ComparedCall) -> SharedOutcome:
+        if owner.id != self._call.id and not self._ignores_result():
+            with suppress(BackendRejected):  # no reason to run the task again
+                self._copy_stream(owner)
         try:
             meta = self._app._celeriac.decode_result(record)
         except (DecodeError, SecurityError) as error:
@@ -325,6 +331,16 @@ class StoredGate:
         if meta.status == SUCCESS:
             return SharedOutcome(owner.id, meta.marked_result or meta.result)
         return SharedOutcome(owner.id, error=meta.result, is_revoked=meta.status == REVOKED)
+
+    def _copy_stream(self, owner: ComparedCall) -> None:
+        """Give this call the output of its owner. A copy can expire and be forgotten with its own result."""
+        bytes_max = self._app.conf["result_stream_bytes_max"]
+        ttl_s = ResultPolicy(expires_s=self._app.conf.seconds("result_expires")).lifetime_s(self._policy)
+        pages = StoredPages(self._app, self._call.id)
+        if self._is_continued:
+            pages.discard(digest(self._call.id, self._call.nesting), bytes_max, ttl_s)
+        for page in StoredPages(self._app, owner.id).read():
+            pages.append(page, bytes_max, ttl_s)
 
     def _failure(self, owner: ComparedCall, error_class: type[Exception], problem: str) -> SharedOutcome:
         text = f"{self._option}: {self._task.name}[{self._call.id}] shares the run of {owner.id}, which {problem}"

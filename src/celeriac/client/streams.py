@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac.client.protocols import AppLike
-from celeriac.core.streams import Page
+from celeriac.core.streams import Page, ScopeAttempt, Section, ValueOrigin
 from celeriac.model.ports import AtomicKvStore
 from celeriac.runtime.batches import batched
 
@@ -61,6 +61,16 @@ class Pages:
 
     def renew(self, ttl_s: float | None) -> None:
         """Give all pages a new lifetime."""
+
+    def is_empty(self) -> bool:
+        """Return whether the stream has no page."""
+        return self._get([0])[0] is None
+
+    def discard(self, scope: bytes, bytes_max: int, ttl_s: float | None) -> None:
+        """Withdraw the values that a scope has emitted so far."""
+        if not self.is_empty():
+            origin = ValueOrigin("", (ScopeAttempt(scope, os.urandom(_NAME_BYTES)),))
+            self.append(Page(sections=[Section(origin, [])]), bytes_max, ttl_s)
 
     def _seek_end(self) -> None:
         stride = 1
@@ -150,4 +160,4 @@ def _decode(data: bytes) -> Page:
     try:
         return msgspec.msgpack.decode(data, type=Page)
     except msgspec.MsgspecError:
-        return Page(writer=b"", content_type="", sections=[], gap="unreadable")
+        return Page(gap="unreadable")

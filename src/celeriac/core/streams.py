@@ -6,6 +6,7 @@ from that, so a writer need not know whether it repeats anything.
 
 from __future__ import annotations
 
+import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -34,7 +35,7 @@ class ValueOrigin(Struct, frozen=True, array_like=True):
 
 
 class Section(Struct, frozen=True, array_like=True):
-    """Consecutive values of one origin, each encoded by itself."""
+    """Consecutive values of one origin, each encoded by itself. Without values, it only replaces earlier attempts."""
 
     origin: ValueOrigin
     values: list[bytes]
@@ -43,15 +44,20 @@ class Section(Struct, frozen=True, array_like=True):
 class Page(Struct, frozen=True, array_like=True):
     """What a run has written with one request."""
 
-    writer: bytes
-    content_type: str
-    sections: list[Section]
+    writer: bytes = b""
+    content_type: str = ""
+    sections: list[Section] = []
     is_open: bool = False
     """Whether another page of this writer has to follow."""
     gap: str = ""
     """The reason why values are missing after this page, if any are."""
     stream_bytes: int = 0
     """The size of the stream up to and including this page."""
+
+
+def digest(*parts: object) -> bytes:
+    """Return a scope or a token. The parts of a task's scope are its id and its nesting."""
+    return hashlib.blake2b(ascii(parts).encode(), digest_size=8).digest()
 
 
 Decode = Callable[[bytes, str], tuple[Any, object]]
@@ -98,6 +104,8 @@ class EventBuilder:
         """Return the events of the next page."""
         events: list[StreamEvent] = []
         for section in page.sections:
+            if not section.values:
+                events += self._enter(section.origin, None)
             for data in section.values:
                 events += self._events_of_value(section.origin, data, page.content_type)
         if not page.is_open:
@@ -127,14 +135,19 @@ class EventBuilder:
         scopes = [(self._scopes[attempt.scope], attempt) for attempt in origin.attempts]
         if any(scope.ignores(attempt, fingerprint) for scope, attempt in scopes):
             return
-        replaced = {offset for scope, attempt in scopes for offset in scope.enter(attempt, fingerprint)}
-        if discarded := tuple(sorted(replaced - self._discarded)):
-            self._discarded.update(discarded)
-            yield StreamEvent(self._next_offset(), "discard", source=origin.source, discarded=discarded)
+        yield from self._enter(origin, fingerprint)
         offset = self._next_offset()
         for scope, attempt in scopes:
             scope.offsets.setdefault(attempt.position, []).append(offset)
         yield StreamEvent(offset, "value" if is_readable else "gap", value, origin.source)
+
+    def _enter(self, origin: ValueOrigin, fingerprint: object) -> Iterator[StreamEvent]:
+        replaced: set[int] = set()
+        for attempt in origin.attempts:
+            replaced.update(self._scopes[attempt.scope].enter(attempt, fingerprint))
+        if discarded := tuple(sorted(replaced - self._discarded)):
+            self._discarded.update(discarded)
+            yield StreamEvent(self._next_offset(), "discard", source=origin.source, discarded=discarded)
 
     def _next_offset(self) -> int:
         self._offset += 1

@@ -127,6 +127,8 @@ class OutputPlace(NamedTuple):
     """Whether an earlier run got further, at least in another branch."""
     is_stored: bool = False
     """Whether the body itself got further, so that the earlier run has certainly stored this output."""
+    is_abandoned: bool = False
+    """Whether a retry or a suspension is decided, so that the task goes on whatever this code does."""
 
 
 class RunningStep(Protocol):
@@ -176,6 +178,10 @@ class DurableControl(Protocol):
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body like `Runnable.perform`, and record how it has ended."""
+        ...
+
+    def has_custom_state(self) -> bool:
+        """Read whether an earlier run has left a custom state that the replay would not store again."""
         ...
 
     def output_place(self) -> OutputPlace | None:

@@ -15,7 +15,7 @@ class StreamEvent(Struct, frozen=True):
     kind: Literal["value", "discard", "gap"]
     """An emitted value, the withdrawal of an attempt that is being repeated, or a place where values may be missing."""
     value: Any = None
-    """The value or, for a gap, its reason: ``limit``, ``outage``, ``refused``, ``unfinished`` or ``unreadable``."""
+    """The value or, for a gap, its reason: ``expired``, ``limit``, ``outage``, ``refused``, ``unfinished`` or ``unreadable``."""
     source: str = ""
     """What tells concurrent writers apart: the name of a step, or a label of another task. Empty for the body."""
     discarded: tuple[int, ...] = ()

@@ -2,13 +2,13 @@
 
 import asyncio
 import itertools
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 
 import pytest
 from cryptography.fernet import Fernet
 
 from celeriac import Celeriac, chord, durable, emit, group
-from celeriac.exceptions import EncodeError, ImproperlyConfigured
+from celeriac.exceptions import EncodeError, Ignore, ImproperlyConfigured
 from celeriac.exceptions import TimeoutError as ResultTimeout
 from celeriac.testing import Sandbox
 
@@ -174,6 +174,97 @@ def test_a_repeated_body_replaces_its_values_from_the_first_that_differs(app, sa
     assert shown(agent.delay().stream()) == (["same", 1, "last"], [0, "last"])
 
 
+@pytest.mark.parametrize("is_tool_durable", [False, True])
+@pytest.mark.parametrize("place", ["task", "step", "body"])
+def test_an_applied_task_is_repeated_with_the_code_around_it(app, sandbox, did, place, is_tool_durable):
+    @app.task(durable=is_tool_durable)
+    def tool(run_id):
+        if is_tool_durable:
+            durable.step("say", lambda: emit("tool", task_id=run_id))
+        else:
+            emit("tool", task_id=run_id)
+
+    def ask(run_id):
+        emit("start")
+        tool.apply([run_id])
+        emit("end")
+        fail_once(did)
+
+    @app.task(bind=True, durable=place != "task", **RETRIED)
+    def agent(self):
+        return durable.step("ask", ask, self.request.id) if place == "step" else ask(self.request.id)
+
+    assert shown(agent.delay().stream())[0] == ["start", "tool", "end"]
+
+
+@pytest.mark.parametrize("is_called", [False, True])
+@pytest.mark.parametrize("preface", [[], ["preface"]])
+def test_a_replacement_follows_only_the_last_attempt(app, mode, did, preface, is_called):
+    @app.task
+    def fallback(run_id):
+        emit("whole", task_id=run_id)
+
+    @app.task(bind=True, **RETRIED)
+    def answer(self, run_id=None):
+        for value in preface if did else ["partial"]:
+            emit(value, task_id=run_id)
+        fail_once(did)
+        return self.replace(fallback.s(run_id))
+
+    @app.task(bind=True, durable=True)
+    def agent(self):
+        durable.call("answer", answer.s(self.request.id))
+
+    result = agent.delay() if is_called else answer.delay()
+    assert shown(result.stream()) == ([*preface, "whole"], ["partial"])
+
+
+def test_a_finally_clause_emits_once(app, sandbox):
+    @app.task(durable=True)
+    def agent():
+        try:
+            durable.sleep("first", 60)
+            durable.sleep("second", 60)
+        finally:
+            emit("end")
+
+    assert shown(agent.delay().stream()) == (["end"], [])
+
+
+@pytest.mark.parametrize(("fails", "values"), [(True, ["<expired>", "second"]), (False, ["<expired>"])])
+def test_a_journal_that_outlasts_its_stream_leaves_a_gap(app, did, fails, values):
+    app.conf.result_expires = 600
+
+    @app.task(durable=True)
+    def agent():
+        durable.step("first", emit, "first")
+        durable.sleep("pause", 1)
+        if fails:
+            fail_once(did)
+        emit("second")
+
+    with Sandbox(app) as sandbox:
+        task_id = agent.delay().id
+        sandbox.advance(700)
+        assert shown(agent.apply_async(task_id=task_id).stream()) == (values, [])
+
+
+@pytest.mark.parametrize("options", [{"unique_for": 600}, {"debounce": 5}])
+def test_calls_that_share_a_run_each_have_its_stream(app, sandbox, did, options):
+    @app.task(**options, **RETRIED)
+    def answer():
+        emit(len(did))
+        fail_once(did)
+
+    first = answer.apply_async(task_id="first")
+    sandbox.advance(10)
+    second = answer.apply_async(task_id="second")
+    sandbox.advance(500)
+    assert shown(first.stream()) == ([1], [0])
+    first.forget()
+    assert shown(second.stream())[0] == [1]
+
+
 def test_a_stream_is_bounded(app, say):
     app.conf.result_stream_bytes_max = 2000
     with Sandbox(app):
@@ -304,6 +395,48 @@ def test_a_replay_shows_no_old_state_and_restores_the_current_one(app, sandbox, 
     sandbox.advance("1 hour")
     assert [state for state, _ in itertools.groupby(did) if state != "STARTED"] == ["FIRST", "SECOND"]
     assert result.state == "SECOND"
+
+
+@pytest.mark.parametrize("track_started", [False, True])
+def test_the_progress_of_a_step_outlasts_a_replay(app, sandbox, track_started):
+    @app.task(bind=True, durable=True, track_started=track_started)
+    def agent(self):
+        self.progress(0)
+        durable.step("work", self.progress, 1)
+        durable.sleep("pause", 60)
+        durable.wait_for("approval", str)
+
+    result = agent.delay()
+    sandbox.advance("1 hour")
+    assert result.info["done"] == 1
+
+
+@pytest.mark.parametrize("place", ["body", "in step", "around step", "around sleep"])
+def test_a_task_that_will_go_on_stores_no_final_state(app, sandbox, did, place):
+    def ask():
+        if not did:
+            did("asked")
+            raise agent.retry(countdown=60)
+
+    def give_up_after(function, *args):
+        with suppress(BaseException):
+            return function(*args)
+        agent.update_state(state="SUCCESS", meta="fallback")
+        raise Ignore
+
+    calls = {
+        "body": lambda: give_up_after(ask),
+        "in step": lambda: durable.step("ask", give_up_after, ask),
+        "around step": lambda: give_up_after(durable.step, "ask", ask),
+        "around sleep": lambda: give_up_after(durable.sleep, "pause", 60),
+    }
+
+    @app.task(durable=True)
+    def agent():
+        calls[place]()
+        return "answer"
+
+    assert agent.delay().get() == "answer"
 
 
 @pytest.mark.parametrize("final_state", ["FAILURE", "REVOKED"])

@@ -131,7 +131,10 @@ def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> Durable
     if claim.admission is Admission.DISCARD:
         return _DROP
     if claim.admission is Admission.DUPLICATE:
-        return _settle_duplicate(stored, claim, fields)
+        answer = _settle_duplicate(stored, claim, fields)
+        if isinstance(answer, Duplicate):  # the result is stored again
+            expire_with_result(task, stored)
+        return answer
     if claim.admission is Admission.LOST:
         loss = JournalLost(f"the journal of task {fields.task}[{fields.id}] is missing from the state store")
         return _REVOKE if job.is_cancelled and job.final_state is None else _failing_run(task, run, stored, job, loss)

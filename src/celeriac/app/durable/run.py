@@ -30,7 +30,7 @@ from celeriac.app.durable.stays import Stays
 from celeriac.app.durable.unawaited import UnawaitedCalls
 from celeriac.app.durable.writer import JournalWriter, describe
 from celeriac.app.open_transactions import TransactionCheck
-from celeriac.app.output.lifetimes import expire_with_result
+from celeriac.app.output.lifetimes import custom_state_of, expire_with_result
 from celeriac.app.retry import collect_retry
 from celeriac.canvas.children import Children
 from celeriac.client.journals.index import add_to_index, remove_from_index
@@ -136,6 +136,8 @@ class DurableRun:
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
         self.sessions = SessionCheck(counts_earlier=not self.is_eager and not self._is_in_sandbox())
+        self.outer_step = running_step.get()
+        """The step of another task that runs this one in its process, if any."""
         self._on_record = on_record
         self._raised_errors: dict[int, tuple[BaseException, BaseException]] = {}
         """Maps the `id` of each error that a call raised to that error and the original that it was rebuilt from."""
@@ -197,18 +199,26 @@ class DurableRun:
         if self.run.context.fields is not None:
             log_tasks.durable_note(self.fields, text)
 
+    def has_custom_state(self) -> bool:
+        """See `DurableControl`."""
+        return self.is_replaying and custom_state_of(self.task, self.fields.id) is not None
+
     def output_place(self) -> OutputPlace | None:
         """See `DurableControl`."""
         step: Any = running_step.get()
-        if step is not None and step.run is self:
+        while step is not None and step.run is not self:
+            step = step.run.outer_step
+        if step is not None:
             progress = self.writer.open_step(step.key)
-            return OutputPlace(step.key, step.attempt_count, 0 if progress is None else progress.item_count)
+            item = 0 if progress is None else progress.item_count
+            return OutputPlace(step.key, step.attempt_count, item, is_abandoned=step.requested_retry is not None)
         if not self.is_in_body:
             return None
         return OutputPlace(
             self.branches.last_key(),
             is_replayed=self.replay.key_ahead() is not None,
             is_stored=self.replay.key_ahead("branch") is not None,
+            is_abandoned=not self.writer.may_write or isinstance(self.writer.ending or self._predicate, (Suspended, Retry)),
         )
 
     def restore_states(self) -> None:

@@ -65,7 +65,7 @@ class _Work(DurableCall):
         self._codecs = codecs_of(function)
         self.attempt_count = 0
         self._limited_call: LimitedCall | None = None
-        self._requested_retry: tuple[float, StepRetry] | None = None
+        self.requested_retry: tuple[float, StepRetry] | None = None
         """The time and the details of the retry that the current attempt has asked for."""
         if options:
             warn_of_unused_retries(run.task, name, options, may_call_retry=inspect.ismethod(run.task.run))
@@ -87,8 +87,8 @@ class _Work(DurableCall):
             retry_at = start_time_of(self.run.task.app._celeriac.times.placed(options), self.run.now())
         except (TypeError, ValueError) as error:
             raise Reject(error, requeue=False) from cause
-        if self._requested_retry is None:
-            self._requested_retry = (retry_at, StepRetry(cause, options))
+        if self.requested_retry is None:
+            self.requested_retry = (retry_at, StepRetry(cause, options))
 
     @abstractmethod
     async def _attempt(self) -> None:
@@ -110,7 +110,7 @@ class _Work(DurableCall):
         run.running_keys.add(self.key)
         self.attempt_count += 1
         run.restore_states()
-        self._requested_retry = None
+        self.requested_retry = None
         try:
             await self._attempt()
         except run.run.propagates as error:
@@ -129,8 +129,8 @@ class _Work(DurableCall):
 
     async def _end_attempt(self, error: BaseException) -> None:
         """Handle what the function has raised. The body gets only errors that are recorded, since a replay needs them."""
-        if self._requested_retry is not None:
-            await self._retry_at(*self._requested_retry)
+        if self.requested_retry is not None:
+            await self._retry_at(*self.requested_retry)
         elif isinstance(predicate := ungrouped(error), TaskPredicate):
             self.run.end_with(predicate)
             await self.run.stop(self._driver)
@@ -165,7 +165,7 @@ class _Work(DurableCall):
         try:
             with nullcontext() if limit_s is None else limit_step(run, limit_s):
                 value = await self._driver.perform(self.run.task, work)
-            if self._requested_retry is not None:  # the function has caught it, or has given ``throw=False``
+            if self.requested_retry is not None:  # the function has caught it, or has given ``throw=False``
                 raise Retry
         except Exception:
             # Its subtasks would run beside the next attempt, or beside the refund.

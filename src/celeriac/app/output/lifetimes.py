@@ -10,8 +10,10 @@ from celeriac.client.journals.store import StoredJournal, journals_of
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.streams import StoredPages
 from celeriac.core.durable import JOURNAL_S
+from celeriac.core.streams import Page
 from celeriac.model import states
 from celeriac.model.errors import BackendError
+from celeriac.model.message import Record
 from celeriac.model.run import ResultPolicy
 
 RUN_S = 86400.0
@@ -40,16 +42,25 @@ def is_renewal_due(started_at: float, claimed_at: float, now: float) -> bool:
     return (now - started_at) // _RENEWAL_S > (claimed_at - started_at) // _RENEWAL_S
 
 
+def custom_state_of(task: TaskLike, task_id: str) -> Record | None:
+    """Return the record of a task if it can be read, and has a custom state."""
+    results = task._celeriac.result_app()._celeriac.result_consumer
+    with suppress(BackendError):
+        facts = results.facts()
+        record = None if facts is None or facts.addressed else results.read(task_id)
+        if record is not None and record.state not in states.ALL_STATES:
+            return record
+    return None
+
+
 def renew_output(task: TaskLike, stored: StoredJournal) -> None:
     """Keep the custom state and the stream of an unfinished durable task."""
     ttl_s = open_lifetime_s(task.app, is_durable=True)
     results = task._celeriac.result_app()._celeriac.result_consumer
-    facts = results.facts()
     with suppress(BackendError):  # the lifetime covers several periods
         if stored.journal.has_stream:
-            StoredPages(task.app, stored.task_id).renew(ttl_s)
-        record = None if facts is None or facts.addressed else results.read(stored.task_id)
-        if record is not None and record.state not in states.ALL_STATES:
+            _renew_stream(stored, ttl_s)
+        if (record := custom_state_of(task, stored.task_id)) is not None:
             results.backend().write_unless_ready(replace(record, expires_s=ttl_s))
 
 
@@ -57,4 +68,11 @@ def expire_with_result(task: TaskLike, stored: StoredJournal) -> None:
     """Give the stream of a durable task that has ended the lifetime of its result."""
     if stored.journal.has_stream and stored.journal.end in states.READY_STATES:
         with suppress(BackendError):  # it then expires later
-            StoredPages(task.app, stored.task_id).renew(final_lifetime_s(task))
+            _renew_stream(stored, final_lifetime_s(task))
+
+
+def _renew_stream(stored: StoredJournal, ttl_s: float | None) -> None:
+    pages = StoredPages(stored.app, stored.task_id)
+    if pages.is_empty():  # the journal has outlasted it, and a replay emits nothing
+        pages.append(Page(gap="expired"), stored.app.conf["result_stream_bytes_max"], ttl_s)
+    pages.renew(ttl_s)

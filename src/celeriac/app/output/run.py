@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import hashlib
 import itertools
 import os
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, cast
 
+from celeriac.app.output.lifetimes import open_lifetime_s
 from celeriac.app.output.writers import TOKEN_BYTES, BufferedWriter, StateWriter, StreamWriter
 from celeriac.client.encrypted_calls import is_encrypted_run
 from celeriac.client.protocols import TaskLike
 from celeriac.client.streams import NEEDED_BY, Pages, StoredPages
-from celeriac.core.streams import ScopeAttempt, ValueOrigin
+from celeriac.core.streams import ScopeAttempt, ValueOrigin, digest
 from celeriac.execution.coroutines import run_in_thread
 from celeriac.history.steps import successors_of
 from celeriac.model import states
@@ -56,6 +57,8 @@ class RunOutput:
         """Writes the latest own state that a replay has skipped."""
         self.durable_targets: dict[str, bool] = {}
         """Whether each other task whose state this run has written is durable."""
+        self.replaces_attempts = False
+        """Whether the values of earlier attempts are to be discarded even if this run emits none."""
         is_from_worker = run.context.fields is not None and not run.context.is_eager
         self.may_buffer = is_from_worker and environment_of(run.context).virtual_clock is None
         """False in tests, which must not depend on the timing of a thread."""
@@ -93,16 +96,32 @@ class RunOutput:
             self.schedule(writer)
 
     def _new_writer(self, task_id: str) -> StreamWriter:
+        return StreamWriter(self._run, task_id, self._pages(task_id), self._serializer.content_type)
+
+    def _pages(self, task_id: str) -> Pages:
         owner = run_with_id(self._run, task_id)
         if owner is not None and owner.eager_pages is not None:
-            pages = Pages(owner.eager_pages)
-        else:
-            self._app._celeriac.state_store.require(NEEDED_BY)
-            pages = StoredPages(self._app, task_id)
-        return StreamWriter(self._run, task_id, pages, self._serializer.content_type)
+            return Pages(owner.eager_pages)
+        self._app._celeriac.state_store.require(NEEDED_BY)
+        return StoredPages(self._app, task_id)
 
     def _origin(self, task_id: str) -> ValueOrigin | None:
         """Return the origin of a value that is being emitted, or None if an earlier run has stored it."""
+        run = self._run
+        origin = self._own_origin(task_id)
+        parent = run.parent if run.context.is_eager and self.caller is None else None
+        while parent is not None and parent.context.called_directly:
+            parent = parent.parent
+        if origin is None or parent is None or parent.is_copy or task_id == run.context.id:
+            return origin
+        # A task that is run with apply() is repeated, under a new id, with the code around it.
+        outer_output = output_of(parent)
+        with suppress(CeleriacError):
+            outer_output.flush()  # its values come first
+        outer_origin = outer_output._origin(task_id)
+        return None if outer_origin is None else ValueOrigin(origin.source, origin.attempts + outer_origin.attempts)
+
+    def _own_origin(self, task_id: str) -> ValueOrigin | None:
         run = self._run
         label = "" if task_id == run.context.id else self._label
         if run.durable is None:
@@ -111,10 +130,11 @@ class RunOutput:
         if place is None:
             return ValueOrigin(label, ())
         if place.attempt:
-            attempt = ScopeAttempt(self._scope("step", place.key), _digest(self._token, place.attempt), place.item)
+            attempt = ScopeAttempt(self._scope("step", place.key), digest(self._token, place.attempt), place.item)
             return ValueOrigin(f"{label}/{place.key}" if label else place.key, (attempt,))
         position = next(self._positions.setdefault(place.key, itertools.count()))
-        if place.is_stored:
+        is_unwinding = place.is_abandoned and sys.exc_info()[1] is not None  # ``finally`` runs at each suspension
+        if place.is_stored or is_unwinding:
             return None
         return ValueOrigin(label, (ScopeAttempt(self._scope("after", place.key), b"", position),))
 
@@ -134,12 +154,12 @@ class RunOutput:
         if caller is None:
             return (own_attempt,)
         # The retry of a call sends its tasks with new ids.
-        member_scope = _digest(caller.task_id, caller.key, caller.member)
-        return (own_attempt, ScopeAttempt(member_scope, _digest(caller.call_id, caller.attempt)))
+        member_scope = digest(caller.task_id, caller.key, caller.member)
+        return (own_attempt, ScopeAttempt(member_scope, digest(caller.call_id, caller.attempt)))
 
     def _scope(self, *names: str) -> bytes:
         context = self._run.context
-        return _digest(context.id, context.replaced_task_nesting, *names)
+        return digest(context.id, context.replaced_task_nesting, *names)
 
     def schedule(self, writer: BufferedWriter) -> None:
         """See to it that what was added to a writer is stored before the run's outcome."""
@@ -175,14 +195,20 @@ class RunOutput:
         if self._run.is_copy:
             return
         self._state = state
+        if self.replaces_attempts:
+            self._discard_attempts()
         for writer in [*self._streams.values()]:
             writer.finish(is_final=state in states.READY_STATES)
         self.states.finish()
 
+    def _discard_attempts(self) -> None:
+        own_id = str(self._run.context.id)
+        task_ids = {own_id} if self.caller is None else {own_id, self.caller.task_id}
+        ttl_s = open_lifetime_s(self._app, is_durable=self.caller is not None)
+        for task_id in task_ids - self._streams.keys():
+            with suppress(CeleriacError):  # the app may have no state store
+                self._pages(task_id).discard(self._scope(), self._app.conf["result_stream_bytes_max"], ttl_s)
+
     async def afinish(self, state: str) -> None:
         """See `OutputControl`."""
         await run_in_thread(self.finish, state)
-
-
-def _digest(*parts: object) -> bytes:
-    return hashlib.blake2b(ascii(parts).encode(), digest_size=8).digest()

@@ -86,6 +86,8 @@ def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Con
         record = encode_custom_state(app, state.task_id, state.name, state.meta, own_request, state.traceback)
         write = partial(_write_progress, app, run, record)
     place = None if run.durable is None else run.durable.output_place()
+    if place is not None and place.is_abandoned and state.name in READY_STATES:
+        return
     is_replayed = place is not None and place.is_replayed
     if is_own and run.durable is not None and run.durable.has_lost_state:
         output.skipped_state = write if is_replayed else None

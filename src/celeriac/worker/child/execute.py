@@ -631,10 +631,11 @@ def _report_start(builder: OutcomeBuilder, history: int) -> None:
     if attempt > 1:
         log_tasks.task_repeated(builder.fields, attempt, cause_of(history))
     tracks_start = builder.env.results.track_started if policy.track_started is None else policy.track_started
-    if tracks_start:
+    durable = builder.run.durable
+    if durable is not None and durable.follows_retry:  # a suspension stores no state, so RETRY would outlast the retry
+        builder.report_start(states.STARTED if tracks_start else states.PENDING)
+    elif tracks_start and (durable is None or not durable.has_custom_state()):
         builder.report_start()
-    elif builder.run.durable is not None and builder.run.durable.follows_retry:
-        builder.report_start(states.PENDING)  # a suspension stores no state, so RETRY would outlast the retry
 
 
 def _open_workflow(

@@ -124,6 +124,7 @@ function logLines(log) {
 }
 
 const GAPS = {
+  expired: "Earlier output has expired.",
   outage: "Output was lost while the store was unavailable.",
   limit: "Further output was dropped, because the stream is full.",
   refused: "The store has refused some output.",
