@@ -174,15 +174,11 @@ def test_a_repeated_body_replaces_its_values_from_the_first_that_differs(app, sa
     assert shown(agent.delay().stream()) == (["same", 1, "last"], [0, "last"])
 
 
-@pytest.mark.parametrize("is_tool_durable", [False, True])
 @pytest.mark.parametrize("place", ["task", "step", "body"])
-def test_an_applied_task_is_repeated_with_the_code_around_it(app, sandbox, did, place, is_tool_durable):
-    @app.task(durable=is_tool_durable)
+def test_an_applied_task_is_repeated_with_the_code_around_it(app, mode, did, place):
+    @app.task
     def tool(run_id):
-        if is_tool_durable:
-            durable.step("say", lambda: emit("tool", task_id=run_id))
-        else:
-            emit("tool", task_id=run_id)
+        emit("tool", task_id=run_id)
 
     def ask(run_id):
         emit("start")

@@ -136,8 +136,6 @@ class DurableRun:
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
         self.sessions = SessionCheck(counts_earlier=not self.is_eager and not self._is_in_sandbox())
-        self.outer_step = running_step.get()
-        """The step of another task that runs this one in its process, if any."""
         self._on_record = on_record
         self._raised_errors: dict[int, tuple[BaseException, BaseException]] = {}
         """Maps the `id` of each error that a call raised to that error and the original that it was rebuilt from."""
@@ -206,9 +204,7 @@ class DurableRun:
     def output_place(self) -> OutputPlace | None:
         """See `DurableControl`."""
         step: Any = running_step.get()
-        while step is not None and step.run is not self:
-            step = step.run.outer_step
-        if step is not None:
+        if step is not None and step.run is self:
             progress = self.writer.open_step(step.key)
             item = 0 if progress is None else progress.item_count
             return OutputPlace(step.key, step.attempt_count, item, is_abandoned=step.requested_retry is not None)
@@ -218,7 +214,8 @@ class DurableRun:
             self.branches.last_key(),
             is_replayed=self.replay.key_ahead() is not None,
             is_stored=self.replay.key_ahead("branch") is not None,
-            is_abandoned=not self.writer.may_write or isinstance(self.writer.ending or self._predicate, (Suspended, Retry)),
+            is_abandoned=not self.writer.may_write
+            or isinstance(self.writer.ending or self._predicate, (Suspended, Retry)),
         )
 
     def restore_states(self) -> None:

@@ -89,7 +89,7 @@ class RunOutput:
         data = self._serializer.dumps([value])  # a custom serializer may accept only containers
         if len(data) > self._app.conf["result_stream_bytes_max"]:
             raise EncodeError(f"the emitted value has {len(data):,} bytes, more than result_stream_bytes_max allows")
-        origin = self._origin(task_id)
+        origin = self.origin(task_id)
         if origin is not None:
             writer = self._streams.get(task_id) or self._streams.setdefault(task_id, self._new_writer(task_id))
             writer.add(origin, data)
@@ -105,7 +105,7 @@ class RunOutput:
         self._app._celeriac.state_store.require(NEEDED_BY)
         return StoredPages(self._app, task_id)
 
-    def _origin(self, task_id: str) -> ValueOrigin | None:
+    def origin(self, task_id: str) -> ValueOrigin | None:
         """Return the origin of a value that is being emitted, or None if an earlier run has stored it."""
         run = self._run
         origin = self._own_origin(task_id)
@@ -118,7 +118,7 @@ class RunOutput:
         outer_output = output_of(parent)
         with suppress(CeleriacError):
             outer_output.flush()  # its values come first
-        outer_origin = outer_output._origin(task_id)
+        outer_origin = outer_output.origin(task_id)
         return None if outer_origin is None else ValueOrigin(origin.source, origin.attempts + outer_origin.attempts)
 
     def _own_origin(self, task_id: str) -> ValueOrigin | None:
