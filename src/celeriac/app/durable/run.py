@@ -31,7 +31,7 @@ from celeriac.app.durable.stays import Stays
 from celeriac.app.durable.unawaited import UnawaitedCalls
 from celeriac.app.durable.writer import JournalWriter, describe
 from celeriac.app.open_transactions import TransactionCheck
-from celeriac.app.output.lifetimes import expire_with_result
+from celeriac.app.output.lifetimes import custom_state_of, expire_with_result
 from celeriac.app.retry import collect_retry
 from celeriac.canvas.children import Children
 from celeriac.client.journals.index import add_to_index, remove_from_index
@@ -205,18 +205,25 @@ class DurableRun:
         if self.run.context.fields is not None:
             log_tasks.durable_note(self.fields, text)
 
+    def has_custom_state(self) -> bool:
+        """See `DurableControl`."""
+        return self.is_replaying and custom_state_of(self.task, self.fields.id) is not None
+
     def output_place(self) -> OutputPlace | None:
         """See `DurableControl`."""
         step: Any = running_step.get()
         if step is not None and step.run is self:
             progress = self.writer.open_step(step.key)
-            return OutputPlace(step.key, step.attempt_count, 0 if progress is None else progress.item_count)
+            item = 0 if progress is None else progress.item_count
+            return OutputPlace(step.key, step.attempt_count, item, is_abandoned=step.requested_retry is not None)
         if not self.is_in_body:
             return None
         return OutputPlace(
             self.branches.last_key(),
             is_replayed=self.replay.key_ahead() is not None,
             is_stored=self.replay.key_ahead("branch") is not None,
+            is_abandoned=not self.writer.may_write
+            or isinstance(self.writer.ending or self._predicate, (Suspended, Retry)),
         )
 
     def restore_states(self) -> None:
