@@ -35,7 +35,7 @@ from celeriac.client.options import (
 from celeriac.client.overrides import with_declared_options
 from celeriac.client.resolved import ResolvedOptions
 from celeriac.client.seeds import read_id_secret
-from celeriac.core.keys import argument_values
+from celeriac.core.keys import argument_values, may_be_shifted
 from celeriac.core.limits import limit_costs
 from celeriac.core.prepare import ArgumentCheck
 from celeriac.core.retry import backoff_s, retries_automatically
@@ -387,9 +387,8 @@ class TaskInternals:
         """Like `require_known_positions`, for the keys and costs alone. Also raises like `limit_costs`."""
         keys = self.policy.key_arguments
         if left_out := self._maybe_supplied(args, kwargs):
-            positions = [key.position for key in keys if key.position is not None and key.parameter not in kwargs]
-            # Nothing can precede the first parameter. It is in doubt only if it may be supplied itself.
-            if any(positions) or (positions and (self._consumed or self.check_arguments.missing(args, kwargs))):
+            is_first_unclear = bool(self._consumed or self.check_arguments.missing(args, kwargs))
+            if may_be_shifted(keys, kwargs, is_first_unclear=is_first_unclear):
                 raise self._unclear_positions(left_out)
         argument_values(keys, args, kwargs)
         if self._named_limits is not None:

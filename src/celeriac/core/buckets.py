@@ -45,6 +45,8 @@ class Waiter(Struct, frozen=True, array_like=True):
     until: float
     cost: float = 1.0
     is_step: bool = False
+    line: str = ""
+    """The `Asker.line` of a step."""
 
 
 class BucketRecord(Struct, frozen=True, omit_defaults=True):
@@ -89,7 +91,7 @@ class Asker(Struct, frozen=True, kw_only=True):
 
     node: str
     line: str
-    """The queue, the task and the keys of the jobs. Another node may not consume that queue."""
+    """The queue, the task and the keys of the jobs. Another node may not consume that queue. For a step, its fair lane."""
     now: float
     ahead_s: float
     """Turns are granted this long before they are due, which leaves time for the answer."""

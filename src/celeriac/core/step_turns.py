@@ -2,14 +2,19 @@
 
 A step is charged only when its turn is due, as a task is, so holds and corrections apply to those that wait. It queues up
 with the nodes, or they would always be faster. It does not yield to other steps, because a suspended step may come back
-late: among steps, the queue only spreads the times at which they ask again.
+late: among steps, the queue only spreads the times at which they ask again. The exception is a step whose fair lane has
+had the latest turn: it yields to the steps of other lanes that are ahead of it.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
+from math import inf
 from typing import NamedTuple
 from zlib import crc32
+
+from msgspec.structs import replace
 
 from celeriac.core import buckets as rules
 from celeriac.core.buckets import Asker, BucketRecord, Waiter
@@ -47,24 +52,57 @@ def decide_step(
     ]
     if all(_is_due(limit, record, asker) for limit, record in buckets):
         return StepTurn([rules.granted(limit, record, asker, 1) for limit, record in buckets])
+    buckets = [(limit, _with_position(record, asker)) for limit, record in buckets]
     waits_s = [_wait_s(limit, record, asker, rules.waiters_before(record, asker)) for limit, record in buckets]
     index = waits_s.index(max(waits_s))
     wait_s = min(waits_s[index], _WAIT_MAX_S)
     changed = [rules.without_waiter(record, asker) for record in records]
-    if len(changed[index].waiters) >= _WAITERS_MAX:
+    limit, record = buckets[index]
+    if len(rules.waiters_before(record, asker)) >= _WAITERS_MAX:
         scatter = crc32(asker.node.encode()) / 2**32
         return StepTurn(changed, asker.now + wait_s * _RECHECK_SHARE + (wait_s + waited_s * _PATIENCE) * scatter)
-    limit, record = buckets[index]
     recheck_s = _RECHECK_MIN_S if limit.cost is None else _RECHECK_WITH_COST_MIN_S
     retry_at = asker.now + min(wait_s, max(recheck_s, wait_s * _RECHECK_SHARE))
     until = retry_at + min(_ABSENT_MAX_S, _ABSENT_S + waited_s * _PATIENCE)
-    changed[index] = rules.queued(record, Waiter(asker.node, until, asker.cost(limit), is_step=True), asker.now)
+    waiter = Waiter(asker.node, until, asker.cost(limit), is_step=True, line=asker.line)
+    changed[index] = rules.queued(record, waiter, asker.now)
     return StepTurn(changed, retry_at)
 
 
+def without_step(record: BucketRecord, node: str) -> BucketRecord:
+    """Return the record in which the step with this `Asker.node` does not wait."""
+    return replace(record, waiters=tuple(waiter for waiter in record.waiters if waiter.node != node))
+
+
+def _with_position(record: BucketRecord, asker: Asker) -> BucketRecord:
+    """Return the record with a placeholder for a step that is new to its queue. The last step may have to make room."""
+    waiters = [waiter for waiter in record.waiters if waiter.until > asker.now]
+    if any(waiter.node == asker.node for waiter in waiters):
+        return record
+    waiters.insert(_fair_position(waiters, asker.line), Waiter(asker.node, until=inf, is_step=True))
+    nodes = [waiter for waiter in waiters[_WAITERS_MAX:] if not waiter.is_step]
+    return replace(record, waiters=(*waiters[:_WAITERS_MAX], *nodes))
+
+
+def _fair_position(waiters: Sequence[Waiter], line: str) -> int:
+    """Return where a new step queues up: the nth step of a lane goes before step n + 1 of any other."""
+    own_count = 1 + sum(waiter.line == line for waiter in waiters)
+    counts: Counter[str] = Counter()
+    for position, waiter in enumerate(waiters):
+        counts[waiter.line] += 1
+        if waiter.is_step and counts[waiter.line] > own_count:
+            return position
+    return len(waiters)
+
+
 def _is_due(limit: SharedLimit, record: BucketRecord, asker: Asker) -> bool:
-    nodes = [waiter for waiter in rules.waiters_before(record, asker) if not waiter.is_step]
-    return _wait_s(limit, record, asker, nodes) <= asker.ahead_s
+    had_latest_turn = record.line == asker.line
+    before = [
+        waiter
+        for waiter in rules.waiters_before(record, asker)
+        if not waiter.is_step or (had_latest_turn and waiter.line != asker.line)
+    ]
+    return _wait_s(limit, record, asker, before) <= asker.ahead_s
 
 
 def _wait_s(limit: SharedLimit, record: BucketRecord, asker: Asker, before: Sequence[Waiter]) -> float:

@@ -8,6 +8,7 @@ import random
 from contextlib import suppress
 from datetime import timedelta
 from email.utils import formatdate
+from functools import partial, wraps
 from itertools import cycle, pairwise
 
 import pytest
@@ -24,6 +25,16 @@ BUDGET = Limit("model", rate="60000/m", cost="call.tokens", by="call.account")
 REQUESTS = Limit("requests", rate="6/m")
 KINDS = ["plain", "coroutine", "batch", "abatch", "step", "astep"]
 RETRIES = {"autoretry_for": (ConnectionError,), "default_retry_delay": 1}
+ASK = durable.Step("ask", limits=[BUDGET])
+
+
+def with_client(function):
+    return wraps(function)(lambda *args, **kwargs: function("client", *args, **kwargs))
+
+
+def shifted_step(**options):
+    step = durable.Step("s", limits=[Limit("p", rate=1, **options)])
+    durable.step(step, with_client(lambda _client, size=1: size), 5000)
 
 
 class Service:
@@ -217,6 +228,54 @@ def test_a_call_that_is_revoked_while_it_waits_costs_nothing(service, kind):
     assert results[1].state == "REVOKED"
 
 
+@pytest.mark.parametrize(("revoked", "kind"), [("step", "plain"), ("astep", "step")])
+def test_revoked_steps_give_up_their_positions(service, revoked, kind):
+    results = [service.send(revoked, 10_000) for _ in range(8)]
+    service.run(1)
+    for result in results:
+        result.revoke()
+    service.run(1)
+    service.send(kind, 1)
+    assert service.run() == [0, 10]
+
+
+@pytest.mark.parametrize("limit", [BUDGET, REQUESTS], ids=["cost", "starts"])
+@pytest.mark.parametrize("waiters_max", [4, 256])
+def test_the_fair_keys_of_steps_take_turns(app, service, monkeypatch, limit, waiters_max):
+    monkeypatch.setattr("celeriac.core.step_turns._WAITERS_MAX", waiters_max)
+
+    @app.task(durable=True, fair_by="tenant")
+    def agent(tenant):
+        call = {"tokens": 10_000, "account": "acme", "tenant": tenant}
+        durable.step(durable.Step("ask", limits=[limit]), service.note, call)
+
+    for tenant in ["big"] * 8 + ["small"] * 2:
+        agent.delay(tenant)
+        service.run(0.1)
+    assert service.run(45) == [0, 10, 20, 30, 40]
+    assert [call["tenant"] for call in service.calls] == ["big", "big", "small", "big", "small"]
+    assert len(service.run()) == 10
+
+
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda note, call: durable.astep(ASK, asyncio.to_thread, note, call),
+        lambda note, call: durable.astep(ASK, partial(note, call)),
+        lambda note, call: durable.astep(ASK, with_client(lambda _client, _text, call: note(call)), "hi", call=call),
+    ],
+    ids=["thread", "partial", "decorator"],
+)
+def test_the_key_and_the_cost_of_a_wrapped_step_are_found(app, service, ask):
+    @app.task(durable=True)
+    async def agent():
+        for account in ("acme", "other", "acme"):
+            await ask(service.note, {"tokens": 5000, "account": account})
+
+    agent.delay()
+    assert service.run() == [0, 0, 5]
+
+
 def test_a_step_notices_the_reset_of_an_endless_wait(app, service):
     service.send("step", 1e15, hold=1e300)
     service.send("step", 1)
@@ -341,6 +400,10 @@ def test_a_contradiction_is_refused(service, define, text):
     ("body", "text"),
     [
         (lambda task: durable.step("s", task, {}), "calls plain as a function, without its limits"),
+        (lambda task: durable.step("s", partial(task, {})), "calls plain as a function, without its limits"),
+        (lambda _: shifted_step(cost="size"), "costs of the limits by keyword"),
+        (lambda _: shifted_step(by="size"), "costs of the limits by keyword"),
+        (lambda _: durable.step(ASK, lambda *_args, **_kwargs: 1, {}), "costs of the limits by keyword"),
         (lambda task: durable.call(durable.Step("s", limits=[BUDGET]), task.s({})), "call cannot take limits"),
         (lambda _: durable.loop(durable.Step("s", limits=[BUDGET]), iter), "loop cannot take limits"),
         (lambda _: durable.step(durable.Step("s", limits=[BUDGET]), lambda: 1), "'call' is not a parameter"),
@@ -353,7 +416,7 @@ def test_the_body_cannot_catch_the_refusal_of_a_step(app, service, body, text):
         with suppress(Exception):
             body(app.tasks["plain"])
 
-    with pytest.raises(ValueError, match=text):
+    with pytest.raises(TypeError if "keyword" in text else ValueError, match=text):
         agent.delay().get()
     assert not service.starts
 
@@ -400,8 +463,9 @@ def test_a_limited_task_can_be_a_step_with_its_limit(app, service):
 
 
 def test_a_hold_needs_a_duration_and_a_call_under_the_limit(app, service):
-    with pytest.raises(ValueError, match="limit 'model': hold: "):
-        service.send("plain", 1, hold="soon").get()
+    for duration in ("soon", None):
+        with pytest.raises(ValueError, match="limit 'model': hold: "):
+            service.send("plain", 1, hold=duration).get()
     with pytest.raises(RuntimeError, match=r"hold\(\) belongs in a task, or the function of a step"):
         app.task(lambda: BUDGET.hold(1), name="other").delay().get()
     with pytest.warns(NoEffectWarning, match="no task is running"):

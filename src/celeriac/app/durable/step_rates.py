@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -13,13 +14,17 @@ from msgspec.structs import replace
 from celeriac.app.durable.drivers import Driver
 from celeriac.app.durable.run import DurableRun
 from celeriac.app.task_internals import TaskInternals
+from celeriac.client.lanes import as_served
 from celeriac.client.limits import make_step_limits
 from celeriac.client.named_limits import Limit, LimitedCall
 from celeriac.client.own_message import celery_options
 from celeriac.client.protocols import TaskLike
 from celeriac.control.limit_table import shown_key
 from celeriac.core.buckets import POLL_MIN_S, Asker
-from celeriac.core.step_turns import decide_step
+from celeriac.core.keys import may_be_shifted
+from celeriac.core.prepare import ArgumentCheck
+from celeriac.core.step_turns import decide_step, without_step
+from celeriac.model.introspection import passes_arguments_on, signature_of, wrapper_parameters
 from celeriac.model.policy import TaskLimits
 
 _SWAPS_MAX = 16
@@ -37,6 +42,10 @@ def limited_call_of(
     kwargs: Mapping[str, Any],
 ) -> LimitedCall | None:
     """Return an attempt under a step's limits, if it has any. Raises TypeError or ValueError if they do not fit."""
+    if isinstance(function, partial):
+        return limited_call_of(run, declared, function.func, (*function.args, *args), {**function.keywords, **kwargs})
+    if args and function is getattr(sys.modules.get("asyncio"), "to_thread", None):  # without the cost of importing it
+        return limited_call_of(run, declared, args[0], args[1:], kwargs)
     task = run.task
     internals = getattr(function, "_celeriac", None)  # also finds the task behind the proxy of `shared_task`
     if isinstance(internals, TaskInternals) and internals.is_bound:
@@ -51,7 +60,27 @@ def limited_call_of(
             f"the task has the limit {repeated[0]!r} too, so each run would take the step's turn; leave it out there"
         )
     limits = make_step_limits(task.name, declared, function, task._celeriac.option("serializer"), task.app.conf)
+    if args and (limits.key_groups or limits.cost_arguments):
+        _require_known_positions(limits, function, args, kwargs)
     return LimitedCall(task.app, limits, args, kwargs, is_eager=run.is_eager)
+
+
+def _require_known_positions(
+    limits: TaskLimits, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> None:
+    """Raise TypeError if a key or a cost may be among `*args`, or shifted by a decorator as in a task."""
+    check = ArgumentCheck(function, name="")
+    consumed = wrapper_parameters(function)
+    left_out = [*consumed, *check.left_out(args, kwargs)]
+    keys = [key for group in (*limits.key_groups, limits.cost_arguments) for key in group]
+    is_first_unclear = bool(consumed or check.missing(args, kwargs))
+    is_shifted = passes_arguments_on(function) and may_be_shifted(keys, kwargs, is_first_unclear=is_first_unclear)
+    unnamed = {key.parameter for key in keys} - {*signature_of(function).parameters, *kwargs}
+    if left_out and (is_shifted or unnamed):
+        raise TypeError(
+            f"a decorator may add or remove arguments (see {', '.join(left_out)}), so it is unclear which parameters "
+            "the positional ones are for; pass the keys and costs of the limits by keyword"
+        )
 
 
 def _limit_names(task: TaskLike) -> set[str]:
@@ -88,10 +117,21 @@ async def take_turn(run: DurableRun, driver: Driver, call: LimitedCall, since_at
             return retry_at
 
 
+def leave_queues(run: DurableRun, call: LimitedCall) -> None:
+    """Give up the position of a cancelled step, for which others would wait."""
+    for name in call.limits:
+        call.adjust(name, call.key(name).digest, lambda record, _: without_step(record, _short_digest(run.fields.id)))
+
+
+def _short_digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
 def _request(run: DurableRun, call: LimitedCall, since_at: float) -> float | None:
     table = call.table()
     # The branches of a task share one position, because they have one timer.
-    waiter = hashlib.sha256(run.fields.id.encode()).hexdigest()[:12]
+    waiter = _short_digest(run.fields.id)
+    line = _short_digest(as_served(run.task._celeriac.policy, run.fields).fair_lane)
     wanted = [(limit, call.key(name).digest) for name, limit in call.limits.items()]
     costs = {name: [cost] for name, cost in call.costs.items()}
     for _ in range(_SWAPS_MAX):
@@ -99,7 +139,7 @@ def _request(run: DurableRun, call: LimitedCall, since_at: float) -> float | Non
         now = run.now()
         waited_s = max(0.0, now - since_at)
         asker = Asker(
-            node=waiter, line="", now=now, ahead_s=_AHEAD_S, catch_up_s=min(_CATCH_UP_S, waited_s), costs=costs
+            node=waiter, line=line, now=now, ahead_s=_AHEAD_S, catch_up_s=min(_CATCH_UP_S, waited_s), costs=costs
         )
         # An operator may have added a concurrency. A step has no lease with which it could hold a place.
         limits = [replace(bucket.limit, concurrency_max=0) for bucket in buckets]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -15,7 +15,7 @@ from celeriac.app.durable.drivers import END, ON_LOOP, Driver
 from celeriac.app.durable.options import warn_of_unused_retries
 from celeriac.app.durable.repeats import checksum_of
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension, refuse
-from celeriac.app.durable.step_rates import limited_call_of, take_turn
+from celeriac.app.durable.step_rates import leave_queues, limited_call_of, take_turn
 from celeriac.client.named_limits import LimitedCall
 from celeriac.core import durable as rules
 from celeriac.core.durable import Payload, RecordedStep
@@ -108,6 +108,7 @@ class _Work(DurableCall):
         run = self.run
         if await self._is_cancelled():
             if self.attempt_count or not run.repeats_lost_steps:
+                await self._leave_limits()
                 await self._record("cancelled")
                 return
             run.signals -= 1  # treat the revocation as unseen, so that it ends any wait for a retry
@@ -165,6 +166,13 @@ class _Work(DurableCall):
         if retry_at is not None:
             self._keep_open(retry_at=None)
             await run.suspend(self._driver, Suspension("limit", self.key, retry_at))
+
+    async def _leave_limits(self) -> None:
+        run = self.run
+        with suppress(TypeError, ValueError):  # a step whose limits do not fit has never waited for them
+            call = limited_call_of(run, self._options.get("limits", ()), self._function, self._args, self._kwargs)
+            if call is not None and not run.is_eager:
+                await self._driver.do_io(partial(self._writer.use_store, partial(leave_queues, run, call)))
 
     async def _perform(self, work: Callable[[], Any]) -> Any:
         """Run the user's code, within the step's time limit."""
