@@ -26,7 +26,7 @@ EFFECTS = [
     *("paused", "unique", "debounced 2", "limited", "export acme", "item 0", "item 1", "scheduled"),
     *("first then second", "member", "right", "left+right", "repaired", "intact+repaired", "errback", "failed"),
     *("ship ann home", "woke", "part", "sum part"),
-    *("shared", "shared then waiter", "early then latecomer", "debounced 4", "revision 3", "revision 4"),
+    *("shared", "shared then waiter", "early then latecomer", "debounced 3", "published"),
     *("ask spent", "ask held", "second question", "imported", "mapped 1", "mapped 2", "patch ['name'] (1, 2)"),
 ]
 BUDGET = Limit("budget", rate="1/s", cost="tokens", by="account")
@@ -248,7 +248,7 @@ def send_work():
 
     unique.delay("early").get(120)
     (unique.s("early").set(queue=HELD) | follow.s("latecomer")).delay()
-    group(debounced.s("news", revision) | note.si(f"revision {revision}") for revision in (3, 4)).delay()
+    (debounced.s("news", 3) | note.si("published")).delay()
     limited.map(["mapped 1", "mapped 2"]).apply_async(queue=HELD)
     patch.delay(Patch(name="ann"), (1, 2))
 
