@@ -9,6 +9,7 @@ import pytest
 from celeriac import Celeriac, durable, group
 from celeriac.exceptions import ChordError, JournalLost, NoEffectWarning, SoftTimeLimitExceeded
 from celeriac.testing import Sandbox
+from support.waiting import SCALE
 
 RETRIED = {"autoretry_for": (ConnectionError,), "max_retries": 2, "default_retry_delay": 10}
 DAY_S = 86400
@@ -181,7 +182,7 @@ def test_a_step_that_the_body_has_cancelled_does_not_run_in_a_replay(app, sandbo
     @app.task(durable=True)
     async def task():
         try:
-            await asyncio.wait_for(durable.astep("slow", slow), 0.5)
+            await asyncio.wait_for(durable.astep("slow", slow), 0.5 * SCALE)
         except asyncio.TimeoutError:
             await durable.asleep("nap", 1)
             return "too slow"
