@@ -395,8 +395,8 @@ def test_a_long_chain_is_built_step_by_step_in_no_time(tasks):
     assert len(work.tasks) == 2001
 
 
-TOO_DEEP = 40_000 if IS_PYPY else 3000
-"""PyPy limits the bytes of the stack and not the calls, so code that it has compiled gets through 3,000 levels."""
+TOO_DEEP = 100_000 if IS_PYPY else 3000
+"""PyPy limits the bytes of the stack and not the calls, so code that it has compiled gets through over 30,000 calls."""
 
 
 def nested(tasks, kind, depth=TOO_DEEP):
