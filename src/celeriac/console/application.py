@@ -9,7 +9,7 @@ import pkgutil
 import threading
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
@@ -46,6 +46,7 @@ from celeriac.web.security import HEALTH_PATH, METRICS_PATH, Access, AccessMiddl
 if TYPE_CHECKING:
     from celeriac.console.metrics import ClusterMetrics
 
+_LAST_SAMPLE_S = 10.0
 _STATIC = Path(__file__).with_name("static")
 BODY_BYTES_MAX = 1024 * 1024
 _PAGE_HEADERS = {
@@ -102,19 +103,24 @@ def console_app(app: Celeriac, *, access: Access | None = None, authorize: Autho
             return PlainTextResponse(f"metrics need prometheus-client; run: {install_command('web')}\n", 501)
         return Response(cluster_metrics().render(), media_type=cluster_metrics().content_type)
 
-    async def keep_sampling() -> None:
-        while True:
+    async def keep_sampling(stopping: asyncio.Event) -> None:
+        while not stopping.is_set():
             pause_s = await run_in_threadpool(cluster.sample_depths, is_watched=False)
-            await asyncio.sleep(pause_s)
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(stopping.wait(), pause_s)
 
     @asynccontextmanager
     async def lifespan(_console: Starlette) -> AsyncGenerator[None]:
-        sampling = asyncio.create_task(keep_sampling())
+        stopping = asyncio.Event()
+        sampling = asyncio.create_task(keep_sampling(stopping))
         try:
             announcing.start()
             yield
         finally:
             announcing.stop()
+            # A cancellation does not stop the thread of a sample, which would open the connections again.
+            stopping.set()
+            await asyncio.wait([sampling], timeout=_LAST_SAMPLE_S)
             sampling.cancel()
             await asyncio.wait([sampling])
             cluster.operations.close()
