@@ -125,6 +125,7 @@ def test_a_coroutine_retries_reports_and_sends(site: Site, options: tuple[str, .
     assert site.send("autoretries_async", 2).get(timeout=WAIT_S) == 2
     result = site.send("progress_async", "progress")
     eventually(lambda: lines(site.folder / "progress"))
+    eventually(lambda: result.state != "PENDING")  # a coroutine's state is written in the background
     assert (result.state, result.info) == ("PROGRESS", {"done": 1})
     (site.folder / "progress.go").touch()
     assert result.get(timeout=WAIT_S) == "done"
