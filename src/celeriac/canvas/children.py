@@ -26,7 +26,7 @@ from celeriac.model.canvas import (
     add_error_link,
     has_chord,
     is_empty,
-    parts_of,
+    tasks_of,
     with_tasks,
 )
 from celeriac.model.chords import ChordHeader
@@ -134,11 +134,7 @@ def _with_notification(node: Node, task: TaskLike, fields: RequestFields, caller
 
 
 def _task_ids(node: Node) -> Iterator[str]:
-    if not isinstance(node, Leaf):
-        for part in parts_of(node):
-            yield from _task_ids(part)
-    elif node.task != NOTIFY_TASK:
-        yield str(node.options["task_id"])
+    return (str(leaf.options["task_id"]) for leaf in tasks_of(node) if leaf.task != NOTIFY_TASK)
 
 
 def result_as_annotated(app: AppLike, node: Node, value: Any) -> Any:

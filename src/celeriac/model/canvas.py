@@ -196,6 +196,13 @@ def parts_of(node: Node) -> tuple[Node, ...]:
     return node.steps if isinstance(node, Chain) else node.members
 
 
+def tasks_of(node: Node) -> list[Leaf]:
+    """Return the tasks of a workflow in their order, not including callbacks."""
+    if isinstance(node, Leaf):
+        return [node]
+    return [leaf for part in parts_of(node) for leaf in tasks_of(part)]
+
+
 def with_part(node: Node, at: int, part: Node) -> Node:
     """Return the node with the child at index `at` of `parts_of` replaced by `part`."""
     if isinstance(node, Chain):

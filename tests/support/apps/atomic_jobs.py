@@ -265,6 +265,12 @@ def book_in_step():
         durable.step("book", book, "in place")
 
 
+@app.task(name="book_after_upgrade", durable=True)
+def book_after_upgrade():
+    durable.sleep("upgrade", 10)
+    durable.step("book", book, "in place")
+
+
 @app.task(name="call_in_hook", on_success=lambda *_: leave_note())
 def call_in_hook():
     pass

@@ -490,6 +490,37 @@ def test_a_retry_does_not_repeat_a_step_under_another_key(app, sandbox, did, rel
     assert len(did) == len(set(did))
 
 
+WAYS_TO_MAIL = {
+    "partial": lambda mail, customer: durable.step("mail", partial(mail.run, customer)),
+    "call": lambda mail, customer: durable.call("mail", mail.s(customer)),
+    "group": lambda mail, customer: durable.call("mail", group([mail.s(customer)])),
+    "chain": lambda mail, customer: durable.call("mail", mail.s(customer) | mail.si(f"copy for {customer}")),
+}
+
+
+@pytest.mark.parametrize("way", WAYS_TO_MAIL)
+def test_a_retry_does_not_repeat_a_call_that_an_edit_has_shifted(app, sandbox, did, release, retry, way):
+    @app.task
+    def mail(customer):
+        did(customer)
+
+    @app.task(durable=True)
+    def task():
+        for customer in ["boss"] * ("edit" in release) + ["ann", "bob"]:
+            WAYS_TO_MAIL[way](mail, customer)
+        assert "repair" in release
+        WAYS_TO_MAIL[way](mail, "eve")
+
+    result = task.delay()
+    sandbox.drain()
+    release.update({"repair", "edit"})
+    with pytest.raises(JournalMismatch, match="would repeat the recorded step"):
+        retry(result).get()
+    release.remove("edit")
+    assert retry(result).state == "SUCCESS"
+    assert [did.count(customer) for customer in ("ann", "bob", "eve")] == [1, 1, 1]
+
+
 @pytest.mark.parametrize("names", ["aaaa", "abcd"])
 @pytest.mark.parametrize("failed_position", [1, 2])
 def test_a_retry_makes_the_equal_calls_that_are_left(app, sandbox, did, release, retry, names, failed_position):

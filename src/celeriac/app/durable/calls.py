@@ -18,6 +18,7 @@ from celeriac.app.durable.branches import GRACE_S, Branch, Use, running_step
 from celeriac.app.durable.drivers import ON_LOOP, Driver, is_asyncio_cancellation
 from celeriac.app.durable.keys import ADVICE
 from celeriac.app.durable.options import StepRetries, retries_of
+from celeriac.app.durable.repeats import checksum_of
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension, refuse
 from celeriac.app.durable.writer import describe
 from celeriac.core import durable as rules
@@ -33,6 +34,7 @@ from celeriac.core.durable import (
 )
 from celeriac.model.durable import Cancelled, Revoked, Suspended
 from celeriac.model.errors import DecodeError, JournalMismatch, WaitTimeout
+from celeriac.model.hidden import hides_all
 
 _POLL_S = 0.01
 
@@ -80,9 +82,21 @@ class DurableCall(ABC):
     def _check_unread_values(self) -> None:
         """In a dry run, fail the task if a value is stored for this unfinished call that it could not read."""
 
+    def _work_identity(self) -> object | None:
+        """Return what tells this call's work from other work, whatever its name, or None if nothing does."""
+        return None
+
     def _make_checksum(self) -> int:
         """Return the value for `RecordedStep.checksum`."""
-        return 0
+        run = self.run
+        if run.is_eager:
+            return 0
+        if hides_all(run.fields) or run.task._celeriac.policy.hidden is not None:  # a short secret could be guessed
+            return 0
+        identity = self._work_identity()
+        if identity is None:
+            return 0
+        return checksum_of(identity, run.keys.derive(self.name, self.occurrence))
 
     async def perform(self) -> Any:
         """Make the call, and return or raise its outcome."""

@@ -14,6 +14,7 @@ from celeriac.app.durable.run import DurableRun, Suspension, refuse
 from celeriac.app.durable.waits import WaitCall, When
 from celeriac.canvas import children as workflows
 from celeriac.canvas.sending import apply_node
+from celeriac.client.encrypted_calls import has_encrypted_task
 from celeriac.client.journals.call_outcomes import (
     GROUP_WAIT_S_MAX,
     MemberOutcome,
@@ -29,7 +30,7 @@ from celeriac.core import durable as rules
 from celeriac.core.durable import OpenStep, RecordedStep, SentCall
 from celeriac.logs import tasks as log_tasks
 from celeriac.model.call import RequestFields
-from celeriac.model.canvas import Group, Node
+from celeriac.model.canvas import Group, Node, tasks_of
 from celeriac.model.durable import Caller
 from celeriac.model.errors import CeleriacError, ChordError, DecodeError, JournalMismatch
 from celeriac.model.ids import new_id, new_seed
@@ -68,6 +69,11 @@ class WorkflowCall(WaitCall):
         self._members = workflows.members_of(node)
         self._is_group = isinstance(node, Group)
         self._propagates = propagate
+
+    def _work_identity(self) -> object | None:
+        if has_encrypted_task(self._app, [self._node]):  # a short secret could be guessed
+            return None
+        return [(leaf.task, leaf.args, leaf.kwargs) for leaf in tasks_of(self._node)]
 
     async def _advance(self) -> None:
         is_cancelled = await self._is_cancelled()

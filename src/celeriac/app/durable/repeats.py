@@ -16,16 +16,16 @@ import msgspec
 from celeriac.core.durable import RecordedStep, name_of
 
 
-def checksum_of(function: object, arguments: object, idempotency_key: str) -> int:
-    """Return the checksum of a step's call, or 0 if it has none. It leaves out the key, which changes with the name."""
+def checksum_of(work: object, idempotency_key: str) -> int:
+    """Return the checksum of a step's work, or 0 if it has none. It leaves out the key, which changes with the name."""
     try:
-        data = msgspec.msgpack.encode((_stand_in(function), arguments), enc_hook=_stand_in)
+        data = msgspec.msgpack.encode(work, enc_hook=stand_in)
     except Exception:  # noqa: BLE001 - the arguments of a step need not be serializable
         return 0
     return zlib.crc32(data.replace(idempotency_key.encode(), b""))
 
 
-def _stand_in(value: object) -> object:
+def stand_in(value: object) -> object:
     """Return what represents a value that cannot be encoded. It has to be the same in every process."""
     if type(value) is MethodType:
         return type(value.__self__).__name__, value.__func__

@@ -13,7 +13,7 @@ from celeriac.app.durable.branches import running_step
 from celeriac.app.durable.calls import DurableCall
 from celeriac.app.durable.drivers import END, ON_LOOP, Driver
 from celeriac.app.durable.options import warn_of_unused_retries
-from celeriac.app.durable.repeats import checksum_of
+from celeriac.app.durable.repeats import stand_in
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension, refuse
 from celeriac.app.durable.step_rates import leave_queues, limited_call_of, take_turn
 from celeriac.client.named_limits import LimitedCall
@@ -26,7 +26,6 @@ from celeriac.model.context import under_limits
 from celeriac.model.durable import RetryTerms
 from celeriac.model.errors import Reject, Retry, TaskPredicate
 from celeriac.model.exception_groups import soft_limit_in, ungrouped
-from celeriac.model.hidden import hides_all
 from celeriac.wire.codec.codec import Codec
 from celeriac.wire.step_values import codecs_of
 
@@ -92,13 +91,11 @@ class _Work(DurableCall):
         if self.requested_retry is None:
             self.requested_retry = (retry_at, StepRetry(cause, options))
 
-    def _make_checksum(self) -> int:
-        run = self.run
-        if run.is_eager or not (self._args or self._kwargs):  # a closure does not show what it works on
-            return 0
-        if hides_all(run.fields) or run.task._celeriac.policy.hidden is not None:  # a short secret could be guessed
-            return 0
-        return checksum_of(self._function, self._arguments, run.keys.derive(self.name, self.occurrence))
+    def _work_identity(self) -> object | None:
+        call = partial(self._function, *self._args, **self._kwargs)  # merges the arguments of another partial
+        if not call.args and not call.keywords:  # a closure does not show what it works on
+            return None
+        return (stand_in(call.func), (call.args, call.keywords))
 
     @abstractmethod
     async def _attempt(self) -> None:
