@@ -73,10 +73,14 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
     connection: Connection
     """The SQLAlchemy connection whose transaction the body of an atomic task runs in. Other tasks may set their own."""
 
-    @cached_property
-    def _celeriac(self) -> TaskInternals:
-        """Everything that only the engine uses, so that all other names are free for subclasses."""
-        return TaskInternals(self, TaskBase)
+    if TYPE_CHECKING:  # to Pyright, a cached property does not satisfy the property of a protocol
+        _celeriac: TaskInternals
+    else:
+
+        @cached_property
+        def _celeriac(self) -> TaskInternals:
+            """Everything that only the engine uses, so that all other names are free for subclasses."""
+            return TaskInternals(self, TaskBase)
 
     # The body
 

@@ -152,12 +152,14 @@ class HandBack:
         return _Rules(self._connections, self._queues, revoked, force=self._force)
 
     def _fates(self, rules: _Rules) -> Iterator[tuple[ScannedMessage, _Fate | Obstacle]]:
-        yield from (
-            (view, rules.fate_of(view)) for view in self._transfer.claims() if view.message.queue in self._queues
-        )
+        for view in self._transfer.claims():
+            if view.message.queue in self._queues:
+                yield view, rules.fate_of(view)
         for queue in self._queues:
-            yield from ((view, rules.fate_of(view)) for view in self._waiting(queue))
-            yield from ((view, rules.fate_of_parked(view)) for view in self._parked(queue))
+            for view in self._waiting(queue):
+                yield view, rules.fate_of(view)
+            for view in self._parked(queue):
+                yield view, rules.fate_of_parked(view)
 
     def _waiting(self, queue: str) -> Iterator[ScannedMessage]:
         cursor = None

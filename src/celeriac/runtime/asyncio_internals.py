@@ -85,7 +85,8 @@ def keep_running_loop_in(native_local: type) -> None:
         return  # that part is compiled, so no patch reaches it
     import asyncio
 
-    vars(asyncio.events)["_running_loop"] = type("RunningLoop", (native_local,), {"loop_pid": (None, None)})()
+    events: Any = asyncio.events
+    events._running_loop = type("RunningLoop", (native_local,), {"loop_pid": (None, None)})()
 
 
 def hide_running_loop() -> Callable[[], None] | None:

@@ -265,10 +265,10 @@ def book_in_step():
         durable.step("book", book, "in place")
 
 
-@app.task(name="book_after_upgrade", durable=True)
-def book_after_upgrade():
+@app.task(name="note_after_upgrade", durable=True)
+def note_after_upgrade():
     durable.sleep("upgrade", 10)
-    durable.step("book", book, "in place")
+    durable.step("note", leave_note, "upgrades")
 
 
 @app.task(name="call_in_hook", on_success=lambda *_: leave_note())
@@ -277,8 +277,8 @@ def call_in_hook():
 
 
 @app.task(name="leave_note", atomic=True)
-def leave_note():
-    note("hooks")
+def leave_note(file="hooks"):
+    note(file)
 
 
 @app.task(name="echo")

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import sqlalchemy as sa
 
@@ -22,10 +22,15 @@ from celeriac.adapters.sql.database import BATCH_ROWS
 from celeriac.adapters.sql.dialects import MYSQL, family_of
 from celeriac.runtime.batches import batched
 
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+    Query = sa.Select[Unpack[tuple[Any, ...]]]
+
 _BY_PRIMARY_KEY = "FORCE INDEX (PRIMARY)"
 
 
-def lock_rows(conn: sa.Connection, query: sa.Select[Any], key: sa.Column[Any], keys: Iterable[Any]) -> list[Any]:
+def lock_rows(conn: sa.Connection, query: Query, key: sa.Column[Any], keys: Iterable[Any]) -> list[Any]:
     """Lock and return those rows of a query that have one of these keys."""
     query = query.with_for_update()
     rows: list[Any] = []
@@ -39,7 +44,7 @@ def lock_rows(conn: sa.Connection, query: sa.Select[Any], key: sa.Column[Any], k
     return rows
 
 
-def lock_matching(conn: sa.Connection, query: sa.Select[Any], key: sa.Column[Any]) -> Sequence[Any]:
+def lock_matching(conn: sa.Connection, query: Query, key: sa.Column[Any]) -> Sequence[Any]:
     """Lock and return the rows of a query."""
     if not _is_mysql(conn):
         return conn.execute(query.with_for_update()).all()
