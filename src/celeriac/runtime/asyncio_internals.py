@@ -86,7 +86,7 @@ def keep_running_loop_in(native_local: type) -> None:
     import asyncio
 
     events: Any = asyncio.events
-    events._running_loop = type("RunningLoop", (native_local,), {"loop_pid": (None, None)})()
+    events._running_loop = type("RunningLoop", (native_local,), {"loop_pid": (None, None)})()  # noqa: SLF001
 
 
 def hide_running_loop() -> Callable[[], None] | None:
