@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
@@ -22,7 +22,7 @@ from celeriac.client.producer import AtomicBatch, BatchBlock
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.logs import tasks as log_tasks
 from celeriac.model.atomic import ATTEMPTS_MAX, AtomicCall, AtomicControl
-from celeriac.model.context import Run, get_current_run
+from celeriac.model.context import CallRefused, Run, get_current_run
 from celeriac.model.errors import (
     ImproperlyConfigured,
     OperationalError,
@@ -89,12 +89,24 @@ def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
     return restore_result(run, control.replay(completion))
 
 
+def _repeatable_caller(run: Run) -> Run | None:
+    """Return the enclosing run whose body a worker may start again, or None."""
+    caller = run.parent
+    while caller is not None:
+        if (
+            cast("TaskLike", caller.task)._celeriac.batching is not None
+        ):  # a worker calls the function of a batch directly
+            return caller
+        if not caller.context.is_eager and not caller.context.called_directly:
+            return caller if caller.in_body else None
+        caller = caller.parent
+    return None
+
+
 def _refuse_in_task_body(run: Run) -> None:
     """Refuse a call without a completion record if a worker may start its caller again after the commit."""
-    caller = run.parent
-    while caller is not None and (caller.context.is_eager or caller.context.called_directly):
-        caller = caller.parent
-    if caller is None or not caller.in_body or _enclosing(run) is not None:
+    caller = _repeatable_caller(run)
+    if caller is None or _enclosing(run) is not None:
         return
     if caller.durable is not None and caller.durable.may_bypass_options:
         return
@@ -105,7 +117,7 @@ def _refuse_in_task_body(run: Run) -> None:
         "again whenever that task starts again; send it with delay() or durable.call(name, task.s()), or make the "
         "caller atomic too"
     )
-    refuse(RuntimeError(text))
+    refuse(CallRefused(text))
 
 
 def find_completion(app: AppLike, call: AtomicCall) -> Record | None:

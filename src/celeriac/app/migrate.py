@@ -133,10 +133,12 @@ def start_filter(
     consume_from: str | Iterable[Any] | None = None,
     state: MigrationState | None = None,
     accept: Collection[str] | None = None,
+    *,
+    include_revoked: Collection[str] = (),
 ) -> MigrationState:
     """Call `filter` once for each message that is due. Messages that are not acknowledged stay in their queues.
 
-    Revoked tasks are skipped, and so are the calls that are ordered behind one that stays.
+    The calls that are ordered behind one that stays are skipped.
 
     Args:
         app: The app whose queues are read by default.
@@ -152,6 +154,7 @@ def start_filter(
         consume_from: The queues to read, instead of `queues`.
         state: The progress object to update.
         accept: The serializers whose arguments may be decoded. Defaults to `accept_content`.
+        include_revoked: The ids of revoked tasks to pass too. Other revoked tasks are skipped.
 
     Returns:
         The progress at the end.
@@ -166,7 +169,7 @@ def start_filter(
     accepted = key_ring_names(app.conf).union(app.conf["accept_content"] if accept is None else accept)
     if broker.admin is not None:
         state.total_apx = sum(depth.ready + depth.delayed for depth in broker.admin.depth(names))
-    with _Claims(broker, names) as claims, suppress(StopFiltering):
+    with _Claims(broker, names, include_revoked) as claims, suppress(StopFiltering):
         for receipt, message in _claim_each(claims, state, limit=limit, timeout_s=timeout or 0.0, forever=forever):
             body = _body_of(message, accepted)
             if task_names and body["task"] not in task_names:
@@ -186,8 +189,9 @@ def start_filter(
 class _Claims:
     """The messages that a scan has claimed. Those that stay are held until the end, so that each is seen once."""
 
-    def __init__(self, broker: Broker, queues: Sequence[str]) -> None:
+    def __init__(self, broker: Broker, queues: Sequence[str], include_revoked: Collection[str]) -> None:
         self._broker = broker
+        self._included_ids = include_revoked
         self._queues = queues
         self._held: dict[Receipt, None] = {}
         self._renew_at = 0.0
@@ -195,7 +199,7 @@ class _Claims:
         """The messages to acknowledge."""
 
     def take(self, limit: int, wait_s: float) -> list[tuple[Receipt, Message]]:
-        """Return the next messages that are not revoked, or none after `wait_s` seconds without a message."""
+        """Return the next messages, or none after `wait_s` seconds without a message."""
         self._settle(self.finished, Ack())
         if self._broker.facts.lease == "connection":
             wait_s = max(wait_s, _PUSH_S)
@@ -204,7 +208,11 @@ class _Claims:
             self.renew()
             deliveries = self._broker.take(self._queues, limit, max(0.0, min(_RENEW_S, deadline - time.monotonic())))
             self._held.update(dict.fromkeys(delivery.receipt for delivery in deliveries))
-            claims = [(delivery.receipt, delivery.message) for delivery in deliveries if not delivery.cancelled]
+            claims = [
+                (delivery.receipt, delivery.message)
+                for delivery in deliveries
+                if not delivery.cancelled or delivery.message.id in self._included_ids
+            ]
             if claims or (not deliveries and time.monotonic() >= deadline):
                 return claims
 
@@ -277,7 +285,8 @@ def migrate_tasks(
 
     Delayed messages are copied with their due time. They cannot be removed from the source before they are due, so a
     move leaves them there and counts them in `MigrationState.delayed`. The calls that are ordered behind them stay too.
-    Revoked tasks stay in the source. Their ids are revoked in the destination too, for the later steps of workflows.
+    Revoked tasks stay revoked, and a worker of the destination ends their workflows. If the destination cannot store
+    revocations, their messages stay in the source.
 
     Args:
         source: The broker to read, as a URL or a result of `Celeriac.connection_for_read`.
@@ -306,6 +315,7 @@ def migrate_tasks(
         revoked_ids = _revoked_ids(broker)
         if broker.facts.queues_id != writer.broker.facts.queues_id:
             _copy_revocations(revoked_ids, writer.broker)
+        copied_ids = revoked_ids if _stores_revocations(writer.broker) else set()
         copy: Filter = partial(migrate, writer, queues=renamed)
         # Listed first, so that a message that becomes due during the scan is not missed.
         unseen = {} if kwargs.get("ack_messages") or kwargs.get("forever") else _unclaimable_messages(broker, names)
@@ -314,13 +324,13 @@ def migrate_tasks(
             unseen.pop((message.message.queue, message.message.id), None)
             copy(body, message)
 
-        state = start_filter(app, reader, copy_once, queues=names, **kwargs)
+        state = start_filter(app, reader, copy_once, queues=names, include_revoked=copied_ids, **kwargs)
         task_names = _names(kwargs.get("tasks"))
         accept = kwargs.get("accept") or accepted_content(app.conf)
         limit = kwargs.get("limit")
         callback = kwargs.get("callback")
         for message in unseen.values():
-            if message.id in revoked_ids:
+            if message.id in revoked_ids and message.id not in copied_ids:
                 continue
             body = _body_of(message, accept)
             queued = QueuedMessage(message, broker.facts.name)
@@ -330,6 +340,10 @@ def migrate_tasks(
                 if callback is not None:
                     callback(state, body, queued)
         return state
+
+
+def _stores_revocations(broker: Broker) -> bool:
+    return broker.admin is not None and broker.facts.cancels
 
 
 def _revoked_ids(broker: Broker) -> set[str]:

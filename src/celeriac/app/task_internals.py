@@ -51,6 +51,7 @@ from celeriac.model.context import (
     context_of_call,
     enter_run,
     get_current_run,
+    get_worker_run,
     leave_run,
 )
 from celeriac.model.durable import Duplicate, DurableControl, DurableJob
@@ -381,16 +382,35 @@ class TaskInternals:
             missing = self.check_arguments.missing(args, kwargs)
             if models.may_be_shifted(args, missing, self.resolved().serializer):
                 raise self._unclear_positions(left_out)
-        self.require_known_keys(args, kwargs)
+        self.require_unshifted_keys(args, kwargs)
+        self._require_key_values(args, kwargs)
+
+    def require_unshifted_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if a supplied argument may shift the keys of a call that is about to be sent.
+
+        A worker does not refuse the next step of a workflow if that fits the signature. Its sender has either checked
+        it, or could not, as 0.1.0rc1 or a client without the task.
+        """
+        run = get_worker_run()
+        follows_body = run is not None and not run.in_body
+        if follows_body and not self.check_arguments.missing(args, kwargs):
+            return
+        self._require_key_positions(args, kwargs)
 
     def require_known_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Like `require_known_positions`, for the keys and costs alone. Also raises like `limit_costs`."""
+        self._require_key_positions(args, kwargs)
+        self._require_key_values(args, kwargs)
+
+    def _require_key_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         keys = self.policy.key_arguments
         if left_out := self._maybe_supplied(args, kwargs):
             is_first_unclear = bool(self._consumed or self.check_arguments.missing(args, kwargs))
             if may_be_shifted(keys, kwargs, is_first_unclear=is_first_unclear):
                 raise self._unclear_positions(left_out)
-        argument_values(keys, args, kwargs)
+
+    def _require_key_values(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        argument_values(self.policy.key_arguments, args, kwargs)
         if self._named_limits is not None:
             limit_costs(self._named_limits, args, kwargs)
 

@@ -28,7 +28,7 @@ from celeriac.model import states
 from celeriac.model.call import Call, RequestFields
 from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac.model.clock import SystemClock
-from celeriac.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of
+from celeriac.model.context import LINKS, CallRefused, Run, RunEnvironment, amend_fields, context_of
 from celeriac.model.errors import EncodeError, Replaced, Retry
 from celeriac.model.hidden import hides_all
 from celeriac.model.message import Message
@@ -45,7 +45,7 @@ from celeriac.wire.records import RecordHead, ResultMeta, decode_record, encode_
 from celeriac.wire.serialization.serializers import accepted_serializer
 
 _CLOCK = SystemClock()
-_ENDS_CALLER = (MemoryError, SystemExit, KeyboardInterrupt)
+_ENDS_CALLER = (MemoryError, SystemExit, KeyboardInterrupt, CallRefused)
 """An eager task runs in its caller's process, so these reach the caller, as they would from a function."""
 
 

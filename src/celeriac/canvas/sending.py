@@ -114,7 +114,7 @@ def _send_flat_chain(
 ) -> ResultBase | None:
     """Send a chain of single tasks in one pass over it, where `_prepare_workflow` takes five, and return its result.
 
-    Returns None, and sends nothing, if a step is anything but a registered task without callbacks and models.
+    Returns None, and sends nothing, if a step is anything but a registered task without callbacks, keys and models.
     """
     tasks = app.tasks
     next_id = DerivedIds.random()
@@ -125,7 +125,10 @@ def _send_flat_chain(
         if not isinstance(step, Leaf) or step.links or step.errlinks or step.task in MAP_TASKS:
             return None
         task = tasks.get(step.task)
-        if task is None or task._celeriac.policy.has_own_backend:
+        if task is None:
+            return None
+        policy = task._celeriac.policy
+        if policy.has_own_backend or policy.key_arguments:
             return None
         if (models := task._celeriac.models()) is not None and models.has_parameters:
             return None
@@ -138,7 +141,7 @@ def _send_flat_chain(
             task_name=step.task,
             app=app,
             parent=result,
-            ignored=task._celeriac.policy.ignore_result,
+            ignored=policy.ignore_result,
         )
     if frozen:
         first = apply_partial(frozen[0], tuple(args), kwargs) if args or kwargs else frozen[0]

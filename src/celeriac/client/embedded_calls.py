@@ -33,7 +33,7 @@ _ARRAYS = (list, tuple)
 
 def dump_workflow(app: AppLike, workflow: Node) -> Node:
     """Return a workflow with the arguments of its later steps dumped. Raises EncodeError if one would not arrive equal."""
-    if not _has_codecs(app, (workflow,)):
+    if not _needs_preparing(app, (workflow,)):
         return workflow
     first = workflow
     while parts := parts_of(first):
@@ -75,8 +75,13 @@ def _models_of(app: AppLike, name: str) -> TaskModels | None:
     return models if models is not None and models.has_parameters else None
 
 
-def _has_codecs(app: AppLike, nodes: Sequence[Any]) -> bool:
-    """Return whether a task in these workflows may have arguments to dump."""
+def _has_keys(app: AppLike, name: str) -> bool:
+    task = app.tasks.get(name)
+    return task is not None and bool(task._celeriac.policy.key_arguments)
+
+
+def _needs_preparing(app: AppLike, nodes: Sequence[Any]) -> bool:
+    """Return whether a task in these workflows may have arguments to dump or to check."""
     names = set()
     pending = [*nodes]
     for node in pending:
@@ -85,14 +90,14 @@ def _has_codecs(app: AppLike, nodes: Sequence[Any]) -> bool:
             pending += node.links + node.errlinks
         elif isinstance(node, NODES):
             pending += parts_of(node)
-    return any(name in MAP_TASKS or _models_of(app, name) for name in names)
+    return any(name in MAP_TASKS or _models_of(app, name) or _has_keys(app, name) for name in names)
 
 
 def _with_dumped_links(app: AppLike, call: Call) -> Call:
     """A link that is a plain mapping comes from a message, so it has been dumped."""
     callbacks = [getattr(link, "node", link) for link in call.callbacks or ()]
     errbacks = [getattr(link, "node", link) for link in call.errbacks or ()]
-    if not _has_codecs(app, callbacks + errbacks):
+    if not _needs_preparing(app, callbacks + errbacks):
         return call
     embedded = _Embedded(app, call.serializer)
     return replace(
@@ -135,6 +140,9 @@ class _Embedded:
     def _dump_leaf(self, leaf: Leaf, leading: int) -> Leaf:
         if leaf.task in MAP_TASKS:
             return replace(leaf, kwargs=_dump_map(self._app, leaf.task, leaf.kwargs, _serializer_of(self._app, leaf)))
+        unknown = [] if leaf.immutable else [None] * leading
+        if _has_keys(self._app, leaf.task):
+            self._app.tasks[leaf.task]._celeriac.require_unshifted_keys([*unknown, *leaf.args], leaf.kwargs)
         models = _models_of(self._app, leaf.task)
         if models is None:
             return leaf
@@ -145,7 +153,6 @@ class _Embedded:
                 f"{leaf.task} uses pickle, but its arguments are first embedded in a {self._carrier} message, which "
                 "turns models into mappings; give the first task serializer='pickle', too"
             )
-        unknown = [] if leaf.immutable else [None] * leading
         args, kwargs = models.dump_arguments([*unknown, *leaf.args], leaf.kwargs, leaf_serializer)
         return replace(leaf, args=tuple(args[len(unknown) :]), kwargs=kwargs)
 

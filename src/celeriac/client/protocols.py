@@ -61,6 +61,10 @@ class TaskInternalsLike(RunnableInternals, Protocol):
         """Raise TypeError if the keys or models of a call cannot be found."""
         ...
 
+    def require_unshifted_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Like `require_known_positions`, for the positions of the keys alone."""
+        ...
+
     def require_known_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Like `require_known_positions`, for the keys alone."""
         ...

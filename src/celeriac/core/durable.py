@@ -118,6 +118,8 @@ class OpenStep(Struct, frozen=True, omit_defaults=True):
     place: Place = "body"
     is_cleanup: bool = False
     """See `RecordedStep`. A refund that has failed, as with a timeout, may have had its effect."""
+    checksum: int = 0
+    """That of the attempt whose error has ended a run; see `RecordedStep`."""
 
 
 class Event(Struct, frozen=True, gc=False, array_like=True):
@@ -427,7 +429,7 @@ def without_errors(journal: Journal) -> Journal:
     if not journal.open_steps:
         return journal
     reopened = {
-        key: replace(begun, raised=None, retries=0, retry_at=None, is_reopened=True)
+        key: replace(begun, raised=None, retries=0, retry_at=None, is_reopened=True, checksum=begun.raised.checksum)
         for key, begun in journal.open_steps.items()
         if begun.raised is not None
     }

@@ -363,7 +363,8 @@ def test_plain_calls_eager_runs_and_the_sandbox_have_a_transaction(bank):
 
 
 @pytest.mark.parametrize(
-    ("caller", "args"), [("book_in_place", ["call"]), ("book_in_place", ["apply"]), ("book_in_step", [])]
+    ("caller", "args"),
+    [("book_in_place", ["call"]), ("book_in_place", ["apply"]), ("book_in_step", []), ("book_in_batch", ["in place"])],
 )
 def test_a_body_that_may_start_again_cannot_call_it_as_a_function(bank, caller, args):
     with pytest.raises(RuntimeError, match=f"task book is atomic, but task {caller} runs it"):

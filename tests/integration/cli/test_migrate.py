@@ -7,10 +7,10 @@ from functools import partial
 
 import pytest
 
-from celeriac import Celeriac, Exchange, Queue
+from celeriac import Celeriac, Exchange, Queue, chord
 from celeriac.cli import main
 from celeriac.contrib import migrate
-from celeriac.exceptions import TaskRevokedError
+from celeriac.exceptions import ChordError, TaskRevokedError
 from celeriac.testing import start_worker
 from support.waiting import SCALE
 
@@ -66,8 +66,6 @@ def test_a_copy_includes_delayed_tasks_and_leaves_the_source_as_it_was(urls, kin
     with make_app(urls(kind)) as old, make_app(urls("sqlite2")) as new:
         ready = [old.send_task("add", (n, 1)).id for n in range(3)]
         later = old.send_task("add", (1, 1), countdown=3600).id
-        old.send_task("add", (0, 0)).revoke()
-        old.send_task("add", (0, 0), countdown=3600).revoke()
         before = ids(old)
         state = migrate.migrate_tasks(urls(kind), new.connection_for_write(), app=old, **QUICK)
         assert state.count == 4
@@ -95,6 +93,19 @@ def test_a_revoked_later_step_does_not_run_on_the_new_broker(urls, kinds):
         with start_worker(new, perform_ping_check=False), pytest.raises(TaskRevokedError):
             last.get(30 * SCALE)
         assert last.parent.result == 3
+
+
+@pytest.mark.parametrize("countdown", [None, SCALE])
+def test_a_chord_with_a_revoked_member_fails_on_the_new_broker(urls, countdown):
+    source, destination, results = map(urls, ["sqlite", "redis", "sqlite-results"])
+    with make_app(source, backend=results) as old, make_app(destination, backend=results) as new:
+        add = old.tasks["add"]
+        member = add.s(1, 2).set(task_id="revoked", countdown=countdown)
+        body = chord([add.s(3, 4), member], add.si(0, 0)).delay()
+        old.control.revoke("revoked")
+        migrate.migrate_tasks(source, destination, app=old, **QUICK)
+        with start_worker(new, perform_ping_check=False), pytest.raises(ChordError, match="TaskRevokedError"):
+            new.AsyncResult(body.id).get(30 * SCALE)
 
 
 def test_a_destination_that_cannot_store_revocations_is_reported(urls, caplog):

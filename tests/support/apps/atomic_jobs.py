@@ -254,9 +254,14 @@ def send_late(how, fails):
 @app.task(name="book_in_place")
 def book_in_place(how):
     if how == "apply":
-        book.apply(["in place"], throw=True)
+        book.apply(["in place"])
     else:
         book("in place")
+
+
+@app.batch_task(name="book_in_batch", size=1, wait=0.1)
+def book_in_batch(items):
+    book(items[0])
 
 
 @app.task(name="book_in_step", durable=True)

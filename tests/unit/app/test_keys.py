@@ -134,6 +134,35 @@ def test_a_default_does_not_hide_the_shift_and_a_first_parameter_has_none(option
         assert WAYS[way](first, "acme").id
 
 
+LATER_STEPS = {
+    "chain": lambda first, later: (first | later).delay(),
+    "link": lambda first, later: first.apply_async(link=later),
+    "chord": lambda first, later: (group(first, first) | later).delay(),
+    "header": lambda first, later: (first | group(later, first) | first).delay(),
+}
+
+
+@pytest.mark.parametrize("way", LATER_STEPS)
+@pytest.mark.parametrize("options", OPTIONS)
+def test_a_later_step_with_an_unclear_key_is_refused_by_its_sender_and_not_halfway(options, way):
+    tenants = []
+
+    def notify(result, tenant, channel="mail"):
+        tenants.append(tenant)
+
+    def logged(*args, **kwargs):
+        return notify(*args, **kwargs)
+
+    with Celeriac(uuid(), set_as_current=False) as app, Sandbox(app) as sandbox:
+        first = app.task(name="first")(lambda: None).si()
+        LATER_STEPS[way](first, app.signature("notify", ["acme"]))  # by a sender that cannot check it
+        task = app.task(name="notify", **options)(wraps(notify)(logged))
+        with pytest.raises(TypeError, match="pass the arguments by keyword"):
+            LATER_STEPS[way](first, task.s("globex"))
+        sandbox.advance(120)
+    assert tenants == ["acme"]
+
+
 @dataclasses.dataclass
 class AsDataclass:
     tenant_id: str

@@ -482,7 +482,9 @@ def test_a_retry_does_not_repeat_a_step_under_another_key(app, sandbox, did, rel
     sandbox.drain()
     release.update({"repair", "edit"})
     for _ in range(2):
-        with pytest.raises(JournalMismatch, match="would repeat the recorded step"):
+        with pytest.raises(
+            JournalMismatch, match=r"would repeat the recorded step|would get the record of another call"
+        ):
             retry(result).get()
     release.remove("edit")
     monkeypatch.undo()
@@ -491,6 +493,8 @@ def test_a_retry_does_not_repeat_a_step_under_another_key(app, sandbox, did, rel
 
 
 WAYS_TO_MAIL = {
+    "step": lambda mail, customer: durable.step("mail", mail.run, customer),
+    "lambda": lambda mail, customer: durable.step("mail", lambda: mail.run(customer)),
     "partial": lambda mail, customer: durable.step("mail", partial(mail.run, customer)),
     "call": lambda mail, customer: durable.call("mail", mail.s(customer)),
     "group": lambda mail, customer: durable.call("mail", group([mail.s(customer)])),
@@ -499,22 +503,27 @@ WAYS_TO_MAIL = {
 
 
 @pytest.mark.parametrize("way", WAYS_TO_MAIL)
-def test_a_retry_does_not_repeat_a_call_that_an_edit_has_shifted(app, sandbox, did, release, retry, way):
+@pytest.mark.parametrize(
+    "edited", ["boss ann bob eve", "ann boss bob eve", "bob eve zoe", "ann eve zoe", "eve ann bob"]
+)
+def test_a_retry_neither_repeats_nor_skips_a_call_that_an_edit_has_shifted(
+    app, sandbox, did, release, retry, way, edited
+):
     @app.task
     def mail(customer):
+        assert customer != "eve" or "repair" in release
         did(customer)
 
     @app.task(durable=True)
     def task():
-        for customer in ["boss"] * ("edit" in release) + ["ann", "bob"]:
+        customers = edited if "edit" in release else "ann bob eve"
+        for customer in customers.split():
             WAYS_TO_MAIL[way](mail, customer)
-        assert "repair" in release
-        WAYS_TO_MAIL[way](mail, "eve")
 
     result = task.delay()
     sandbox.drain()
     release.update({"repair", "edit"})
-    with pytest.raises(JournalMismatch, match="would repeat the recorded step"):
+    with pytest.raises(JournalMismatch, match=r"would repeat the recorded step|would get the record of another call"):
         retry(result).get()
     release.remove("edit")
     assert retry(result).state == "SUCCESS"

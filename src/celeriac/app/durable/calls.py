@@ -264,15 +264,14 @@ class DurableCall(ABC):
         return await self._lasting_problem(find_problem) if is_concurrent else find_problem()
 
     async def _problem_of_repeat(self, *, is_work: bool) -> str | None:
-        """Take the checksum, before the function can change its arguments, and return whose work this call would repeat."""
+        """Take the checksum, before the function can change its arguments, and return how this call is mistaken for another."""
         check = self.run.repeat_check
         if is_work or check is not None:
             self._checksum = self._make_checksum()
         if check is None:
             return None
         if not is_work:
-            check.note_replayed(self._checksum)
-            return None
+            return check.problem_of_replay(self.key, self._checksum)
         find_problem = partial(check.problem_of_work, self._checksum)
         return await self._lasting_problem(find_problem) if self.run.replay.is_concurrent else find_problem()
 

@@ -13,7 +13,7 @@ from celeriac.app.durable.branches import running_step
 from celeriac.app.durable.calls import DurableCall
 from celeriac.app.durable.drivers import END, ON_LOOP, Driver
 from celeriac.app.durable.options import warn_of_unused_retries
-from celeriac.app.durable.repeats import stand_in
+from celeriac.app.durable.repeats import identity_of
 from celeriac.app.durable.run import DurableRun, StepRetry, Suspension, refuse
 from celeriac.app.durable.step_rates import leave_queues, limited_call_of, take_turn
 from celeriac.client.named_limits import LimitedCall
@@ -92,10 +92,7 @@ class _Work(DurableCall):
             self.requested_retry = (retry_at, StepRetry(cause, options))
 
     def _work_identity(self) -> object | None:
-        call = partial(self._function, *self._args, **self._kwargs)  # merges the arguments of another partial
-        if not call.args and not call.keywords:  # a closure does not show what it works on
-            return None
-        return (stand_in(call.func), (call.args, call.keywords))
+        return identity_of(partial(self._function, *self._args, **self._kwargs))  # this merges with another partial
 
     @abstractmethod
     async def _attempt(self) -> None:
