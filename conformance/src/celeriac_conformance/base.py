@@ -99,7 +99,7 @@ class StoreTestBase:
 
     def options_with(self, lease_s: float, url: str = "") -> dict[str, Any]:
         """Return all constructor options for an adapter at `url`, by default the test's URL."""
-        return {"lease_s": lease_s, "connect_timeout_s": 4.0, **self.options_for(url or self.url)}
+        return {"lease_s": lease_s, "connect_timeout_s": 4.0 * scale(), **self.options_for(url or self.url)}
 
     def client(self, lease_s: float = LONG_LEASE_S, adapter: type[Any] | None = None) -> ClientProcess:
         """Start a client process on the same store, without waiting for it. It is closed after the test."""
