@@ -35,7 +35,7 @@ from celeriac_conformance.kv_suite import KvSuite
 from support.processes import run_python
 from support.servers import catalog
 from support.servers.ports import free_port
-from support.waiting import WAIT_S, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, Worker
 
 HERE = Path(__file__).parent
@@ -245,7 +245,8 @@ class EndToEnd(SystemTests):
 
     @pytest.fixture
     def running(self, tmp_path):
-        with self.stage(tmp_path) as stage:
+        # This is often the first use of a server, which then still has to load much of its code.
+        with self.stage(tmp_path, broker_connection_timeout=4 * SCALE) as stage:
             yield stage
 
     @pytest.fixture

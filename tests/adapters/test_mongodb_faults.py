@@ -129,7 +129,7 @@ def assert_runs_once_across(fault, tmp_path, url):
     """One of two workers runs a task during the fault. It must finish, and so must a task that is sent afterwards."""
     with harness.staged(tmp_path, broker_url=url, result_backend=url, state_backend=None) as stage:
         stage.begin(), stage.begin()
-        eventually(lambda: len(stage.app.control.ping(timeout=1)) == 2, 60)
+        eventually(lambda: len(stage.app.control.ping(timeout=5 * SCALE, limit=2)) == 2, 60)
         running, starts = stage.task("wait_for", "gate").delay(), tmp_path / "gate.starts"
         eventually(starts.exists)
         fault()
