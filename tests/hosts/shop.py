@@ -17,7 +17,7 @@ from celeriac import Celeriac
 from celeriac.exceptions import BackendUnavailable, BrokerUnavailable
 from celeriac.exceptions import TimeoutError as ResultTimeout
 
-_SLOW_TASK_S = 0.2
+_SLOW_TASK_S = 0.5
 _SEND_INTERVAL_S = 0.05
 _SENDS_MAX = 9_000
 
