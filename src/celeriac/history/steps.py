@@ -19,7 +19,8 @@ from celeriac.model.message import Head, Message
 from celeriac.wire.signatures import iter_task_ids, node_of
 
 _NESTING_MAX = 200
-_KNOWN_MAX = 20_000
+_KNOWN_MAX = 1000
+"""Small, because places stay after their workflows have ended. A forgotten one only costs decoding a message."""
 
 
 def following_steps(request: RequestFields) -> list[WorkflowStep]:
