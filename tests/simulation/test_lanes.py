@@ -225,3 +225,27 @@ def test_a_busy_worker_does_not_waste_the_turns_of_a_global_rate(make, run_s):
     times = [t for t, _ in cluster.starts()]
     assert len(times) >= 200 // (20 + 2 * run_s)
     assert all(b - a >= 19.75 for a, b in pairwise(times))
+
+
+@pytest.mark.parametrize("has_lanes", [True, False])
+@pytest.mark.parametrize("run_s", [0.01, 0.2])
+@pytest.mark.parametrize(
+    "limits",
+    [
+        shared(concurrency_max=50),
+        TaskLimits(0.01, by=KEY),
+        shared(interval_s=0.01, by=KEY),
+        shared(concurrency_max=1, by=KEY),
+    ],
+)
+def test_a_search_for_coroutines_does_not_favour_the_limited_tasks_that_it_finds(limits, run_s, has_lanes):
+    task = TaskPolicy("t", limits=limits)
+    with closing(Cluster([task], 0, run_s, has_lanes=has_lanes, idle_pools=(IDLE_POOL,))) as cluster:
+        for key in range(20):
+            cluster.send([key], "free")
+            cluster.send([key], knows_lanes=False)  # so that the broker delivers the two tasks alternately
+        cluster.nodes.append(Node(cluster, slots=1))
+        cluster.run(19.5 * run_s)
+        assert len(cluster.starts(task="free")) == pytest.approx(10, abs=3)
+        cluster.run(22 * run_s)
+        assert [number for _, number in cluster.starts()] == list(range(1, 40, 2))

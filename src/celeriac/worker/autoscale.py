@@ -84,7 +84,7 @@ class PoolSize:
         """Return the number of tasks that are running, reserved, or ready in the worker's queues. None is blocked."""
         pool = self._pool
         held = len(pool.backlog) + sum(len(child.in_flight) - child.waits for child in tuple(pool.hosts))
-        held += pool.limited_ready
+        held += pool.limited_ready + len(pool.limited_behind)
         queues = self._queues()
         if queues and self._broker.admin is not None:
             # More slots do not raise a worker's own rate limit, whatever other workers are doing.

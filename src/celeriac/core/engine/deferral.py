@@ -7,6 +7,9 @@ node can therefore reach as many messages past those of a full pool as it may ho
 A budget limits the rate. The node never requests more messages than it could set aside, and starts to search past a
 full pool only when the budget is full. It does not search while the full pools take messages faster than that.
 
+A limited job is set aside with the messages before it. It would otherwise get the next idle slot, and the pool would run
+only the limited jobs that its searches find.
+
 Lanes take turns, so one round through them reaches the first message of each. If the backlog is in lanes that hold only
 the tasks of one pool, a search therefore goes no further.
 """
@@ -17,9 +20,11 @@ from collections import Counter, deque
 from collections.abc import Sequence
 from math import inf
 
+from celeriac.core.engine.admission import keep_ticket
 from celeriac.core.engine.blocked_queues import block_or_delay
 from celeriac.core.engine.effects import SettleItem
 from celeriac.core.engine.events import Arrival, Now
+from celeriac.core.engine.limiter import Limiter
 from celeriac.core.engine.settle import hand_back, settle_without_child
 from celeriac.core.engine.state import (
     START_WAIT_S,
@@ -191,18 +196,37 @@ def _release_due(
     if state.mixed and state.policy.searches and not alone:
         _note_skipped(state, queue, now.monotonic)
     remaining_jobs: list[InFlightJob] = []
-    is_behind_released = False
+    first_released: InFlightJob | None = None
     for job in queue:
         # A job that stayed would overtake the one that went back from in front of it.
-        would_overtake = is_behind_released and job.release_at < inf and not job.is_failure_path
+        would_overtake = first_released is not None and job.release_at < inf and not job.is_failure_path
         if job.release_at <= due_by or would_overtake:
             _release(state, job, now, out, alone=alone)
-            if not alone and not job.is_failure_path:
-                is_behind_released = True
+            if first_released is None and not alone and not job.is_failure_path:
+                first_released = job
         else:
             remaining_jobs.append(job)
     queue.clear()
     queue.extend(remaining_jobs)
+    if first_released is not None:
+        _release_limited_behind(state, first_released, now, out)
+
+
+def _release_limited_behind(state: EngineState, released_job: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Hand back the limited jobs that came after a released job. Otherwise they would take the next idle slots."""
+    released_limiters: set[Limiter] = set()
+    released_seqs: set[int] = set()
+    for job in state.pool_of(released_job.task).limited_behind:
+        assert job.limiter is not None, "a limited job must have a limiter"
+        if job.seq > released_job.seq or job.limiter in released_limiters:
+            released_limiters.add(job.limiter)
+            released_seqs.add(job.seq)
+            if not state.limits.has_lanes:
+                keep_ticket(job.limiter, job, now.monotonic)
+            _release(state, job, now, out, alone=False)
+    remaining_jobs = [job for job in state.limited if job.seq not in released_seqs]
+    state.limited.clear()
+    state.limited.extend(remaining_jobs)
 
 
 def _note_skipped(state: EngineState, jobs: Sequence[InFlightJob], now_s: float) -> None:

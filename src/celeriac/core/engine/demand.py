@@ -109,7 +109,7 @@ def _needs_request(open_request: int, limit: int, idle_slots: int, *, has_demand
 
 
 def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
-    waiting_count = len(pool.backlog) + pool.limited_ready
+    waiting_count = len(pool.backlog) + pool.limited_ready + len(pool.limited_behind)
     capacity = -waiting_count
     idle_slots = -waiting_count
     needs_refill = pool.dormant

@@ -10,6 +10,7 @@ A job under cluster-wide limits also needs a permit from the state store (`Reque
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from math import inf
@@ -59,6 +60,7 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     """Release the permits of finished jobs, start the limited jobs that are due, and request permits for others."""
     state.limits.wake_at = inf
     for pool in state.pools.values():
+        pool.limited_behind.clear()
         pool.limited_ready = 0
         pool.limited_reserve = 0
         pool.is_reserved = False
@@ -122,6 +124,7 @@ def _advance_line(
     without_permit: dict[Limiter, list[InFlightJob]] = {}
     unused_permits: Counter[Limiter] = Counter()
     overdue: set[Limiter] = set()
+    behind_seqs = _behind_backlog(state)
     runs: Runs = {}
     for job in state.limited:
         limiter = job.limiter
@@ -132,7 +135,9 @@ def _advance_line(
             job.permit_at = None
             limiter.is_contended = False
             _release_permits(state, [job.seq], out)
-        if job.permit_at is None and limiter.buckets:
+        if job.seq in behind_seqs:
+            state.pool_of(job.task).limited_behind.append(job)
+        elif job.permit_at is None and limiter.buckets:
             without_permit.setdefault(limiter, []).append(job)
         elif _try_start(state, job, limiter, runs, now, out):
             continue
@@ -146,6 +151,20 @@ def _advance_line(
     for child_id, jobs in runs.items():
         out.effects.append(RunJobs(child_id, tuple(jobs)))
     return without_permit, unused_permits
+
+
+def _behind_backlog(state: EngineState) -> set[int]:
+    """Return the limited jobs that a search may have found behind the backlog of their pool, and those in line after them."""
+    seqs: set[int] = set()
+    if not (state.mixed and state.policy.searches and any(pool.backlog for pool in state.pools.values())):
+        return seqs
+    limiters: set[Limiter | None] = set()
+    for job in state.limited:
+        backlog = state.pool_of(job.task).backlog
+        if backlog and job.permit_at is None and (job.seq > backlog[0].seq or job.limiter in limiters):
+            limiters.add(job.limiter)
+            seqs.add(job.seq)
+    return seqs
 
 
 def _hand_back_if_due(
@@ -199,7 +218,7 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
         queue_in_child(state, child, [job], runs, now)
     elif state.limits.has_lanes and _may_prefetch(limiter, pool):
         state.first_calls[limiter] = job
-        pool.backlog.append(job)
+        insort(pool.backlog, job, key=attrgetter("seq"))  # at the end, each search would hand it back
     else:
         _await_slot(state, pool, count=1, now=now, out=out)
         return False

@@ -292,6 +292,7 @@ class PoolState:
         "hosts",
         "is_failing",
         "is_reserved",
+        "limited_behind",
         "limited_ready",
         "limited_reserve",
         "name",
@@ -343,6 +344,8 @@ class PoolState:
         """The latest `PrefetchChanged.extra`. It is relative, so that the prefetch follows the size of the pool."""
         self.limited_reserve = 0
         """How many limited jobs are worth claiming for the next reserve (`celeriac.core.engine.reserve`)."""
+        self.limited_behind: list[InFlightJob] = []
+        """Those of `EngineState.limited` that must not pass the first job of `backlog`, because the node searches."""
         self.limited_ready = 0
         """The number of limited jobs that need an idle slot now. No job is prefetched into a child meanwhile."""
         self.awaits_slot = False

@@ -173,6 +173,7 @@ def _handle_due(state: EngineState, now: Now, out: StepOutput) -> None:
 
 def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
     """Give a pool's waiting jobs to its children, and hand back those that have waited too long."""
+    backlog_length = len(pool.backlog)
     if pool.dormant and not state.stopping:
         start_dormant_pool(state, pool, now, out)
     if pool.backlog and not pool.is_reserved:
@@ -181,6 +182,8 @@ def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: StepOutpu
         dispatch_suspects(state, pool, now, out)
     if pool.backlog or pool.suspects:
         release_overdue(state, pool, out, now)
+    if pool.limited_behind and len(pool.backlog) < backlog_length:
+        state.limits.wake_at = now.monotonic  # they may be first now, or have left too
 
 
 def _refuse(events: Sequence[Event], out: StepOutput) -> None:
