@@ -322,7 +322,7 @@ def fingerprint_of(entry: PeriodicEntry, zone: object) -> int:
 
 
 def cursor_of(entry: PeriodicEntry, record: RunRecord | None, fingerprint: int, since: float, now: float) -> float:
-    """Return the time after which an entry's next run is due. `since` is 0 for an entry that is only in the code."""
+    """Return the time after which an entry's next run is due. `since` is its last edit or run on Celery, or else 0."""
     kept = record.cursor if record is not None and record.fingerprint == fingerprint else None
     if isinstance(entry.schedule, clocked):
         return kept or 0.0  # its one run is due even if that time has passed

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac.beat.celery_file import CeleryScheduleFile
 from celeriac.beat.renames import carry_over_pauses
 from celeriac.beat.scheduler import (
     CHECK_MIN_S,
@@ -139,11 +140,15 @@ class StoreScheduler(Scheduler):
     """A scheduler that keeps its state in the state store, and that follows the changes made with `app.schedules`.
 
     It takes `schedule_filename` in addition to the arguments of `Scheduler`: the file to use without a state store.
+    If Celery has left a file of that name, the entries continue from its last runs, and it is renamed.
     `lease_s` replaces the setting `beat_lease_s`.
     """
 
     def __init__(self, app: Celeriac, *args: Any, **kwargs: Any) -> None:
-        self.store = ScheduleStore(app, kwargs.get("schedule_filename"))
+        filename = kwargs.get("schedule_filename")
+        self.store = ScheduleStore(app, filename)
+        self._celery_file = CeleryScheduleFile(str(filename), BaseSchedule(app=app).tz) if filename else None
+        """None once its last runs are in the store."""
         self._lease_s: float = kwargs.get("lease_s") or app.conf.seconds("beat_lease_s") or 5.0
         self._token = random_id().encode("ascii")
         self._declared: dict[str, Any] = {}
@@ -272,6 +277,9 @@ class StoreScheduler(Scheduler):
         if self._changed:
             with _without_garbage_collection():
                 self._activate(now)
+        if self._celery_file is not None and not self._changed:
+            self._celery_file.rename()
+            self._celery_file = None
 
     def _read_entries(self, now: float) -> None:
         """Read the stored entries if they may have changed."""
@@ -388,6 +396,9 @@ class StoreScheduler(Scheduler):
         if entry.overlap == "skip" and self.store.local_file is not None:
             text = "Periodic task %r: overlap='skip' has no effect without a state store; set state_backend"
             logger.warning(text, name, extra={"action": "beat.overlap_allowed"})
+        since = 0.0 if stored is None else stored.since
+        if self._celery_file is not None:
+            since = max(since, self._celery_file.last_runs.get((name, entry.task), 0.0))
         owner = self.store.run_owner(stored)
         return _Active(
             entry=entry,
@@ -396,7 +407,7 @@ class StoreScheduler(Scheduler):
             fingerprint=fingerprint,
             declared_by=self.store.declared_by(stored),
             owner=owner,
-            since=0.0 if stored is None else stored.since,
+            since=since,
         )
 
     def _is_current(self, active: _Active) -> bool:

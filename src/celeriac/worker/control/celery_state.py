@@ -5,11 +5,9 @@ It is a `shelve` database. Its entry ``zrevoked`` is a pickle of bytes, which ar
 
 from __future__ import annotations
 
-import dbm
 import hashlib
 import io
 import pickle
-import tempfile
 import uuid
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -17,9 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from celeriac.model.errors import ImproperlyConfigured
-
-_SUFFIXES = ("", ".db", ".dat", ".dir", ".pag", "-wal")
-"""What the implementations of `dbm` append to the name of a database."""
+from celeriac.runtime.shelves import read_files, read_pickle
 
 
 def _items_of_limited_set(_maxlen: int, _expires: float, items: Iterable[object], _minlen: int = 0) -> list[object]:
@@ -52,8 +48,7 @@ def import_revoked(name: str, store: Callable[[Sequence[str]], bool]) -> None:
     """
     receipt = Path(f"{name}.imported")
     try:
-        paths = {suffix: Path(name + suffix) for suffix in _SUFFIXES}
-        contents = {suffix: path.read_bytes() for suffix, path in paths.items() if path.is_file()}
+        contents = read_files(name)
         digest = hashlib.sha256(b"".join(contents.values())).hexdigest().encode()
         was_imported = receipt.exists() and receipt.read_bytes() == digest
         if was_imported or not any(contents.values()):
@@ -69,12 +64,7 @@ def import_revoked(name: str, store: Callable[[Sequence[str]], bool]) -> None:
 
 
 def _decode(contents: Mapping[str, bytes]) -> list[str]:
-    # A running Celery worker may have locked the original, and some databases write even when they are only read.
-    with tempfile.TemporaryDirectory() as folder:
-        for suffix, data in contents.items():
-            Path(folder, f"state{suffix}").write_bytes(data)
-        with dbm.open(str(Path(folder, "state")), "w") as database:
-            entry = database.get(b"zrevoked")
+    entry = read_pickle(contents, b"zrevoked")
     if not entry:
         return []
     items = _unpickle(zlib.decompress(_unpickle(entry)))
