@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from msgspec.structs import replace
@@ -12,10 +13,12 @@ from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.primitives import collect_parts, group
 from celeriac.canvas.shared_chords import shared_form
 from celeriac.canvas.signature import Signature, find_app
+from celeriac.canvas.sources import sources_of
 from celeriac.canvas.streaming import HeaderSource, stream_chord
 from celeriac.client.other_brokers import broker_choice
 from celeriac.client.producer import current_batch
 from celeriac.client.protocols import AppLike, TaskLike
+from celeriac.core.workflow.changes import count_tasks
 from celeriac.model.call_options import CallOptions
 from celeriac.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
 from celeriac.model.context import is_in_dry_run
@@ -49,8 +52,8 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
 
     __slots__ = ("_lazy",)
 
-    _lazy: tuple[Chord, HeaderSource] | None
-    """While `node` is unset: the chord without its members, and the iterator that yields them."""
+    _lazy: tuple[chord[Any], HeaderSource] | None
+    """While `stored_node` is unset: the chord without its members, and the iterator that yields them."""
 
     @overload
     def __init__(self: chord[R2], header: Any, body: Signature[R2], **options: Any) -> None: ...
@@ -64,13 +67,13 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         body = signature_if_task(body)
         own = body if isinstance(body, Signature) else None
         self._app: AppLike | None = options.pop("app", None) or find_app((*parts, own))
-        node = apply_partial(
-            Chord(build_header_group(parts), Chain() if body is None else as_node(body)), options=options
-        )
         if is_lazy and parts:
-            self._lazy = (replace(node, header=Group()), HeaderSource(itertools.chain(parts, header)))
-        else:
-            self.node = node
+            self._lazy = (chord((), body, app=self._app, **options), HeaderSource(itertools.chain(parts, header)))
+            return
+        members = tuple(map(as_node, parts))
+        body_node = Chain() if body is None else as_node(body)
+        self.stored_node = apply_partial(Chord(build_header_group(members), body_node), options=options)
+        self.linked_sources = sources_of((*parts, body), (*members, body_node), copied=range(len(parts)))
 
     if not TYPE_CHECKING:  # a type checker would accept every attribute
 
@@ -78,12 +81,14 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
             """Read the rest of a generated header when anything other than sending needs the node."""
             if name == "_lazy":
                 return None
-            if name != "node" or self._lazy is None:
+            if name != "stored_node" or self._lazy is None:
                 return object.__getattribute__(self, name)
-            node, source = self._lazy
-            self.node = replace(node, header=build_header_group(source))
+            headless, members = self._lazy
+            header = build_header_group(members)
+            self.stored_node = replace(headless.node, header=header)
+            self.linked_sources = [replace(body, position=count_tasks(header)) for body in headless.linked_sources]
             self._lazy = None
-            return self.node
+            return self.stored_node
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
@@ -93,7 +98,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     @property
     def id(self) -> str | None:
         """The id of the body, or None if the chord has neither been frozen nor given an id."""
-        return self.node.options.get("task_id") or Signature.of(self._chord().body).id
+        return self.node.options.get("task_id") or Signature.of(_chord_of(self).body).id
 
     @property
     def header(self) -> group[Any]:
@@ -116,12 +121,12 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         """Send the chord, using `body` if it is given. See `apply_async` for the options, result and errors."""
         if body is None:
             return self.apply_async(**options)
-        node = self._chord() if self._lazy is None else self._lazy[0]
+        node = _chord_of(self if self._lazy is None else self._lazy[0])
         chosen = self._copy_with_node(Chord(node.header, as_node(signature_if_task(body)), node.options))
         if self._lazy is not None:
             _, source = self._lazy
-            chosen._lazy = (chosen._chord(), source)  # noqa: SLF001 - same class
-            del chosen.node
+            chosen._lazy = (copy(chosen), source)  # noqa: SLF001 - same class
+            del chosen.stored_node
         return chosen.apply_async(**options)
 
     def apply_async(
@@ -153,16 +158,14 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
         app = self.app
         is_batched = current_batch() is not None or "transaction" in options or bool(broker_choice(options))
         needs_whole_header = is_batched or app.conf["task_always_eager"] or is_in_dry_run()
-        if lazy is None or is_empty(lazy[0].body) or needs_whole_header or shared_form(app) is not None:
+        if lazy is None or lazy[0].body is None or needs_whole_header or shared_form(app) is not None:
             return super().apply_async(args, kwargs, route_name, **options)
-        return cast("AsyncResult[R]", stream_chord(*lazy, app, tuple(args or ()), kwargs or {}, options))
-
-    def _chord(self) -> Chord:
-        assert isinstance(self.node, Chord)
-        return self.node
+        headless, members = lazy
+        result = stream_chord(_chord_of(headless), members, app, tuple(args or ()), kwargs or {}, options)
+        return cast("AsyncResult[R]", result)
 
     def __len__(self) -> int:
-        return len(self._chord().header.members)
+        return len(_chord_of(self).header.members)
 
     def __bool__(self) -> bool:
         return True  # the body runs even if the header is empty
@@ -172,6 +175,11 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
             return f"chord({list(self.tasks)!r}, {self.body!r})"
         except RecursionError:
             return "chord(...)"
+
+
+def _chord_of(signature: chord[Any]) -> Chord:
+    assert isinstance(signature.node, Chord)
+    return signature.node
 
 
 def build_header_group(parts: Iterable[Any]) -> Group:

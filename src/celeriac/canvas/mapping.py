@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, ClassVar, NoReturn, Protocol, TypeVar, cast
 
+from celeriac.canvas.sources import LinkedNode, rearrange, revisions
 from celeriac.client.options import TaskOptions
-from celeriac.model.canvas import Node, parts_of, with_part
+from celeriac.model.canvas import Leaf, Node
 from celeriac.model.errors import DecodeError
 from celeriac.wire.signatures import KEYS, mapping_of, node_of
 
@@ -59,22 +60,15 @@ class _EncoderGuard:
 _ENCODER_GUARD = _EncoderGuard()
 
 
-class NodeMapping(dict[str, Any]):
+class NodeMapping(LinkedNode):
     """A dictionary view of a workflow node, in its serialized form.
 
     The six keys are fixed. Setting a value updates the node: ``sig["args"] = (1, 2)``, ``sig.options["queue"] =
     "slow"``.
     """
 
-    __slots__ = ("container", "linked_parts", "node", "part_index")
+    __slots__ = ()
 
-    node: Node
-    """The immutable value that this mapping presents."""
-    linked_parts: tuple[NodeMapping, ...]
-    """The parts that have been handed out. They are kept in sync with this mapping, in both directions."""
-    container: NodeMapping | None
-    """The workflow that this mapping is part number `part_index` of, if it was obtained from one."""
-    part_index: int
     kind: ClassVar[str] = ""
     """The ``subtask_type`` that the class was registered under, or an empty string."""
 
@@ -84,37 +78,21 @@ class NodeMapping(dict[str, Any]):
         dict.__setitem__(made, "task", _ENCODER_GUARD)
         made.linked_parts = ()
         made.container = None
+        made.linked_sources = ()
+        made.is_source = False
+        made.node_revision = revisions.latest
         return made
 
     # writing
 
-    def set_node(self, node: Node) -> None:
-        """Replace the node, and update the linked parts and every containing workflow."""
-        self.sync_node(node)
-        part = self
-        container = self.container
-        while container is not None:
-            container.node = with_part(container.node, part.part_index, part.node)
-            part = container
-            container = container.container
-
-    def sync_node(self, node: Node) -> None:
-        """Replace the node and update the linked parts, but not the container."""
-        self.node = node
-        if self.linked_parts:
-            nodes = parts_of(node)
-            if len(nodes) == len(self.linked_parts):
-                for part, part_node in zip(self.linked_parts, nodes, strict=True):
-                    part.sync_node(part_node)
-            else:  # the structure changed, so detach the linked parts
-                for part in self.linked_parts:
-                    part.container = None
-                self.linked_parts = ()
-
     def __setitem__(self, key: str, value: Any) -> None:
         if key not in KEYS:
             raise KeyError(f"{key!r} is not a signature key; the keys are {', '.join(KEYS)}")
-        self.set_node(as_node({**mapping_of(self.node), key: value}))
+        node = as_node({**mapping_of(self.node), key: value})
+        if key == "kwargs" and not isinstance(node, Leaf):  # they hold the tasks of a workflow
+            rearrange(self, node)
+        else:
+            self.set_node(node)
 
     def update(self, *others: Any, **values: Any) -> None:
         """Set several keys, like `dict.update`."""

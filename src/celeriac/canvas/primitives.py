@@ -14,9 +14,11 @@ from msgspec.structs import replace
 from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.canvas.signature import Signature, find_app
+from celeriac.canvas.sources import LinkedSource, sources_of
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.unawaited import logged_unless_awaited
 from celeriac.core.workflow.build import new_chain
+from celeriac.core.workflow.changes import count_tasks
 from celeriac.model.call_options import CallOptions
 from celeriac.model.canvas import Chain, Group, Node, apply_partial
 from celeriac.result import AsyncResult, GroupResult
@@ -67,9 +69,11 @@ class chain(Signature[R], node=Chain):  # noqa: N801 - Celery's public name
     def __init__(self: chain[Any], *tasks: Any, **options: Any) -> None: ...
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
         parts = collect_parts(tasks)
+        nodes = [*map(as_node, parts)]
+        self.linked_sources = sources_of(parts, nodes) if options else _sources_of_steps(parts, nodes)
         self._app: AppLike | None = options.pop("app", None) or find_app(parts)
-        node = new_chain([*map(as_node, parts)])
-        self.node = apply_partial(node, options=options) if options else node
+        node = new_chain(nodes)
+        self.stored_node = apply_partial(node, options=options) if options else node
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
@@ -131,7 +135,10 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
     def __init__(self: Any, *tasks: Any, **options: Any) -> None:  # type: ignore[misc] # covers every self type
         parts = collect_parts(tasks)
         self._app: AppLike | None = options.pop("app", None) or find_app(parts)
-        self.node = apply_partial(Group(tuple(map(as_node, parts))), options=options)
+        nodes = tuple(map(as_node, parts))
+        self.stored_node = apply_partial(Group(nodes), options=options)
+        is_bare = len(tasks) == 1 and isinstance(tasks[0], Signature)
+        self.linked_sources = sources_of(parts, nodes, copied=(0,) if is_bare else ())
 
     @property
     def tasks(self) -> tuple[Signature[Any], ...]:
@@ -225,6 +232,16 @@ class group(Signature[list[R]], node=Group):  # noqa: N801 - Celery's public nam
             return f"group([{', '.join(map(repr, self.tasks))}])"
         except RecursionError:
             return "group(...)"
+
+
+def _sources_of_steps(parts: Sequence[Any], steps: Sequence[Node]) -> list[LinkedSource]:
+    """Return the sources of a chain without options. Celery copies the earlier steps each time that it adds one."""
+    if len(steps) <= 1:
+        return sources_of(parts, steps)
+    *earlier, before_last, last = steps
+    is_body = not earlier and isinstance(before_last, Group)
+    copied = (0, 1) if isinstance(last, Chain) and not is_body else (0,)
+    return sources_of(parts[-2:], steps[-2:], copied, position=sum(map(count_tasks, earlier)))
 
 
 def collect_parts(tasks: tuple[Any, ...]) -> tuple[Any, ...]:

@@ -128,7 +128,7 @@ def _send_flat_chain(
         if task is None:
             return None
         policy = task._celeriac.policy
-        if policy.has_own_backend or policy.key_arguments:
+        if policy.has_own_backend or (task._celeriac.hides_signature and policy.key_arguments):
             return None
         if (models := task._celeriac.models()) is not None and models.has_parameters:
             return None

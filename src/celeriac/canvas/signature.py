@@ -18,6 +18,7 @@ from celeriac._state import get_current_app
 from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
 from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
+from celeriac.canvas.sources import add_source, sources_of
 from celeriac.client.blocking import count_internal_frames
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.unawaited import logged_unless_awaited
@@ -25,6 +26,9 @@ from celeriac.core.workflow.build import concatenate, keeps_own_id
 from celeriac.core.workflow.start import NewId, freeze
 from celeriac.model.call_options import CallOptions
 from celeriac.model.canvas import (
+    Chain,
+    Chord,
+    Group,
     Leaf,
     Node,
     add_error_link,
@@ -71,8 +75,8 @@ class Signature(NodeMapping, Generic[R_co]):
     as a task argument, written as JSON, and read back with `signature`.
 
     Combining and cloning create new signatures. Methods such as `set`, `link` and `freeze` change this signature in
-    place, but never one that it was created from or combined into. The exception is a part obtained from a workflow,
-    such as ``workflow.tasks[0]``: changing it changes the workflow.
+    place, and never one that it was created from. They also change a workflow that it was obtained from, as in
+    ``workflow.tasks[0]``, and one that it was put in, unless Celery would have copied it there.
 
     Args:
         task: A task, a task name, or the dictionary form of a signature.
@@ -116,7 +120,9 @@ class Signature(NodeMapping, Generic[R_co]):
         if more:
             before: Mapping[str, Any] = given.get("options") or {}
             given["options"] = {**before, **more}
-        self.node = as_node(given)
+        self.stored_node = as_node(given)
+        if more or options:
+            self._follow_callbacks(given.get("options") or {})
 
     def __init_subclass__(cls, node: type[Any] | str | None = None, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -171,7 +177,7 @@ class Signature(NodeMapping, Generic[R_co]):
     def wrap_node(cls, node: Node, app: AppLike | None) -> Signature[Any]:
         """Return an instance of exactly this class for `node`, without calling `__init__`."""
         made: Signature[Any] = cls.__new__(cls)
-        made.node = node
+        made.stored_node = node
         made._app = app
         return made
 
@@ -323,7 +329,10 @@ class Signature(NodeMapping, Generic[R_co]):
         other = signature_if_task(other)
         if not isinstance(other, Mapping):
             return NotImplemented
-        return Signature.of(concatenate(self.node, as_node(other)), find_app((self, other)))
+        nodes = (self.node, as_node(other))
+        workflow = Signature.of(concatenate(*nodes), find_app((self, other)))
+        workflow.linked_sources = sources_of((self, other), nodes, _copied_operands(*nodes))
+        return workflow
 
     def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
         """Treat ``a |= b`` as ``a = a | b``, leaving the original signature unchanged."""
@@ -347,6 +356,7 @@ class Signature(NodeMapping, Generic[R_co]):
         """
         node = self.node if immutable is None else set_immutable(self.node, immutable)
         self.set_node(_with_options(node, options, replace_links=True))
+        self._follow_callbacks(options)
         return self
 
     def set_immutable(self, immutable: bool) -> None:
@@ -366,6 +376,7 @@ class Signature(NodeMapping, Generic[R_co]):
             The callback. Use the original signature, not this value, to send the task.
         """
         self.set_node(add_link(self.node, as_node(callback)))
+        self._follow_callbacks({"link": callback})
         return callback
 
     def link_error(self, errback: C) -> C:
@@ -388,6 +399,7 @@ class Signature(NodeMapping, Generic[R_co]):
         """Add an error callback like `link_error`, but return this signature so that calls can be chained."""
         on_headers = has_chord(self.node) and bool(self.app.conf["task_allow_error_cb_on_chord_header"])
         self.set_node(add_error_link(self.node, as_node(errback), on_headers=on_headers))
+        self._follow_callbacks({"link_error": errback})
         return self
 
     def stamp(self: S, visitor: StampingVisitor | None = None, append_stamps: bool = False, **headers: Any) -> S:
@@ -445,6 +457,8 @@ class Signature(NodeMapping, Generic[R_co]):
         make: NewId = new_id
         node = apply_partial(self.node, options={name: value for name, value in position.items() if value is not None})
         self.set_node(freeze(node, make, None if keeps_own_id(node) else _id))
+        if isinstance(node, Group):
+            self.linked_sources = ()  # as in Celery, a frozen group has copies of its members
         return cast("AsyncResult[R_co]", build_result(self.node, self.app))
 
     @property
@@ -479,12 +493,28 @@ class Signature(NodeMapping, Generic[R_co]):
         arguments += (f"{name}={value!r}" for name, value in leaf.kwargs.items())
         return f"{leaf.task}({', '.join(arguments)})"
 
+    def _follow_callbacks(self, options: Mapping[str, Any]) -> None:
+        """Let later changes of the callbacks in `options` apply. As in Celery, a group has copies instead."""
+        for name in ("link", "link_error"):
+            if name in options and not isinstance(self.node, Group):
+                for callback in as_signatures(options[name]):
+                    add_source(self, callback, callback_option=name)
+
     def _leaf(self) -> Leaf:
         assert isinstance(self.node, Leaf)
         return self.node
 
     def _copy_with_node(self: S, node: Node) -> S:
         return cast("S", self.wrap_node(node, self._app) if self.kind else Signature.of(node, self._app))
+
+
+def _copied_operands(left: Node, right: Node) -> tuple[int, ...]:
+    """Return the indexes of the operands that Celery copies in ``left | right``."""
+    if isinstance(left, Group):
+        return (0,)
+    shares_left = isinstance(left, Leaf) or (isinstance(left, Chord) and isinstance(right, (Chain, Group)))
+    copied = () if shares_left else (0,)
+    return (*copied, 1) if isinstance(right, Chain) else copied
 
 
 def _with_options(node: Node, options: Mapping[str, Any], *, replace_links: bool = False) -> Node:

@@ -75,9 +75,9 @@ def _models_of(app: AppLike, name: str) -> TaskModels | None:
     return models if models is not None and models.has_parameters else None
 
 
-def _has_keys(app: AppLike, name: str) -> bool:
+def _may_shift_keys(app: AppLike, name: str) -> bool:
     task = app.tasks.get(name)
-    return task is not None and bool(task._celeriac.policy.key_arguments)
+    return task is not None and task._celeriac.hides_signature and bool(task._celeriac.policy.key_arguments)
 
 
 def _needs_preparing(app: AppLike, nodes: Sequence[Any]) -> bool:
@@ -90,7 +90,7 @@ def _needs_preparing(app: AppLike, nodes: Sequence[Any]) -> bool:
             pending += node.links + node.errlinks
         elif isinstance(node, NODES):
             pending += parts_of(node)
-    return any(name in MAP_TASKS or _models_of(app, name) or _has_keys(app, name) for name in names)
+    return any(name in MAP_TASKS or _models_of(app, name) or _may_shift_keys(app, name) for name in names)
 
 
 def _with_dumped_links(app: AppLike, call: Call) -> Call:
@@ -141,7 +141,7 @@ class _Embedded:
         if leaf.task in MAP_TASKS:
             return replace(leaf, kwargs=_dump_map(self._app, leaf.task, leaf.kwargs, _serializer_of(self._app, leaf)))
         unknown = [] if leaf.immutable else [None] * leading
-        if _has_keys(self._app, leaf.task):
+        if _may_shift_keys(self._app, leaf.task):
             self._app.tasks[leaf.task]._celeriac.require_unshifted_keys([*unknown, *leaf.args], leaf.kwargs)
         models = _models_of(self._app, leaf.task)
         if models is None:

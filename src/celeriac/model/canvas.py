@@ -197,10 +197,16 @@ def parts_of(node: Node) -> tuple[Node, ...]:
 
 
 def tasks_of(node: Node) -> list[Leaf]:
-    """Return the tasks of a workflow in their order, not including callbacks."""
-    if isinstance(node, Leaf):
-        return [node]
-    return [leaf for part in parts_of(node) for leaf in tasks_of(part)]
+    """Return the tasks of a node in order, without callbacks."""
+    tasks: list[Leaf] = []
+    stack = [node]
+    while stack:
+        part = stack.pop()
+        if isinstance(part, Leaf):
+            tasks.append(part)
+        else:
+            stack += reversed(parts_of(part))
+    return tasks
 
 
 def with_part(node: Node, at: int, part: Node) -> Node:

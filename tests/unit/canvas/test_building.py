@@ -67,7 +67,6 @@ def test_a_signature_is_written_by_every_encoder_or_refused(tasks):
 
 def test_a_signature_is_changed_in_place_as_a_dictionary_and_by_its_attributes(tasks):
     sig = tasks.add.signature((1,), queue="a", countdown=1)
-    before = sig.clone()
     whole = sig | tasks.mul.s(2)
     sig["args"] = (2,)
     sig.kwargs["y"] = 3
@@ -80,7 +79,7 @@ def test_a_signature_is_changed_in_place_as_a_dictionary_and_by_its_attributes(t
     assert sig == tasks.add.si(4).set(queue="c", priority=2)
     sig.update(args=(), immutable=False)
     assert (sig.args, sig.immutable, sig.get("immutable"), sig.get("other", 5)) == ((), False, False, 5)
-    assert whole == before | tasks.mul.s(2)
+    assert whole == sig | tasks.mul.s(2)
     with pytest.raises(KeyError, match="subtask_type"):
         sig["queue"] = "d"
     with pytest.raises(TypeError, match="cannot remove keys"):
@@ -153,10 +152,9 @@ def test_replace_exchanges_arguments_and_options(tasks):
     assert sig.options["queue"] == "q"
 
 
-def test_set_and_links_change_this_signature_alone(tasks):
+def test_set_and_links_change_this_signature_and_its_workflow(tasks):
     sig = tasks.add.s(1)
     whole = sig | tasks.mul.s(2)
-    before = whole.clone()
     assert sig.set(queue="q", immutable=True) is sig
     callback = tasks.keep.s()
     assert sig.link(callback) is callback
@@ -166,11 +164,11 @@ def test_set_and_links_change_this_signature_alone(tasks):
     callback.set(queue="elsewhere")
     assert sig.options == {
         "queue": "q",
-        "link": [dict(tasks.keep.s())],
+        "link": [dict(tasks.keep.s().set(queue="elsewhere"))],
         "link_error": [dict(tasks.on_error.s())],
     }
     assert sig.immutable
-    assert whole == before
+    assert whole == sig | tasks.mul.s(2)
 
 
 def test_building_does_not_change_what_it_is_given(tasks):

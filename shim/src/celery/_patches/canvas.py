@@ -14,8 +14,10 @@ from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import send_node
+from celeriac.canvas.sources import add_source, rearrange
 from celeriac.client.maps import expands
 from celeriac.core.options import ADDRESS
+from celeriac.core.workflow.changes import count_tasks
 from celeriac.model.canvas import Chain, Leaf, as_signatures
 from celeriac.model.tolerance import warn_no_effect
 from celery._attributes import extends
@@ -72,19 +74,19 @@ for _name in "append extend insert remove pop clear reverse sort __setitem__ __d
     setattr(_Parts, _name, _writing_back(_name))
 
 
-def _rebuild(workflow: Any, **fields: Any) -> None:
-    """Replace parts of a workflow. Those that were handed out no longer change it, because they may have moved."""
-    for part in workflow.linked_parts:
-        part.container = None
-    workflow.linked_parts = ()
-    workflow.set_node(replace(workflow.node, **fields))
-
-
 def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
     """Return `tasks` as a list that can be changed or assigned. `build` makes the value of the node's `field`."""
 
     def assign(self: Any, tasks: Iterable[Any]) -> None:
-        _rebuild(self, **{field: build(tuple(map(as_node, tasks)))})
+        parts = list(tasks)
+        nodes = tuple(map(as_node, parts))
+        own_parts = {id(part) for part in attribute.fget(self)}
+        rearrange(self, replace(self.node, **{field: build(nodes)}))
+        position = 0
+        for part, node in zip(parts, nodes, strict=True):
+            if id(part) not in own_parts:
+                add_source(self, part, position=position)
+            position += count_tasks(node)
 
     return property(lambda self: _Parts(self, attribute.fget(self)), assign, doc=attribute.__doc__)
 
@@ -180,7 +182,8 @@ class _Chord:
 
     @chord.body.setter  # type: ignore[attr-defined, untyped-decorator]
     def body(self: Any, body: Mapping[str, Any] | None) -> None:
-        _rebuild(self, body=Chain() if body is None else as_node(body))
+        rearrange(self, replace(self.node, body=Chain() if body is None else as_node(body)))
+        add_source(self, body, position=count_tasks(self.node.header))
 
     def apply(
         self: Any, args: Any = None, kwargs: Any = None, propagate: bool = True, body: Any = None, **options: Any

@@ -33,7 +33,7 @@ class _NodeMapping:
     def __setitem__(self: Any, key: str, value: Any) -> None:
         """Set a key. One that is not part of a signature stays on this object, and is neither cloned nor sent."""
         if key == "task" and _lacks_task(self):
-            self.node = replace(self.node, options={k: v for k, v in self.node.options.items() if k != _INVALID})
+            self.set_node(replace(self.node, options={k: v for k, v in self.node.options.items() if k != _INVALID}))
         elif key == "options" and _lacks_task(self):
             value = {**(value or {}), _INVALID: self.node.options[_INVALID]}
         elif key == "subtask_type" and value == self.kind:
