@@ -34,6 +34,7 @@ class TaskInternalsLike(RunnableInternals, Protocol):
     """The members of `task._celeriac` that clients, results and workflows use."""
 
     batching: Batching | None
+    hides_signature: bool
 
     @property
     def custom_call(self) -> Callable[..., Any] | None:
