@@ -313,9 +313,7 @@ def migrate_tasks(
         if broker.facts.queues_id == writer.broker.facts.queues_id and any(renamed.get(n, n) in names for n in names):
             raise ValueError("source and destination are the same; give another broker, or rename the queue as OLD:NEW")
         revoked_ids = _revoked_ids(broker)
-        if broker.facts.queues_id != writer.broker.facts.queues_id:
-            _copy_revocations(revoked_ids, writer.broker)
-        copied_ids = revoked_ids if _stores_revocations(writer.broker) else set()
+        copied_ids = _copy_revocations(revoked_ids, broker, writer.broker)
         copy: Filter = partial(migrate, writer, queues=renamed)
         # Listed first, so that a message that becomes due during the scan is not missed.
         unseen = {} if kwargs.get("ack_messages") or kwargs.get("forever") else _unclaimable_messages(broker, names)
@@ -342,10 +340,6 @@ def migrate_tasks(
         return state
 
 
-def _stores_revocations(broker: Broker) -> bool:
-    return broker.admin is not None and broker.facts.cancels
-
-
 def _revoked_ids(broker: Broker) -> set[str]:
     if broker.admin is None or not broker.facts.cancels:
         return set()
@@ -354,17 +348,22 @@ def _revoked_ids(broker: Broker) -> set[str]:
     return set(broker.admin.list_cancelled(sys.maxsize))
 
 
-def _copy_revocations(task_ids: Collection[str], destination: Broker) -> None:
+def _copy_revocations(task_ids: Collection[str], source: Broker, destination: Broker) -> Collection[str]:
+    """Revoke tasks in the destination too, and return those that are revoked there."""
+    if source.facts.queues_id == destination.facts.queues_id:
+        return task_ids
     if destination.admin is not None and destination.facts.cancels:
         for batch in batched(sorted(task_ids), _BATCH):
             destination.admin.cancel(batch)
-    elif task_ids:
+        return task_ids
+    if task_ids:
         log.warning(
             "The destination cannot store the source's %d revoked ids. Their messages are left out, but a revoked later "
             "step of a workflow would run. To copy the ids, set state_backend to a Redis or SQL database URL.",
             len(task_ids),
             extra={"action": "revocation_not_stored"},
         )
+    return ()
 
 
 def _unclaimable_messages(broker: Broker, queues: Sequence[str]) -> dict[tuple[str, str], Message]:
