@@ -253,8 +253,8 @@ def missing_names(use: Use) -> list[str]:
 
 
 def _has(owner: object, name: str) -> bool:
-    """Return whether `name` is an attribute, one that the owner's code assigns, or a parameter of a function."""
-    if hasattr(owner, name):
+    """Return whether `name` is an attribute or field, one that the owner's code assigns, or a function's parameter."""
+    if hasattr(owner, name) or name in getattr(owner, "__dataclass_fields__", ()):
         return True
     if inspect.isfunction(owner):
         return name in inspect.signature(owner).parameters or _assigns(owner, name)
