@@ -80,6 +80,7 @@ def test_limits_hold_and_other_tasks_pass(cluster, tmp_path):
     assert most_at_once(lines(tmp_path / "gated")) == 2
     with never_rerun():
         assert sorted(map(int, lines(tmp_path / "hourly"))) == list(range(30))
+    eventually(lambda: "ann" in lines(tmp_path / "per_user"), 30)  # the other worker may be slower
     assert sorted(lines(tmp_path / "per_user")) == ["ann", "bo"]
     with never_rerun():
         assert lines(tmp_path / "unique") == ["7"]
