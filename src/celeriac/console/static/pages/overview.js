@@ -29,7 +29,7 @@ function stats({ data: { activity, workers }, depths }) {
   const of = (field) => sum(depths.map((depth) => depth[field]));
   return h(
     "div.stats",
-    stat("Succeeded", url("tasks", { state: "SUCCESS" }), runs(SUCCEEDED), first && (rate < 1 ? `${number(rate * 60)} runs a minute` : `${number(rate)} runs a second`), "good"),
+    stat("Succeeded", url("tasks", { state: "SUCCESS" }), runs(SUCCEEDED), first && (rate < 1 ? `${count(rate * 60, "run")} a minute` : `${count(rate, "run")} a second`), "good"),
     stat("Failed", url("tasks", { state: "FAILURE" }), runs(FAILED), all && `${number((runs(FAILED) / all) * 100)}% of all runs`, "bad"),
     stat("Running", url("workers"), of("running"), workers && count(workers.workers.length, "worker"), "busy"),
     stat("Ready", url("queues"), of("ready"), of("blocked") ? `and ${number(of("blocked"))} blocked` : "waiting for a worker", "wait"),
