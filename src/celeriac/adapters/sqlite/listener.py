@@ -20,7 +20,7 @@ import msgspec
 from celeriac.adapters.base.watch import WatchState
 from celeriac.model.message import Record
 from celeriac.model.shield import shield
-from celeriac.model.states import PROPAGATE_STATES, READY_STATES, SUCCESS
+from celeriac.model.states import READY_STATES, SUCCESS
 from celeriac.runtime.backoff import Backoff, PollPacer
 from celeriac.system.notifications import DATAGRAMS_ARE_PRIVATE, datagram_receiver, datagram_sender
 
@@ -53,13 +53,13 @@ def _ids_only(records: Sequence[Record]) -> ResultDatagram:
     return ResultDatagram([], [record.id for record in records])
 
 
-def _without_failures(datagram: ResultDatagram) -> ResultDatagram:
-    """Replace failures with their ids. A datagram can lie unread for any time, and the task may have been retried since."""
-    failed = [record.id for record in datagram.records if record.state in PROPAGATE_STATES]
-    if not failed:
+def _successes_only(datagram: ResultDatagram) -> ResultDatagram:
+    """Replace all other records with their ids. A datagram can lie unread for any time, and only a SUCCESS cannot change."""
+    other_ids = [record.id for record in datagram.records if record.state != SUCCESS]
+    if not other_ids:
         return datagram
-    others = [record for record in datagram.records if record.state not in PROPAGATE_STATES]
-    return ResultDatagram(others, datagram.ids + failed)
+    successes = [record for record in datagram.records if record.state == SUCCESS]
+    return ResultDatagram(successes, datagram.ids + other_ids)
 
 
 def _datagrams(records: Sequence[Record], all_stored: bool, bytes_max: int = _DATAGRAM_BYTES_MAX) -> list[bytes]:
@@ -268,7 +268,7 @@ class SqliteResultListener:
             return  # timed out or closed meanwhile; the caller polls the database
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):
             datagram = _decode(data)
-            self._dispatch(_without_failures(datagram) if DATAGRAMS_ARE_PRIVATE else ResultDatagram([], datagram.ids))
+            self._dispatch(_successes_only(datagram) if DATAGRAMS_ARE_PRIVATE else ResultDatagram([], datagram.ids))
 
     # ---------------------------------------------------------------- watches
 
