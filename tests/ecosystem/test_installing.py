@@ -15,6 +15,7 @@ import pytest
 
 from ecosystem.conftest import install_python
 from support.paths import ROOT
+from support.waiting import SCALE
 
 _GUIDE = (ROOT / "docs/reference/celery/migrate-from-celery.md").read_text()
 BUILD, PIP_LINES, PIP, UV, POETRY_TABLE, POETRY = re.findall(
@@ -96,7 +97,7 @@ def switch(shop: Checkout, tool: str, requirements: list[str]) -> None:
     assert shop.has_shim()
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(900 * SCALE)
 @pytest.mark.parametrize("requirements", REQUIREMENTS)
 @pytest.mark.parametrize("tool", LATER)
 def test_the_package_survives_later_installs_and_a_new_checkout(shop, tool, requirements):

@@ -32,7 +32,7 @@ def wheel_of(name: str) -> Path:
 def run(*command: object, cwd: Path, stdin: str = "", status: int = 0) -> subprocess.CompletedProcess[str]:
     words = [str(word) for word in command]
     done = subprocess.run(words, cwd=cwd, env=ENVIRONMENT, input=stdin, capture_output=True, text=True, check=False)
-    assert done.returncode == status, done.stderr
+    assert done.returncode == status, done.stdout + done.stderr
     return done
 
 
@@ -104,7 +104,8 @@ def test_chaos_says_how_to_install_it_and_then_runs(tmp_path):
     run(sys.executable, "-m", "venv", programs.parent, cwd=tmp_path)
     run(programs / "python", "-m", "pip", "install", wheel_of("celeriac"), cwd=tmp_path)
     options = ("--tasks", "300", "--workers", "2", "--kill-each", "0.3s", "--task-time", "30ms")
-    chaos = (programs / "celeriac", "chaos", *options)
+    any_speed = ("--recovery-max", "120s")  # the installation is judged here, also on a busy machine
+    chaos = (programs / "celeriac", "chaos", *options, *any_speed)
 
     advice = run(*chaos, cwd=tmp_path, status=78).stderr.rpartition("run: ")[2]
     run(*shlex.split(advice, comments=True), cwd=ROOT)
