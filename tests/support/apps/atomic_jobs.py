@@ -254,9 +254,14 @@ def send_late(how, fails):
 @app.task(name="book_in_place")
 def book_in_place(how):
     if how == "apply":
-        book.apply(["in place"], throw=True)
+        book.apply(["in place"])
     else:
         book("in place")
+
+
+@app.batch_task(name="book_in_batch", size=1, wait=0.1)
+def book_in_batch(items):
+    book(items[0])
 
 
 @app.task(name="book_in_step", durable=True)
@@ -265,14 +270,20 @@ def book_in_step():
         durable.step("book", book, "in place")
 
 
+@app.task(name="note_after_upgrade", durable=True)
+def note_after_upgrade():
+    durable.sleep("upgrade", 10)
+    durable.step("note", leave_note, "upgrades")
+
+
 @app.task(name="call_in_hook", on_success=lambda *_: leave_note())
 def call_in_hook():
     pass
 
 
 @app.task(name="leave_note", atomic=True)
-def leave_note():
-    note("hooks")
+def leave_note(file="hooks"):
+    note(file)
 
 
 @app.task(name="echo")
