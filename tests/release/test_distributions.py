@@ -103,8 +103,9 @@ def test_chaos_says_how_to_install_it_and_then_runs(tmp_path):
     programs = tmp_path / "venv" / "bin"
     run(sys.executable, "-m", "venv", programs.parent, cwd=tmp_path)
     run(programs / "python", "-m", "pip", "install", wheel_of("celeriac"), cwd=tmp_path)
-    options = ("--tasks", "300", "--workers", "2", "--kill-each", "0.3s", "--task-time", "30ms")
-    any_speed = ("--recovery-max", "120s")  # the installation is judged here, also on a busy machine
+    options = ("--tasks", "300", "--workers", "2", "--kill-each", "1.5s", "--task-time", "150ms")
+    # The installation is judged here, also on a machine so busy that workers are killed before they are ready.
+    any_speed = ("--recovery-max", "200s", "--stall-timeout", "200s")
     chaos = (programs / "celeriac", "chaos", *options, *any_speed)
 
     advice = run(*chaos, cwd=tmp_path, status=78).stderr.rpartition("run: ")[2]
