@@ -18,11 +18,12 @@ from pathlib import Path
 import pytest
 
 from support.paths import ROOT
+from support.waiting import SCALE
 
 PROJECTS = Path(__file__).parent / "projects"
 ENVIRONMENTS = ROOT / ".venvs" / "ecosystem"
 UV = shutil.which("uv") or shutil.which("uv", path=Path(sys.executable).parent)
-_INSTALL_TIMEOUT_S = 900
+_INSTALL_TIMEOUT_S = 900 * SCALE
 
 collect_ignore = ["projects"]
 
