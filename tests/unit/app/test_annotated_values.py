@@ -16,7 +16,7 @@ from celeriac import chord, durable
 from celeriac.core.keys import key_of
 from celeriac.exceptions import EncodeError
 from celeriac.schedules.entries import InvalidEntry
-from celeriac.serialization import register, register_type
+from celeriac.serialization import register, register_type, unregister
 from celeriac.testing import Sandbox
 
 
@@ -265,8 +265,9 @@ def test_an_event_keeps_the_unset_fields_of_its_model(app):
         assert result.get() == [{"title": "new"}, [*PLAIN_PATCH]]
 
 
-def test_a_custom_serializer_gets_values_that_json_would_refuse(app):
+def test_a_custom_serializer_gets_values_that_json_would_refuse(app, request):
     register("test-marshal", marshal.dumps, marshal.loads, "application/x-test-marshal", "binary")
+    request.addfinalizer(lambda: unregister("test-marshal"))
     app.conf.accept_content = ["json", "test-marshal"]
     task, received = echo_task(app, tuple[complex], serializer="test-marshal", ignore_result=True)
     with Sandbox(app) as sandbox:
