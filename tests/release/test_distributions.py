@@ -32,7 +32,7 @@ def wheel_of(name: str) -> Path:
 def run(*command: object, cwd: Path, stdin: str = "", status: int = 0) -> subprocess.CompletedProcess[str]:
     words = [str(word) for word in command]
     done = subprocess.run(words, cwd=cwd, env=ENVIRONMENT, input=stdin, capture_output=True, text=True, check=False)
-    assert done.returncode == status, done.stdout + done.stderr
+    assert done.returncode == status, done.stderr
     return done
 
 
@@ -103,10 +103,8 @@ def test_chaos_says_how_to_install_it_and_then_runs(tmp_path):
     programs = tmp_path / "venv" / "bin"
     run(sys.executable, "-m", "venv", programs.parent, cwd=tmp_path)
     run(programs / "python", "-m", "pip", "install", wheel_of("celeriac"), cwd=tmp_path)
-    options = ("--tasks", "300", "--workers", "2", "--kill-each", "1.5s", "--task-time", "150ms")
-    # The installation is judged here, also on a machine so busy that workers are killed before they are ready.
-    any_speed = ("--recovery-max", "200s", "--stall-timeout", "200s")
-    chaos = (programs / "celeriac", "chaos", *options, *any_speed)
+    options = ("--tasks", "300", "--workers", "2", "--kill-each", "0.3s", "--task-time", "30ms")
+    chaos = (programs / "celeriac", "chaos", *options)
 
     advice = run(*chaos, cwd=tmp_path, status=78).stderr.rpartition("run: ")[2]
     run(*shlex.split(advice, comments=True), cwd=ROOT)
