@@ -11,12 +11,14 @@ from support.scenarios.stage import Stage
 from support.waiting import SCALE, eventually
 
 _FREE_WAIT_S = 0.1
+_RABBITMQ_RETURN_S = 1.0
+"""How long a worker on RabbitMQ keeps a reserved task that it cannot start, as the reference says."""
 _NOISE_S = 0.15
 """A margin for scheduling delays, because tasks record their own times on shared CPUs."""
 
 
 def nobody_waits_while_a_slot_is_free(stage: Stage, *, rounds: int, seed: int) -> None:
-    """With long and short tasks on two workers of two slots, no task waits over 100 ms while a slot is free."""
+    """With long and short tasks on two workers of two slots, no task waits long while a slot is free."""
     jobs = stage.jobs
     chance = random.Random(seed)
     for _ in range(2):
@@ -37,7 +39,10 @@ def nobody_waits_while_a_slot_is_free(stage: Stage, *, rounds: int, seed: int) -
         threading.Event().wait(chance.uniform(0, 1.0))
     stage.await_final(sent, rounds * 8 + 30)
     worst_s, worst = _longest_idle_wait(stage, sent, slots=4)
-    assert worst_s < (_FREE_WAIT_S + _NOISE_S) * SCALE, f"{worst} waited {worst_s * 1000:.0f} ms beside a free slot"
+    allowed_s = (_FREE_WAIT_S + _NOISE_S) * SCALE
+    if isinstance(stage.inspector, RabbitInspector):
+        allowed_s += _RABBITMQ_RETURN_S
+    assert worst_s < allowed_s, f"{worst} waited {worst_s * 1000:.0f} ms beside a free slot"
 
 
 def _longest_idle_wait(stage: Stage, sent: dict[str, float], slots: int) -> tuple[float, str]:
