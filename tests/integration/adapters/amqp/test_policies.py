@@ -221,10 +221,12 @@ def test_what_a_policy_leaves_of_dead_letters_without_a_worker(vhost, open_broke
         eventually(lambda: queue not in vhost.names(), 20)
 
     expected = {"none": [], "newest": ids[-2:], "all": ids}[kept]
-    pause_s = 1.0 if "message-ttl" in definition else 0.0  # each listing of a quorum queue starts that time again
-    eventually(
-        lambda: sorted([one.message.id for one in broker.admin.dead("q", 10)] + held) == expected, pause_s=pause_s
-    )
+
+    def remaining_ids():
+        time.sleep(2 * definition.get("message-ttl", 0) / 1000)  # each listing of a quorum queue starts that time again
+        return sorted([letter.message.id for letter in broker.admin.dead("q", 10)] + held)
+
+    eventually(lambda: remaining_ids() == expected)
     assert bool(held) == (kept == "all")
 
 
