@@ -127,7 +127,7 @@ def test_each_message_is_delivered_once_after_closing_during_a_move_to_the_hold_
     ids = [f"m{number}" for number in range(40)]
     former, leaving = opened(), opened()
     former.publish([Message(task_id, "t", "p", b"{}", b"[]") for task_id in ids])
-    assert len(former.take(QUEUES, len(ids), BOUND_S)) == len(ids)
+    assert len(taken(former, len(ids))) == len(ids)
     # Closing requeues the deliveries, which makes them suspects.
     former.close()
     copies, are_sent = leaving._copies, threading.Event()
