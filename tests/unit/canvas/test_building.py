@@ -12,6 +12,7 @@ import pytest
 
 from celeriac.canvas import Signature, chain, chord, group, maybe_signature, signature, subtask
 from celeriac.exceptions import EncodeError, NotRegistered, UnknownOption
+from celeriac.model.canvas import Group
 from celeriac.system.interpreter import IS_PYPY
 
 KEYS = ["task", "args", "kwargs", "options", "subtask_type", "immutable"]
@@ -403,7 +404,7 @@ def nested(tasks, kind, depth=TOO_DEEP):
     for _ in range(depth):
         outer = tasks.add.s(1, 1)
         if kind == "groups":
-            outer = group(made, outer)
+            outer = Signature.of(Group((made.node, outer.node)), outer.app)  # `group` would count all tasks each time
         else:
             getattr(outer, kind)(made)
         made = outer
