@@ -431,6 +431,15 @@ def test_a_workflow_that_is_nested_too_deeply_is_refused(app, tasks, peek, kind)
     assert len(repr(deep)) > 0
 
 
+def test_a_mapping_that_cannot_list_its_items_is_named(tasks):
+    class Lazy(dict):
+        def items(self):
+            raise LookupError("not loaded")
+
+    with pytest.raises(EncodeError, match=r"^args\[0\]: object of type Lazy .*LookupError: not loaded"):
+        tasks.keep.delay(Lazy(key=1))
+
+
 def test_the_part_of_a_message_that_is_nested_too_deeply_is_named(tasks):
     loop: list = []
     loop.append(loop)

@@ -71,7 +71,7 @@ def _find(value: Any, try_encode: Callable[[Any], object], root: str, depth_max:
         else:
             break
     if isinstance(value, dict):
-        for key in value:
+        for key, _ in _items(value):
             if not _accepts(try_encode, {key: None}):
                 return f"{path}: the key {_shown(key)}".removeprefix(": "), key
     return path, value
@@ -87,11 +87,19 @@ def _accepts(try_encode: Callable[[Any], object], part: Any) -> bool:
 
 def _children(value: Any) -> Iterator[tuple[str, Any]]:
     if isinstance(value, dict):
-        for key, child in list(value.items()):
+        for key, child in _items(value):
             yield f"[{_shown(key)}]", child
     elif isinstance(value, (list, tuple)):
         for index, child in enumerate(value):
             yield f"[{index}]", child
+
+
+def _items(mapping: dict[Any, Any]) -> list[tuple[Any, Any]]:
+    """Return no items if a subclass fails to compute them, so that the encoder's error is the one that is reported."""
+    try:
+        return list(mapping.items())
+    except Exception:  # noqa: BLE001 - it may be user code, and PyPy raises TypeError for a full stack in a handler
+        return []
 
 
 def _shown(key: object) -> str:
