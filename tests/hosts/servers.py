@@ -112,9 +112,11 @@ for row in cursor:
             JOIN information_schema.processlist ON id = trx_mysql_thread_id
             WHERE host LIKE '{worker.name}:%' AND trx_rows_locked > 0
         """
-        eventually(lambda: "Waiting for table" in self.query(locking), what=f"{worker.name} waits in a transaction")
+        refresh = "DO SLEEP(0.15)"  # the server updates innodb_trx only after nobody has read it for 0.1 s
+        what = f"{worker.name} waits in a transaction"
+        eventually(lambda: "Waiting for table" in self.query(refresh, locking), what=what)
         worker.silence()
-        assert self.query(locking), "the transaction has ended"
+        assert self.query(refresh, locking), "the transaction has ended"
 
 
 class Valkey:
