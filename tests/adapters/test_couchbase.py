@@ -41,6 +41,15 @@ SYSTEM = harness.System(
 
 
 class Connections:
+    def test_the_first_writes_of_many_connections_succeed(self, tmp_path):
+        given = SYSTEM.fresh(tmp_path)
+        for _ in range(200):
+            with closing(SYSTEM.adapter(given)) as store:
+                store.open()
+                for key in "abc":
+                    store.kv.set(key, b"1", None)
+                assert [*store.kv.get_many(["a", "b", "c"])] == [b"1"] * 3
+
     def test_a_wrong_password_is_a_configuration_error_and_leaves_no_thread(self, tmp_path):
         given = SYSTEM.fresh(tmp_path)
         given["result_backend"] = given["result_backend"].replace(":password@", ":wrong@")

@@ -117,6 +117,15 @@ class CouchbaseBackend(AtomicKeyValueBackend):
         self._request_ended = threading.Condition()
 
     def _request(self, method: str, *arguments: Any, **options: Any) -> Any:
+        """Call a method of the collection, and call it again if it has timed out without an effect.
+
+        On its makers' mock, client 4.7.0 lets an early request of about one connection in seventy time out.
+        """
+        with suppress(exceptions.UnAmbiguousTimeoutException):
+            return self._request_once(method, *arguments, **options)
+        return self._request_once(method, *arguments, **options)
+
+    def _request_once(self, method: str, *arguments: Any, **options: Any) -> Any:
         """Call a method of the collection. `_disconnect` waits until it has returned."""
         with self._request_ended:
             documents = self._documents
