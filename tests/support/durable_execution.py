@@ -356,9 +356,12 @@ class Run:
         """Start steps that return their error. `second_turn` replaces the end of the first as the signal for the second."""
         turns = [asyncio.Event() for _ in range(len(works) + 1)]
         turns[0].set()
+        stops: list[BaseException] = []
 
         async def in_turn(position: int, work: Work) -> int:
             await (second_turn if second_turn and position == 1 else turns[position]).wait()
+            if stops:  # a real kill ends all coroutines
+                raise stops[0]
             return self.execution.idempotent(work)
 
         async def branch(name: str) -> Any:
@@ -367,6 +370,9 @@ class Run:
                 return await durable.astep(name, in_turn, position, works[name])
             except asyncio.CancelledError:
                 raise
+            except durable.Suspended as stop:
+                stops.append(stop)
+                return stop
             except BaseException as error:
                 return error
             finally:
