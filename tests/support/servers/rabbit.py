@@ -79,11 +79,16 @@ class Rabbit:
 
     def is_version_3(self) -> bool:
         """Return whether this is RabbitMQ 3."""
+        return self.version() < (4, 0)
+
+    def version(self) -> tuple[int, int]:
+        """Return the major and the minor version."""
         # Read connection.start, because /api/overview may fail on a server that has just started.
         with socket.create_connection((HOST, self.port), timeout=_HTTP_S) as sock, sock.makefile("rb") as stream:
             sock.sendall(b"AMQP\0\0\x09\x01")
             greeting = stream.read(int.from_bytes(stream.read(7)[3:], "big"))
-        return greeting.partition(b"\x07versionS")[2][4:].startswith(b"3.")
+        major, minor, _ = greeting.partition(b"\x07versionS")[2][4:].split(b".", 2)
+        return int(major), int(minor)
 
     def http(self, method: str, path: str, content: object = None, *, headers: Mapping[str, str] | None = None) -> Any:
         """Request a path under ``/api/`` and return the decoded response, or None if it is empty.

@@ -35,6 +35,7 @@ from celeriac.adapters.amqp.consumer.settle import AmqpSettler
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
 from celeriac.adapters.amqp.consumer.wakeups import AmqpWakeups
 from celeriac.adapters.amqp.dead_letters import DeadLetterQueues
+from celeriac.adapters.amqp.declare import server_version
 from celeriac.adapters.amqp.dedupe import Deduplicator
 from celeriac.adapters.amqp.delayed_ids import DelayedIds
 from celeriac.adapters.amqp.delays import DueTimes
@@ -70,6 +71,8 @@ _ACK_SYNC_S = 2.0
 """How long `close` waits for the server to process the last acknowledgements. A much slower shutdown gets the worker
 killed.
 """
+_CLUSTER_VERSION = (3, 12)
+"""The oldest version on which hold queues are known to keep forwarding their messages after the loss of a node."""
 _DAY_S = 86400.0
 _NUMBERS_MAX = 9
 """The highest numeric priority that every broker supports."""
@@ -488,11 +491,17 @@ class AmqpBroker(Broker):
             self.publisher.probe()
 
     def notices(self) -> Sequence[str]:
-        """Return notices about the features that are missing without a state store, and about classic delay queues."""
+        """Return notices about a missing state store, classic delay queues, and a cluster that is too old."""
         notices = list(self.state.notices())
         if self.consume_topology.entities.delay_kind == "classic":
             notices.append(
                 "broker_native_delayed_delivery_queue_type is 'classic', so delayed tasks that become due while "
                 "RabbitMQ is down are lost; use 'quorum'"
+            )
+        version = server_version(self.consume_connection.server or self.publish_connection.server)
+        if len(self.address.endpoints) > 1 and version and version < _CLUSTER_VERSION:
+            notices.append(
+                "in a cluster of RabbitMQ before 3.12, the long and delayed tasks of a lost node may wait until it "
+                "returns; upgrade to RabbitMQ 4"
             )
         return notices

@@ -21,6 +21,8 @@ from support.waiting import eventually
 
 pytestmark = pytest.mark.usefixtures("slow_holds")
 Opener = Callable[..., AmqpBroker]
+_FORWARDS_AFTER_LOSS = (3, 12)
+_RETRY_SOON = "application:set_env(rabbit, dead_letter_worker_publisher_confirm_timeout, 3000)."
 
 
 def send(broker: AmqpBroker, queue: str, *names: str) -> None:
@@ -92,12 +94,23 @@ def test_a_queue_whose_type_cannot_be_learned_is_protected_too(rabbit_vhost: Vho
         server.drop_user(user)
 
 
+@pytest.mark.parametrize("urls", [1, 3])
+def test_a_cluster_that_is_too_old_gets_a_notice(rabbit_vhost: Vhost, open_broker: Opener, urls: int) -> None:
+    notices = open_broker(";".join([rabbit_vhost.url()] * urls)).notices()
+    is_old_cluster = urls > 1 and rabbit_vhost.server.version() < _FORWARDS_AFTER_LOSS
+    assert any("upgrade to RabbitMQ 4" in notice for notice in notices) == is_old_cluster
+
+
 @pytest.mark.proof
 @pytest.mark.timeout(600)
 def test_running_tasks_return_when_their_workers_are_lost_with_a_real_node(open_broker: Opener, tmp_path: Path) -> None:
     """Each worker has one URL and no state store, so that it can do nothing after the loss."""
     narrowings = {"steady": None, "surplus": receive_surplus, "stopping": stop_slowly, "long": run_for_long}
-    with cluster(tmp_path) as (lost, other, _):
+    with cluster(tmp_path) as (lost, other, third):
+        may_hold_back = lost.version() < _FORWARDS_AFTER_LOSS
+        if may_hold_back:
+            for member in (other, third):
+                member.evaluate(_RETRY_SOON)
         for queue, narrow in narrowings.items():
             worker = open_broker(lost.url(), queue_type="quorum")
             delivery = start_task(worker, queue)
@@ -116,7 +129,15 @@ def test_running_tasks_return_when_their_workers_are_lost_with_a_real_node(open_
                 missing.difference_update(one.message.queue for one in deliveries if one.message.id == "running")
             return not missing
 
-        eventually(have_all_returned, 60)
+        try:
+            eventually(have_all_returned, 60)
+        except pytest.fail.Exception:
+            if not may_hold_back or "steady" in missing:
+                raise
+            lost.start()
+            eventually(have_all_returned, 60)
+            survivor.close()
+            pytest.xfail("RabbitMQ 3.10 kept a task until the node was back; see docs/guides/brokers/rabbitmq.md")
         survivor.close()
 
 
