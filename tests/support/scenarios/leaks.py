@@ -194,15 +194,17 @@ def requesters_that_die_leave_nothing(stage: Stage, *, askers: int, within_s: fl
         deadline = time.monotonic() + within_s * SCALE
         while (after := _key_sizes(server)) != before and time.monotonic() < deadline:
             threading.Event().wait(0.2)
-        assert after == before
+        assert after == before, (before, after)
         assert worker.process.poll() is None
 
 
 def _key_sizes(server: redis.Redis) -> dict[str, int]:
     """Map each key to its cardinality if it is a set, and otherwise to 1."""
+    # An idle worker writes and deletes the last three by itself.
+    transient = ("celeriac:1:sent:", "celeriac:1:swept", "celeriac:1:janitor", "celeriac:1:resting")
     sizes: dict[str, int] = {}
     for key in server.scan_iter("*", count=1000):
         name = key.decode()
-        if not name.startswith("celeriac:1:sent:"):
+        if not name.startswith(transient):
             sizes[name] = server.scard(key) if server.type(key) == b"set" else 1
     return sizes
