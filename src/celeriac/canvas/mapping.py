@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, ClassVar, NoReturn, Protocol, TypeVar, cast
 
 from celeriac.canvas.sources import LinkedNode, rearrange, revisions
@@ -13,9 +14,24 @@ from celeriac.wire.signatures import KEYS, mapping_of, node_of
 
 M = TypeVar("M", bound="NodeMapping")
 
+_DICT_CHANGES = ("__setitem__", "__delitem__", "__ior__", "clear", "pop", "popitem", "update")
+_LIST_CHANGES = (
+    "__setitem__",
+    "__delitem__",
+    "__iadd__",
+    "append",
+    "clear",
+    "extend",
+    "insert",
+    "pop",
+    "remove",
+    "reverse",
+    "sort",
+)
 
-class ObservedDict(dict[str, Any]):
-    """A dictionary that calls a function after every change.
+
+class ObservedList(list[Any]):
+    """A list that calls a function after every change.
 
     Args:
         values: The initial contents.
@@ -24,27 +40,85 @@ class ObservedDict(dict[str, Any]):
 
     __slots__ = ("_on_change",)
 
-    def __init__(self, values: Mapping[str, Any], on_change: Callable[[dict[str, Any]], object]) -> None:
+    def __init__(self, values: Iterable[Any], on_change: Callable[[list[Any]], object]) -> None:
         super().__init__(values)
         self._on_change = on_change
 
     def __reduce__(self) -> tuple[Any, ...]:
+        return (list, (list(self),))
+
+    def __json__(self) -> list[Any]:
+        """Return a plain list, for serializers that refuse subclasses."""
+        return list(self)
+
+
+class ObservedDict(dict[str, Any]):
+    """A dictionary of a signature. Changing it, or one of its lists of signatures, changes the signature.
+
+    Args:
+        signature: The signature that it belongs to.
+        key: ``options`` or ``kwargs``.
+    """
+
+    __slots__ = ("_key", "_signature")
+
+    def __init__(self, signature: NodeMapping, key: str) -> None:
+        super().__init__(signature.__json__()[key])
+        self._signature = signature
+        self._key = key
+
+    def __getitem__(self, name: str) -> Any:
+        value = super().__getitem__(name)
+        if isinstance(value, list) and self._holds_signatures(name):
+            return ObservedList(value, partial(self._set_signatures, name))
+        return value
+
+    def get(self, name: str, default: Any = None, /) -> Any:
+        """Return the value of `name`, or `default`."""
+        return self[name] if name in self else default  # noqa: SIM401 - this is `get`
+
+    def setdefault(self, name: str, default: Any = None, /) -> Any:
+        """Set `name` to `default` if it is missing, and return its value."""
+        if name not in self:
+            self[name] = default
+        return self[name]
+
+    def __reduce__(self) -> tuple[Any, ...]:
         return (dict, (dict(self),))
 
+    def __json__(self) -> dict[str, Any]:
+        """Return a plain dictionary, for serializers that refuse subclasses."""
+        return dict(self)
 
-def _notifying(name: str) -> Callable[..., Any]:
-    change: Callable[..., Any] = getattr(dict, name)
+    def _holds_signatures(self, name: str) -> bool:
+        if self._key == "options":
+            return name in ("link", "link_error")
+        return name == "tasks" and not isinstance(self._signature.node, Leaf)
 
-    def changed(self: ObservedDict, *args: Any, **kwargs: Any) -> Any:
+    def _set_signatures(self, name: str, signatures: list[Any]) -> None:
+        super().__setitem__(name, signatures)
+        # The signature's other values may have changed since this dictionary was made.
+        self._signature[self._key][name] = signatures
+
+    def _on_change(self, values: dict[str, Any]) -> None:
+        self._signature[self._key] = values
+
+
+def _notifying(base: type[Any], name: str) -> Callable[..., Any]:
+    change: Callable[..., Any] = getattr(base, name)
+
+    def changed(self: Any, *args: Any, **kwargs: Any) -> Any:
         value = change(self, *args, **kwargs)
-        self._on_change(dict(self))  # pyright: ignore[reportPrivateUsage] # installed as a method below
+        self._on_change(base(self))
         return value
 
     return changed
 
 
-for _name in ("__setitem__", "__delitem__", "__ior__", "clear", "pop", "popitem", "setdefault", "update"):
-    setattr(ObservedDict, _name, _notifying(_name))
+for _name in _DICT_CHANGES:
+    setattr(ObservedDict, _name, _notifying(dict, _name))
+for _name in _LIST_CHANGES:
+    setattr(ObservedList, _name, _notifying(list, _name))
 
 
 class _EncoderGuard:
@@ -116,10 +190,9 @@ class NodeMapping(LinkedNode):
         return {**mapping, "subtask_type": self.kind} if self.kind else mapping
 
     def __getitem__(self, key: str) -> Any:
-        value = self.__json__()[key]
         if key in ("options", "kwargs"):
-            return ObservedDict(value, lambda changed: self.__setitem__(key, changed))
-        return value
+            return ObservedDict(self, key)
+        return self.__json__()[key]
 
     def get(self, key: str, default: Any = None, /) -> Any:
         """Return the value of `key`, or `default` if it is not a signature key."""

@@ -102,6 +102,63 @@ def test_freeze_sets_the_ids_of_a_signature_within_a_workflow(tasks):
     assert sig.options == {**place, "parent_id": "parent", "group_index": 3}
 
 
+READS = {
+    "item": lambda values, name: values[name],
+    "get": lambda values, name: values.get(name),
+    "setdefault": lambda values, name: values.setdefault(name, []),
+}
+LIST_CHANGES = {
+    "append": lambda items, new: items.append(new),
+    "extend": lambda items, new: items.extend([new]),
+    "add": lambda items, new: items.__iadd__([new]),
+    "insert": lambda items, new: items.insert(0, new),
+    "assign": lambda items, new: items.__setitem__(0, new),
+    "delete": lambda items, _: items.__delitem__(0),
+    "remove": lambda items, _: items.remove(items[1]),
+    "pop": lambda items, _: items.pop(),
+    "clear": lambda items, _: items.clear(),
+    "reverse": lambda items, _: items.reverse(),
+    "sort": lambda items, _: items.sort(key=lambda item: -item["args"][0]),
+}
+
+
+@pytest.mark.parametrize("change", LIST_CHANGES.values(), ids=LIST_CHANGES)
+@pytest.mark.parametrize("read", READS.values(), ids=READS)
+def test_changing_a_list_of_signatures_changes_its_owner(tasks, read, change):
+    owners = [
+        ("options", "link", lambda items: tasks.add.s().set(link=items)),
+        ("options", "link_error", lambda items: tasks.add.s().set(link_error=items)),
+        ("kwargs", "tasks", group),
+        ("kwargs", "tasks", chain),
+    ]
+    for key, name, build in owners:
+        expected = [tasks.keep.s(1), tasks.keep.s(2)]
+        owner = build(list(expected))
+        items = read(owner[key], name)
+        owner.set(queue="set meanwhile")
+        change(items, tasks.keep.s(3))
+        change(expected, tasks.keep.s(3))
+        assert owner == build(expected).set(queue="set meanwhile")
+
+
+@pytest.mark.parametrize("option", ["link", "link_error"])
+@pytest.mark.parametrize("build", [lambda a, _: a, chain, group, chord], ids=["task", "chain", "group", "chord"])
+def test_appending_to_a_new_list_of_callbacks_links_each_once(tasks, build, option):
+    appended = build(tasks.add.s(1, 2), tasks.mul.s(3))
+    linked = appended.clone()
+    callbacks = appended.options.setdefault(option, [])
+    for callback in (tasks.keep.s(1), tasks.keep.s(2)):
+        callbacks.append(callback)
+        getattr(linked, option)(callback)
+    assert appended == linked
+
+
+def test_an_argument_that_is_named_like_a_list_of_signatures_is_left_alone(tasks):
+    values = [1]
+    kwargs = tasks.keep.s(link=values, tasks=values).kwargs
+    assert kwargs["link"] is kwargs["tasks"] is values
+
+
 def test_changes_to_a_nested_signature_apply_to_its_workflow(tasks):
     last = tasks.keep.s()
     flow = chain(tasks.add.s(1, 2), group(tasks.mul.s(3), tasks.mul.s(4)), last)

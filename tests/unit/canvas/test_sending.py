@@ -260,6 +260,21 @@ def test_nothing_of_a_group_is_sent_when_a_member_cannot_be(tasks, peek):
 
 
 @pytest.mark.parametrize("serializer", ["json", "msgpack", "yaml", "pickle"])
+def test_the_values_of_a_signature_travel_as_plain_data(app, drain, serializer):
+    app.conf.accept_content = [serializer]
+    received = []
+
+    @app.task(name="run", serializer=serializer, ignore_result=True)
+    def run(*values, **_):
+        received.extend(values)
+
+    work = run.s(size=1).set(link=run.s("after"))
+    run.delay(work.kwargs, work.options["link"])
+    drain(app)
+    assert received == [{"size": 1}, [dict(run.s("after"))]]
+
+
+@pytest.mark.parametrize("serializer", ["json", "msgpack", "yaml", "pickle"])
 def test_signatures_travel_as_arguments_and_as_links_in_every_serializer(app, drain, serializer):
     app.conf.accept_content = ["json", "msgpack", "yaml", "pickle"]
     got = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -12,7 +13,7 @@ import celeriac
 from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
 from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
-from celeriac.canvas.mapping import as_node
+from celeriac.canvas.mapping import ObservedList, as_node
 from celeriac.canvas.sending import send_node
 from celeriac.canvas.sources import add_source, rearrange
 from celeriac.client.maps import expands
@@ -41,12 +42,8 @@ def _option(name: str, attribute: Any) -> property:
     return attribute.setter(lambda self, value: self.options.__setitem__(name, value))
 
 
-class _Parts(list[Any]):
+class _Parts(ObservedList):
     """``workflow.tasks``: a list whose changes are written to the workflow."""
-
-    def __init__(self, workflow: Any, parts: Iterable[Any]) -> None:
-        super().__init__(parts)
-        self.workflow = workflow
 
     def __eq__(self, other: object) -> bool:
         # Celery's is a tuple or a list, depending on how the workflow was built.
@@ -55,23 +52,7 @@ class _Parts(list[Any]):
     def __ne__(self, other: object) -> bool:
         return not self == other
 
-    __hash__ = None
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return (list, (list(self),))
-
-
-def _writing_back(name: str) -> Callable[..., Any]:
-    def change(self: _Parts, *args: Any, **options: Any) -> Any:
-        value = getattr(list, name)(self, *args, **options)
-        self.workflow.tasks = self
-        return value
-
-    return change
-
-
-for _name in "append extend insert remove pop clear reverse sort __setitem__ __delitem__ __iadd__".split():  # noqa: SIM905
-    setattr(_Parts, _name, _writing_back(_name))
+    __hash__ = None  # type: ignore[assignment]
 
 
 def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
@@ -88,7 +69,7 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
                 add_source(self, part, position=position)
             position += count_tasks(node)
 
-    return property(lambda self: _Parts(self, attribute.fget(self)), assign, doc=attribute.__doc__)
+    return property(lambda self: _Parts(attribute.fget(self), partial(assign, self)), assign, doc=attribute.__doc__)
 
 
 @extends(Signature)

@@ -166,7 +166,7 @@ def _yaml() -> Any:
 
 @cache
 def _yaml_dumper(yaml: Any) -> Any:
-    """Return a safe dumper that also writes models, and mappings with ``__json__``, as plain data."""
+    """Return a safe dumper that also writes models, and mappings and lists with ``__json__``, as plain data."""
 
     def represent(dumper: Any, item: Any) -> Any:
         reduce = getattr(type(item), "__json__", None)
@@ -190,6 +190,7 @@ def _yaml_dumper(yaml: Any) -> Any:
     dumper.add_representer(datetime, represent_datetime)
     dumper.add_multi_representer(Mapping, represent)
     dumper.add_multi_representer(dict, represent)
+    dumper.add_multi_representer(list, represent)
     dumper.add_multi_representer(object, represent_model)
     return dumper
 
