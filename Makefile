@@ -204,13 +204,16 @@ interpreters: $(STAMP) ## unit tests and a real worker under every other Python 
 test-lowest: $(STAMP) ## the same under Python 3.10, with the lowest declared version of each core dependency
 	LOWEST=1 .ci/interpreters 3.10
 
+SAMPLED := tests --ignore tests/ecosystem --ignore tests/release --ignore tests/hosts --ignore tests/pypy
+
 # Without a minimum wait, the time limits in ordinary tests judge promptness too.
 .PHONY: proof
 proof: export CELERIAC_TEST_MIN_WAIT_S = 0
 proof: export CELERIAC_TEST_FORK = 0
 proof: servers peers pyright ## random faults, clusters, soaks, promptness and other interpreters; takes hours (QUICK=1 for a sample)
 ifdef QUICK
-	CELERIAC_PROOF_QUICK=1 $(RUN_FILES) -m '' tests --ignore tests/ecosystem --ignore tests/release --ignore tests/hosts --ignore tests/pypy
+	CELERIAC_PROOF_QUICK=1 $(PYTEST) -m alone $(SAMPLED)
+	CELERIAC_PROOF_QUICK=1 $(RUN_FILES) -m 'not alone' $(SAMPLED)
 	CELERIAC_PROOF_QUICK=1 .ci/interpreters 3.10
 else
 	HYPOTHESIS_PROFILE=proof $(PYTEST) --timeout 3600 -m proof tests --ignore tests/hosts

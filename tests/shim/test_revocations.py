@@ -117,6 +117,7 @@ def test_celerys_state_file_is_imported_and_not_changed(site):
 
 @DEPENDS_ON_SPEED
 @pytest.mark.parametrize("site", ["redis"], indirect=True)
+@pytest.mark.alone
 def test_a_worker_does_not_wait_for_its_own_reply(site):
     def start_s(option):
         began_at = time.monotonic()

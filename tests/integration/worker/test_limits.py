@@ -179,6 +179,7 @@ def measured_rate(task, notes, count):
 
 
 @pytest.mark.proof
+@pytest.mark.alone
 def test_ten_workers_together_start_fifty_a_second(cluster, tmp_path):
     jobs, start = cluster
     start(10, slots=1)
@@ -188,6 +189,7 @@ def test_ten_workers_together_start_fifty_a_second(cluster, tmp_path):
 
 
 @pytest.mark.proof
+@pytest.mark.alone
 def test_two_workers_start_twice_the_rate_of_one(cluster, tmp_path):
     jobs, start = cluster
     start(2, slots=1)

@@ -15,6 +15,14 @@ _BACKLOG = 10_000
 """The limit on waiting tasks, which keeps the store's own memory use constant."""
 _FAILS_EVERY = 10
 _SAMPLES = 60
+_CACHE_FILLS_WITHIN_TASKS = 1_000_000
+"""The kept failures fill SQLite's page cache in steps of megabytes, which look like a leak until it is full."""
+_SMALL_CACHE = """
+from celeriac.adapters.sqlite import connection
+
+assert connection._CACHE_KIB > 256
+connection._CACHE_KIB = 256
+"""
 _LEAK = """
 from celeriac.adapters.sqlite.broker import SqliteBroker
 
@@ -41,11 +49,13 @@ def the_node_stays_as_it_is(
 
     After the warm-up, the growth must be below `slope_mb_max`. `leak_bytes` plants a leak of that size per task.
     """
-    options = ["-c", "1", "-l", "critical"]
+    setup = ""
+    if warm_up < _CACHE_FILLS_WITHIN_TASKS:
+        setup += _SMALL_CACHE
     if leak_bytes:
-        (stage.folder / "leaking.py").write_text(_LEAK.format(leak_bytes=leak_bytes))
-        options += ["-I", "leaking"]
-    worker = stage.start(*options, new_interpreter=True)
+        setup += _LEAK.format(leak_bytes=leak_bytes)
+    (stage.folder / "memory_setup.py").write_text(setup)
+    worker = stage.start("-c", "1", "-l", "critical", "-I", "memory_setup", new_interpreter=True)
     jobs = stage.jobs
     jobs.noop.delay()
     node, main = worker.node, worker.process.pid
