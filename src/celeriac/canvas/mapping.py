@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from functools import partial, partialmethod
 from typing import Any, ClassVar, NoReturn, Protocol, TypeVar, cast
 
-from celeriac.canvas.sources import LinkedNode, rearrange, revisions
+from celeriac.canvas.sources import LinkedNode, add_source, rearrange, revisions
 from celeriac.client.options import TaskOptions
-from celeriac.model.canvas import Leaf, Node
+from celeriac.model.canvas import Group, Leaf, Node, as_signatures
 from celeriac.model.errors import DecodeError
 from celeriac.wire.signatures import KEYS, mapping_of, node_of
 
 M = TypeVar("M", bound="NodeMapping")
 
-_DICT_CHANGES = ("__setitem__", "__delitem__", "__ior__", "clear", "pop", "popitem", "update")
+_CALLBACK_OPTIONS = ("link", "link_error")
+_DICT_REMOVALS = ("__delitem__", "clear", "pop", "popitem")
 _LIST_CHANGES = (
     "__setitem__",
     "__delitem__",
@@ -31,18 +32,19 @@ _LIST_CHANGES = (
 
 
 class ObservedList(list[Any]):
-    """A list that calls a function after every change.
+    """A copy of a list, whose changes are applied to the current contents of the original.
 
     Args:
-        values: The initial contents.
-        on_change: Called with a copy of the full contents after each change.
+        read: Returns the contents of the original.
+        write: Replaces them.
     """
 
-    __slots__ = ("_on_change",)
+    __slots__ = ("_read", "_write")
 
-    def __init__(self, values: Iterable[Any], on_change: Callable[[list[Any]], object]) -> None:
-        super().__init__(values)
-        self._on_change = on_change
+    def __init__(self, read: Callable[[], Iterable[Any]], write: Callable[[list[Any]], object]) -> None:
+        super().__init__(read())
+        self._read = read
+        self._write = write
 
     def __reduce__(self) -> tuple[Any, ...]:
         return (list, (list(self),))
@@ -51,9 +53,17 @@ class ObservedList(list[Any]):
         """Return a plain list, for serializers that refuse subclasses."""
         return list(self)
 
+    def _change(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        super().__setitem__(slice(None), self._read())
+        result = getattr(list, method)(self, *args, **kwargs)
+        self._write(list(self))
+        return result
+
 
 class ObservedDict(dict[str, Any]):
-    """A dictionary of a signature. Changing it, or one of its lists of signatures, changes the signature.
+    """A copy of a signature's dictionary. Changing it, or one of its lists of signatures, changes the signature.
+
+    Only the changed entries are written, because the signature may have changed since the copy was made.
 
     Args:
         signature: The signature that it belongs to.
@@ -63,62 +73,75 @@ class ObservedDict(dict[str, Any]):
     __slots__ = ("_key", "_signature")
 
     def __init__(self, signature: NodeMapping, key: str) -> None:
-        super().__init__(signature.__json__()[key])
         self._signature = signature
         self._key = key
+        super().__init__(self._current())
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(name) or (self._holds_signatures(name) and name in self._current())
 
     def __getitem__(self, name: str) -> Any:
-        value = super().__getitem__(name)
-        if isinstance(value, list) and self._holds_signatures(name):
-            return ObservedList(value, partial(self._set_signatures, name))
-        return value
+        if self._holds_signatures(name) and isinstance(self._reloaded(name), list):
+            return ObservedList(partial(self._reloaded, name), partial(self.__setitem__, name))
+        return super().__getitem__(name)
 
     def get(self, name: str, default: Any = None, /) -> Any:
         """Return the value of `name`, or `default`."""
         return self[name] if name in self else default  # noqa: SIM401 - this is `get`
 
     def setdefault(self, name: str, default: Any = None, /) -> Any:
-        """Set `name` to `default` if it is missing, and return its value."""
-        if name not in self:
-            self[name] = default
+        """Set `name` to `default` if the signature lacks it, and return its value."""
+        self[name] = self._current().get(name, default)
         return self[name]
 
+    def __setitem__(self, name: str, value: Any) -> None:
+        self.update({name: value})
+
+    def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
+        self.update(other)
+        return self
+
+    def update(self, /, *others: Any, **values: Any) -> None:
+        """Set several entries, like `dict.update`."""
+        entries = dict(*others, **values)
+        self._signature[self._key] = {**self._current(), **entries}
+        super().update(entries)
+
     def __reduce__(self) -> tuple[Any, ...]:
-        return (dict, (dict(self),))
+        return (dict, (self.__json__(),))
 
     def __json__(self) -> dict[str, Any]:
         """Return a plain dictionary, for serializers that refuse subclasses."""
-        return dict(self)
+        return dict(self.items())
 
-    def _holds_signatures(self, name: str) -> bool:
+    def _remove(self, method: str, *args: Any) -> Any:
+        super().update({**self._current(), **self.__json__()})  # a newer entry can be removed too
+        old_names = set(self)
+        result = getattr(dict, method)(self, *args)
+        removed = old_names - set(self)
+        self._signature[self._key] = {name: value for name, value in self._current().items() if name not in removed}
+        return result
+
+    def _current(self) -> dict[str, Any]:
+        values: dict[str, Any] = self._signature.__json__()[self._key]
+        return values
+
+    def _reloaded(self, name: str) -> Any:
+        current = self._current()
+        if name in current:  # an empty list is not, nor are callbacks that a workflow passed on to its tasks
+            super().__setitem__(name, current[name])
+        return super().__getitem__(name)
+
+    def _holds_signatures(self, name: object) -> bool:
         if self._key == "options":
-            return name in ("link", "link_error")
+            return name in _CALLBACK_OPTIONS
         return name == "tasks" and not isinstance(self._signature.node, Leaf)
 
-    def _set_signatures(self, name: str, signatures: list[Any]) -> None:
-        super().__setitem__(name, signatures)
-        # The signature's other values may have changed since this dictionary was made.
-        self._signature[self._key][name] = signatures
 
-    def _on_change(self, values: dict[str, Any]) -> None:
-        self._signature[self._key] = values
-
-
-def _notifying(base: type[Any], name: str) -> Callable[..., Any]:
-    change: Callable[..., Any] = getattr(base, name)
-
-    def changed(self: Any, *args: Any, **kwargs: Any) -> Any:
-        value = change(self, *args, **kwargs)
-        self._on_change(base(self))
-        return value
-
-    return changed
-
-
-for _name in _DICT_CHANGES:
-    setattr(ObservedDict, _name, _notifying(dict, _name))
 for _name in _LIST_CHANGES:
-    setattr(ObservedList, _name, _notifying(list, _name))
+    setattr(ObservedList, _name, partialmethod(ObservedList._change, _name))  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+for _name in _DICT_REMOVALS:
+    setattr(ObservedDict, _name, partialmethod(ObservedDict._remove, _name))  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
 
 class _EncoderGuard:
@@ -167,6 +190,15 @@ class NodeMapping(LinkedNode):
             rearrange(self, node)
         else:
             self.set_node(node)
+        if key == "options" and isinstance(value, Mapping):
+            self._follow_callbacks(value)
+
+    def _follow_callbacks(self, options: Mapping[str, Any]) -> None:
+        """Let later changes of the callbacks in `options` apply. As in Celery, a group has copies instead."""
+        for name in _CALLBACK_OPTIONS:
+            if name in options and not isinstance(self.node, Group):
+                for callback in as_signatures(options[name]):
+                    add_source(self, callback, callback_option=name)
 
     def update(self, *others: Any, **values: Any) -> None:
         """Set several keys, like `dict.update`."""

@@ -18,7 +18,7 @@ from celeriac._state import get_current_app
 from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
 from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
-from celeriac.canvas.sources import add_source, sources_of
+from celeriac.canvas.sources import sources_of
 from celeriac.client.blocking import count_internal_frames
 from celeriac.client.protocols import AppLike, TaskLike
 from celeriac.client.unawaited import logged_unless_awaited
@@ -492,13 +492,6 @@ class Signature(NodeMapping, Generic[R_co]):
         arguments = [repr(arg) for arg in leaf.args]
         arguments += (f"{name}={value!r}" for name, value in leaf.kwargs.items())
         return f"{leaf.task}({', '.join(arguments)})"
-
-    def _follow_callbacks(self, options: Mapping[str, Any]) -> None:
-        """Let later changes of the callbacks in `options` apply. As in Celery, a group has copies instead."""
-        for name in ("link", "link_error"):
-            if name in options and not isinstance(self.node, Group):
-                for callback in as_signatures(options[name]):
-                    add_source(self, callback, callback_option=name)
 
     def _leaf(self) -> Leaf:
         assert isinstance(self.node, Leaf)

@@ -153,6 +153,41 @@ def test_appending_to_a_new_list_of_callbacks_links_each_once(tasks, build, opti
     assert appended == linked
 
 
+OPTION_CHANGES = {
+    "assign": lambda options, _: options.__setitem__("priority", 1),
+    "update": lambda options, _: options.update(priority=1),
+    "or": lambda options, _: options.__ior__({"priority": 1}),
+    "delete": lambda options, _: options.__delitem__("priority"),
+    "pop": lambda options, _: options.pop("priority"),
+    "pop newer": lambda options, _: options.pop("task_id", None),
+    "setdefault": lambda options, _: options.setdefault("queue", "default"),
+    "append": lambda options, new: options.setdefault("link_error", []).append(new),
+    "rebuild": lambda options, new: options.update(link_error=[*options.get("link_error", []), new]),
+}
+
+
+@pytest.mark.parametrize("change", OPTION_CHANGES.values(), ids=OPTION_CHANGES)
+def test_writing_to_saved_options_keeps_the_changes_made_meanwhile(tasks, change):
+    sig = tasks.add.s().set(priority=5)
+    saved = sig.options
+    sig.set(queue="slow").on_error(tasks.keep.s(1)).freeze()
+    expected = sig.__json__()["options"]
+    change(saved, tasks.keep.s(2))
+    change(expected, tasks.keep.s(2))
+    assert sig.options == expected
+
+
+def test_a_saved_list_keeps_the_callbacks_that_were_linked_or_changed_meanwhile(tasks):
+    sig = tasks.add.s()
+    first, second, third = (tasks.keep.s(number) for number in range(3))
+    saved = sig.options.setdefault("link", [])
+    saved.append(first)
+    sig.link(second)
+    saved.append(third)
+    first.set(queue="slow")
+    assert sig.options["link"] == [first, second, third]
+
+
 def test_an_argument_that_is_named_like_a_list_of_signatures_is_left_alone(tasks):
     values = [1]
     kwargs = tasks.keep.s(link=values, tasks=values).kwargs

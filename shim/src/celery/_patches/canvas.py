@@ -69,7 +69,9 @@ def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
                 add_source(self, part, position=position)
             position += count_tasks(node)
 
-    return property(lambda self: _Parts(attribute.fget(self), partial(assign, self)), assign, doc=attribute.__doc__)
+    return property(
+        lambda self: _Parts(partial(attribute.fget, self), partial(assign, self)), assign, doc=attribute.__doc__
+    )
 
 
 @extends(Signature)
