@@ -14,10 +14,11 @@ from support.paths import APPS
 from support.waiting import eventually
 from support.workers import Worker
 
-pytestmark = pytest.mark.proof
+pytestmark = [pytest.mark.proof, pytest.mark.alone, pytest.mark.timeout(1800)]
 
 TASKS = 8000
-ROUNDS = 14
+ROUNDS = 100
+"""One round varies by about 4%, which is as much as the cost. The median of these varies by about 0.5%."""
 
 
 def cpu_ns(worker: Worker) -> int:
