@@ -18,7 +18,7 @@ from celeriac.model.ids import new_id as uuid
 from celeriac.result import AsyncResult, EagerResult, GroupResult, ResultSet
 from celeriac.runtime.patching import maybe_patch_concurrency
 
-__version__ = "0.1.0rc2"
+__version__ = "0.1.0.dev0"
 
 current_app: Celeriac = _state.current_app
 """A proxy for the current app."""

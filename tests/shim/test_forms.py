@@ -85,7 +85,6 @@ def test_the_queue_and_the_results_can_be_in_the_sqlite_file_of_the_application(
 
 
 def test_tasks_in_a_sqlite_store_still_run_under_celerys_url(shop):
-    """0.1.0rc1 created such a file for that URL."""
     project = shop("app = Celery(backend='shop:Files')")
     project.run("python", "-c", "import shop; shop.work.apply_async(task_id='earlier')")
     project.environment["CELERY_BROKER_URL"] = "sqla+sqlite:///store.db"

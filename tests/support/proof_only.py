@@ -43,7 +43,7 @@ _VARIANTS = {
     "test_every_way_to_send_is_committed_and_rolled_back_with_its_atomic_block": "sqlite",
     "test_a_projects_tests_leave_nothing_for_each_other_or_in_the_real_database": "sqlite-(django|simple|pytest)|postgres-(django|parallel)",
     "test_limits_hold_and_other_tasks_pass": "rabbit",
-    "test_the_tables_of_a_development_version_are_refused_and_migrate_replaces_dropped_ones": "sqlite",
+    "test_migrate_creates_missing_tables_although_its_migration_is_recorded": "sqlite",
     "test_hostile_messages_are_dead_letters_with_their_reason_and_others_are_run": "sqlite",
     "test_running_tasks_of_a_killed_node_complete": "options1",
     "test_a_poisonous_task_is_a_dead_letter_and_its_neighbours_complete": "options0",

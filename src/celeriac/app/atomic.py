@@ -108,8 +108,6 @@ def _refuse_in_task_body(run: Run) -> None:
     caller = _repeatable_caller(run)
     if caller is None or _enclosing(run) is not None:
         return
-    if caller.durable is not None and caller.durable.may_bypass_options:
-        return
     from celeriac.app.durable.run import refuse  # imported lazily: not every app needs it
 
     text = (

@@ -389,7 +389,7 @@ class TaskInternals:
         """Raise TypeError if a supplied argument may shift the keys of a call that is about to be sent.
 
         A worker does not refuse the next step of a workflow if that fits the signature. Its sender has either checked
-        it, or could not, as 0.1.0rc1 or a client without the task.
+        it, or could not, as a client without the task.
         """
         run = get_worker_run()
         follows_body = run is not None and not run.in_body

@@ -340,7 +340,7 @@ class Schedules:
         now = self._app._celeriac.times.wall()
         kept_from = self._store.kept_from(now)
         if entry.is_single and not coming_runs(entry, 0.0, kept_from, 1):
-            finished = RunRecord(now, fingerprint_of(entry, None), declared_by=None, is_scoped=True)
+            finished = RunRecord(now, fingerprint_of(entry, None), declared_by=None)
             self._store.runs.update([run_key(entry)], lambda _key, record: record or finished)
 
     def _coming(

@@ -1,19 +1,16 @@
 """The records of runs where several apps declare one entry (ADR 84).
 
-The first app has the record under the entry's `run_key`, as in 0.1.0rc1. Each further app has one whose key ends with its
-name. The ids of runs and the lock against overlaps derive from that key. A stored entry, and any in a ``beat_namespace``,
-has one record for all apps.
+The first app has the record under the entry's `run_key`. Each further app has one whose key ends with its name. The ids
+of runs and the lock against overlaps derive from that key. A stored entry, and any in a ``beat_namespace``, has one
+record for all apps.
 """
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
-from celeriac.beat.store import BucketTable, RunRecord, ScheduleStore, StoredEntry, run_key
+from celeriac.beat.store import RunRecord, run_key
 from celeriac.schedules.entries import PeriodicEntry
-
-log = logging.getLogger("celeriac.beat")
 
 _APP_SEPARATOR = "\n\n"
 
@@ -71,22 +68,3 @@ def is_foreign(record: RunRecord | None, owner: str | None) -> bool:
     if record is None or record.declared_by is None or owner is None:
         return False
     return record.declared_by != owner
-
-
-def adopt_shared_rows(store: ScheduleStore, names: Collection[str]) -> None:
-    """Give a broker without records those of 0.1.0rc1 for the declared entries, with their pauses and edits.
-
-    That version kept one table for all brokers, which has gone to the first. Raises the errors of the store.
-    """
-    if any(store.runs.read_buckets().values()):
-        return
-    shared_runs = BucketTable(store.kv().unscoped, store.key("runs:"), RunRecord).read()
-    shared_entries = BucketTable(store.kv().unscoped, store.key("entries:"), StoredEntry).read()
-    records = {key: row for key, row in shared_runs.items() if not row.is_scoped and key.partition("\n")[0] in names}
-    adopted_names = {key.partition("\n")[0] for key in records}
-    changes = {name: row for name, row in shared_entries.items() if row.is_override and name in adopted_names}
-    store.entries.update(changes, lambda name, row: row or changes[name])
-    store.runs.update(records, lambda key, row: row or records[key])
-    for name in sorted(name for name, row in changes.items() if not row.changes_nothing):
-        text = "Periodic task %r keeps the changes that it shared with another broker; `schedule remove` undoes them"
-        log.warning(text, name, extra={"action": "beat.adopted"})

@@ -84,8 +84,6 @@ class RunRecord(Struct, frozen=True, array_like=True, gc=False):
     count: int = 0
     last_run_at: float | None = None
     last_task_id: str | None = None
-    is_scoped: bool = False
-    """False if it dates from 0.1.0rc1, where all brokers shared it."""
     inherited_cursor: float | None = None
     """The cursor of another app from which this record last continued."""
 

@@ -33,7 +33,7 @@ from celeriac.beat.scheduler import (
     logger,
     warn_of_future_run,
 )
-from celeriac.beat.sharing import RunIndex, adopt_shared_rows, is_foreign
+from celeriac.beat.sharing import RunIndex, is_foreign
 from celeriac.beat.store import (
     LATE_S,
     RunRecord,
@@ -56,7 +56,6 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     OperationalError,
     SchemaTooNew,
-    SchemaTooOld,
 )
 from celeriac.model.ids import random_id
 from celeriac.result import AsyncResult
@@ -73,8 +72,6 @@ _POLL_S = 0.5
 _REREAD_S = 30.0
 """Seconds between two reads of all stored entries, in case a process died before it announced its change."""
 _LOCK_RETRY_S = 0.05
-_SCHEMA_ERRORS = (SchemaTooNew, SchemaTooOld)
-"""The errors that end the scheduler, because waiting does not help."""
 _BATCH_MAX = 500
 """The most entries that are sent under one lock, so that the lock is released long before its lease ends."""
 _BROKEN_RETRY_S = 60.0
@@ -268,7 +265,6 @@ class StoreScheduler(Scheduler):
         self._configured = None
         if not self._has_pruned:
             with suppress(BackendRejected, ImproperlyConfigured):  # such rows are reported where they are loaded
-                adopt_shared_rows(self.store, self._declared)
                 carry_over_pauses(self.store, self._declared)
         self._read_entries(now)
         if not self._has_pruned:
@@ -345,7 +341,7 @@ class StoreScheduler(Scheduler):
                 return record
             predecessor = runs.predecessor(active.entry, active.owner)
             active.cursor = cursor_of(active.entry, predecessor or record, active.fingerprint, active.since, now)
-            record = record or RunRecord(active.cursor, active.fingerprint, active.declared_by, is_scoped=True)
+            record = record or RunRecord(active.cursor, active.fingerprint, active.declared_by)
             if predecessor is not None:
                 record = replace(record, inherited_cursor=predecessor.cursor)
             return replace(record, cursor=active.cursor, fingerprint=active.fingerprint, declared_by=active.declared_by)
@@ -432,7 +428,7 @@ class StoreScheduler(Scheduler):
                 self._expire(now)
             if self._checks and self._checks[0].at <= now and not self._send_due(now):
                 return _LOCK_RETRY_S
-        except _SCHEMA_ERRORS:
+        except SchemaTooNew:  # waiting does not help
             raise
         except (OperationalError, BackendError) as exc:
             self._is_failing = True
@@ -492,7 +488,7 @@ class StoreScheduler(Scheduler):
         seed = self.store.id_seed()  # not cached, so that schedulers agree again after the store was emptied
         steps = []
         for active in due:
-            if is_foreign(records.get(active.key), active.owner):  # the store was emptied, or 0.1.0rc1 runs too
+            if is_foreign(records.get(active.key), active.owner):  # the store was emptied
                 self._changed.add(active.entry.name)
                 continue
             recorded = max(active.cursor, records[active.key].cursor) if active.key in records else active.cursor
@@ -567,7 +563,7 @@ class StoreScheduler(Scheduler):
 
         def advance(key: str, record: RunRecord | None) -> RunRecord:
             step = moved[key]
-            record = record or RunRecord(0.0, step.active.fingerprint, step.active.declared_by, is_scoped=True)
+            record = record or RunRecord(0.0, step.active.fingerprint, step.active.declared_by)
             if record.cursor >= step.cursor:  # this scheduler has lost its lease, and another one was faster
                 return record
             if not step.ids:
@@ -615,7 +611,7 @@ class StoreScheduler(Scheduler):
         try:
             return super().apply_async(entry, producer, advance=False)
         except SchedulingError as exc:
-            if advance or not isinstance(exc.__cause__, (BrokerUnavailable, BackendUnavailable, *_SCHEMA_ERRORS)):
+            if advance or not isinstance(exc.__cause__, (BrokerUnavailable, BackendUnavailable, SchemaTooNew)):
                 raise
             self._send_error = exc.__cause__  # `apply_entry` would only log it, and the run would be lost
             return None

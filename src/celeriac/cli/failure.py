@@ -24,7 +24,6 @@ from celeriac.model.errors import (
     NotRegistered,
     OperationalError,
     SchemaTooNew,
-    SchemaTooOld,
     UnknownOption,
 )
 from celeriac.system.machine import SYSTEM_NAME
@@ -80,7 +79,6 @@ NO_REMOTE_CONTROL_HINT = "Give the workers and this command the same state_backe
 _EITHER_URL = "Correct that server's URL: broker_url (-b) or result_backend (--result-backend)."
 _HINTS: tuple[tuple[type[CeleriacError], int, str], ...] = (
     (SchemaTooNew, EXIT_UNAVAILABLE, "Install the release that the other processes use."),
-    (SchemaTooOld, EXIT_CONFIG, ""),  # its message has the next step
     (AccessDenied, EXIT_CONFIG, "Grant that right. On RabbitMQ, Kafka and SQS, `celeriac -A APP schema` lists all."),
     (LoginRefused, EXIT_CONFIG, _EITHER_URL),
     (DiskFull, EXIT_UNAVAILABLE, "Deleting tasks needs room too. Free or add 50 MB, but keep the -wal file."),

@@ -1,6 +1,6 @@
 """Pid files, which hold the id of a running program and keep it from being started twice.
 
-A program locks its file for as long as it runs. Celery and 0.1.0rc1 do not, and a restart drops the lock for a moment. A file
+A program locks its file for as long as it runs. Celery does not, and a restart drops the lock for a moment. A file
 without a lock is therefore stale only if its process has ended, or is too young to have written it. The age alone would not
 do, because it is wrong after the clock was set.
 """

@@ -7,7 +7,6 @@
 | ``limit:overrides:SHARD:NAME`` | What operators have set, by digest. The shard is the digest's first two digits. That for all keys has an empty digest. |
 | ``limit:changes`` | The latest overrides that were changed and turns that came nearer, for the nodes whose tasks wait. |
 | ``paused-tasks`` | The names of the paused tasks. |
-| ``limit:paused`` | Those that 0.1.0rc1 has paused. They stay paused on all brokers until they are resumed. |
 | ``limit:keys:NAME`` | The keys that were used last. A key-value store cannot list them. |
 | ``limit:steps`` | The limits that durable steps have used. No task declares them. |
 """
@@ -41,7 +40,6 @@ _CHANGES_KEY = "limit:changes"
 _STEPS_KEY = "limit:steps"
 _STEPS_KEEP_S = 30 * 86400.0
 _PAUSED_KEY = "paused-tasks"
-_PAUSED_KEYS = (_PAUSED_KEY, "limit:paused")
 _CHANGES_MAX = 100
 _SHARDS = tuple(f"{number:02x}" for number in range(256))
 """A request reads only one of them, so a limit can have an override for each of many thousand customers."""
@@ -264,15 +262,14 @@ class LimitTable:
 
     def paused_tasks(self) -> frozenset[str]:
         """Return the names of the paused tasks."""
-        return frozenset(task for data in self._kv.get_many(_PAUSED_KEYS) for task in _decode(data, list[str], []))
+        return frozenset(_decode(self._kv.get_many([_PAUSED_KEY])[0], list[str], []))
 
     def set_paused(self, task: str, *, is_paused: bool) -> None:
         """Add a task to `paused_tasks`, or remove it."""
         if is_paused:
             self._update(_PAUSED_KEY, set[str], set(), lambda tasks: tasks | {task}, keep_s=None)
-            return
-        for key in _PAUSED_KEYS:
-            self._update(key, set[str], set(), lambda tasks: tasks - {task}, keep_s=None)
+        else:
+            self._update(_PAUSED_KEY, set[str], set(), lambda tasks: tasks - {task}, keep_s=None)
 
     # Steps
 

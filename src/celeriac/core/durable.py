@@ -30,7 +30,6 @@ T = TypeVar("T")
 NAME_CHARS_MAX = 200
 STEPS_MAX = 10_000
 EVENTS_MAX = 1000
-JOURNAL_VERSION = 1
 JOURNAL_S = 30 * 86400.0
 """The lifetime of a journal from its last write."""
 CHECK_PREFIX = "\t"
@@ -158,8 +157,6 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     """The task's name, or empty if only a sender of events that does not know it has written."""
     others: tuple[str, ...] = ()
     """The names of other tasks with the same id. Each has a journal of its own."""
-    version: int = 0
-    """`JOURNAL_VERSION` when the task began, or 0 if release 0.1.0rc1 has written the journal."""
     queue: str = ""
     started_at: float = 0.0
     claimed_at: float = 0.0
@@ -338,8 +335,6 @@ def is_due(at: float | None, now: float) -> bool:
 def claimed(journal: Journal, message: Claimant, token: str, now: float) -> Journal:
     """Make a run the only one that may write."""
     is_new = journal.owner is None or message.nesting > journal.nesting
-    if journal.owner is None:
-        journal = replace(journal, version=JOURNAL_VERSION)
     if message.nesting > journal.nesting:
         journal = replace(
             journal, nesting=message.nesting, steps={}, pages=(), pages_at=0.0, open_steps={}, result=None

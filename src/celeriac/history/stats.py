@@ -15,7 +15,7 @@ from celeriac.model.ports import AtomicKvStore, KvStore
 INTERVALS_KEPT = {60: 60, 3600: 24, 6 * 3600: 28}
 """By the seconds of an interval, how many are kept."""
 _DISCARDED_SUFFIX = ":discarded"
-"""Discarded calls have keys of their own, because a worker of 0.1.0rc1 drops the fields that it does not know."""
+"""Discarded calls have a key of their own in each interval."""
 _ATTEMPTS_MAX = 10
 _WRITE_IDS_MAX = 32
 _WRITE_ID_BYTES = 6

@@ -168,11 +168,6 @@ class DurableControl(Protocol):
         ...
 
     @property
-    def may_bypass_options(self) -> bool:
-        """Whether it may call a limited or atomic task as a function, because it began when that was allowed."""
-        ...
-
-    @property
     def is_replaying(self) -> bool:
         """Whether an earlier run has already got beyond this point of the body."""
         ...

@@ -193,10 +193,6 @@ class SchemaTooNew(BackendUnavailable, ImproperlyConfigured):
     """
 
 
-class SchemaTooOld(ImproperlyConfigured):
-    """A store has a schema from which there is no upgrade. The message says what to do with it."""
-
-
 class SchemaMissing(ImproperlyConfigured):
     """A table of a store does not exist. If the store has worked before, something has dropped it."""
 

@@ -81,7 +81,7 @@ _CLASS_PREFIX = re.compile(r"(?P<path>[\w.]+[.:]_?[A-Z]\w*)(?:\+(?=[\w+]+://)|(?
 
 
 def _resolve_sqlite(conf: Settings, url: str) -> str:
-    """Return ``sqlite:`` in place of ``sqla+sqlite:`` if the file is a SQLite store, as 0.1.0rc1 made it for that URL."""
+    """Return ``sqlite:`` in place of ``sqla+sqlite:`` if the file is a SQLite store, so that it has only one broker."""
     store_url = _SQLALCHEMY_SQLITE.sub("sqlite:", url)
     if store_url == url:
         return url

@@ -372,25 +372,6 @@ def test_a_body_that_may_start_again_cannot_call_it_as_a_function(bank, caller, 
     assert bank.take_effects() == 0
 
 
-BEGUN_BY_RC1 = """
-from msgspec.structs import replace
-from atomic_jobs import app, note_after_upgrade
-from celeriac.client.journals.store import find_stored
-from celeriac.testing import Sandbox
-
-with Sandbox(app) as sandbox:
-    result = note_after_upgrade.delay()
-    sandbox.advance(1)
-    find_stored(app, result.id).change(lambda journal: replace(journal, version=0))
-    result.get()
-"""
-
-
-def test_a_durable_task_that_began_before_the_refusal_may_run_it_as_a_step(bank):
-    bank.python("-c", BEGUN_BY_RC1)
-    assert len(lines(bank.folder / "upgrades")) == 1
-
-
 def test_a_hook_can_call_it_as_a_function(bank):
     bank.app.send_task("call_in_hook").get(WAIT_S)
     assert len(lines(bank.folder / "hooks")) == 1

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import shutil
-import sqlite3
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from datetime import datetime, timezone
 from itertools import count
 
 import pytest
-from msgspec.structs import replace
 
 from celeriac import Celeriac
 from celeriac.adapters.base import scope
@@ -25,7 +23,6 @@ from celeriac.model.ticks import TICK_HEADER
 from celeriac.operations.idempotency import KeyedCall
 from celeriac.signals import after_task_publish
 from support.clock import ManualClock
-from support.paths import ROOT
 
 MINUTE_S = 60
 
@@ -135,14 +132,6 @@ def without_family(keys):
 def respelled(url):
     assert "127.0.0.1" in url
     return url.replace("127.0.0.1", "localhost")
-
-
-def as_in_rc1(app):
-    """Remove from the store what 0.1.0rc1 did not write."""
-    runs = StoreScheduler(app).store.runs
-    runs.update(runs.read(), lambda _, record: replace(record, is_scoped=False))
-    kv(app).delete_many(list(kv(app).scan("scope:")))
-    app.close()
 
 
 @pytest.mark.parametrize(
@@ -346,46 +335,11 @@ def test_an_app_catches_up_on_its_own_runs_although_another_has_sent_theirs(worl
     assert len(world.run(0, shop)) == 1
 
 
-@pytest.mark.parametrize("is_upgrade", [True, False])
-def test_a_second_site_has_the_progress_and_pauses_of_the_first_only_from_rc1(world, is_upgrade):
+def test_a_second_site_has_neither_the_progress_nor_the_pauses_of_the_first(world):
     once = {"task": "plain", "schedule": datetime.fromtimestamp(world.clock.wall() + 1, timezone.utc)}
     apps = [world.app(world.url()), world.app(world.url())]
     for app in apps:
         app.conf.beat_schedule = {**app.conf.beat_schedule, "once": once}
     assert len(world.run(1, apps[0])) == 2
     apps[0].schedules.pause("invoice")
-    if is_upgrade:
-        as_in_rc1(apps[0])
-    assert len(world.run(1, *apps)) == (0 if is_upgrade else 2)
-
-
-@pytest.mark.parametrize("queue", ["celery", "billing"])
-def test_the_entries_of_rc1_do_not_go_to_a_site_without_a_scheduler_in_their_namespace(world, queue):
-    shop = world.app(world.url())
-    shop.schedules.add("stored", "plain", 60)
-    as_in_rc1(shop)
-    billing = world.app(world.url(), task_default_queue=queue)
-    billing.tasks["unique"].delay()
-    entry_names(billing)
-    if queue == "billing":
-        world.run(1, billing)
-    assert len(world.run(1, shop)) >= 2
-    assert "stored" in entry_names(shop) - entry_names(billing)
-
-
-def test_a_task_that_rc1_has_paused_stays_so_on_every_broker_until_it_is_resumed(world):
-    apps = [world.app(world.url()), world.app(world.url())]
-    kv(apps[0]).unscoped().set("limit:paused", b'["plain"]', None)
-    tables = [LimitTable(kv(app)) for app in apps]
-    tables[0].set_paused("unique", is_paused=True)
-    assert [table.paused_tasks() for table in tables] == [{"plain", "unique"}, {"plain"}]
-    tables[1].set_paused("plain", is_paused=False)
-    assert [table.paused_tasks() for table in tables] == [{"unique"}, set()]
-
-
-def test_every_key_of_rc1_has_a_family(world):
-    with closing(sqlite3.connect(world.store.removeprefix("sqlite:///"))) as database:
-        database.executescript((ROOT / "tests/integration/upgrades/0.1.0rc1/sqlite.sql").read_text())
-        keys = [key for key, *_ in database.execute("SELECT * FROM kv")]
-    assert keys
-    assert not without_family(keys)
+    assert len(world.run(1, *apps)) == 2

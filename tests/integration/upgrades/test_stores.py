@@ -1,20 +1,25 @@
-"""Each folder here has the stores that a released version left with work in flight. This version must finish them.
+"""Stores with work in flight. This version must finish its own, and those that each released version left in a folder here.
 
-For a release, copy the latest folder's app into a folder with the new number, add its new kinds of work, and run
-``CELERIAC_WRITE_STORES=1 pytest -m proof tests/integration/upgrades``.
+Add each new kind of work to ``stored_shop.py``. For a release, set the version and run
+``CELERIAC_WRITE_STORES=1 pytest -m "proof or not proof" tests/integration/upgrades -k leaves``. That writes the
+version's folder, with a copy of the app.
 """
 
 from __future__ import annotations
 
 import os
+import re
+import shutil
 import time
 from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+import redis
 
 from celeriac import __version__
+from celeriac.model.state_keys import KEY_FAMILIES
 from integration.upgrades import dumps
 from support.databases import clean_url
 from support.paths import SOURCE
@@ -24,7 +29,9 @@ from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
 HERE = Path(__file__).parent
-VERSIONS = sorted(app.parent.name for app in HERE.glob("*/stored_shop.py"))
+APP = HERE / "stored_shop.py"
+VERSIONS = sorted(app.parent.name for app in HERE.glob(f"*/{APP.name}"))
+NO_VERSION = pytest.param(None, marks=pytest.mark.skip(reason="no version has been released yet"))
 STORES = {
     "sqlite": ("sqlite.sql", dumps.dump_sqlite, dumps.load_sqlite),
     "postgres": ("postgresql.sql", dumps.dump_postgres, dumps.load_postgres),
@@ -34,7 +41,13 @@ WORKER = ("-c", "1", "-Q", "celery,held", "-n", "worker@shop")
 
 
 def clean_store(request, store, folder):
-    return request.getfixturevalue("redis_url") if store == "redis" else clean_url(request, store, folder)
+    """Return the URL of an empty store. A second call may empty the store of the first."""
+    if store != "redis":
+        return clean_url(request, store, folder)
+    url = request.getfixturevalue("redis_url")
+    with redis.Redis.from_url(url) as client:
+        client.flushdb()
+    return url
 
 
 def call(site: Site, function: str) -> None:
@@ -44,8 +57,8 @@ def call(site: Site, function: str) -> None:
     assert done.returncode == 0, done.stderr + site.logs()
 
 
-def finish(version: str, folder: Path, url: str) -> None:
-    with closing(Site(folder, HERE / version / "stored_shop.py", url)) as site:
+def finish(app: Path, folder: Path, url: str) -> None:
+    with closing(Site(folder, app, url)) as site:
         site.start_worker(*WORKER)
         call(site, "release_work")
         expected = site.lines("expected")
@@ -59,34 +72,41 @@ def finish(version: str, folder: Path, url: str) -> None:
             assert bookings == sorted(bookings)
 
 
+@pytest.mark.skipif(".dev" in __version__, reason="only a released version records its stores")
 def test_this_version_has_its_stores():
     assert __version__ in VERSIONS
 
 
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", VERSIONS or [NO_VERSION])
 def test_the_work_in_a_store_of_a_released_version_is_finished(version, store, request, tmp_path):
     name, _, load = STORES[store]
     url = clean_store(request, store, tmp_path)
     load(url, (HERE / version / name).read_text())
-    finish(version, tmp_path, url)
+    finish(HERE / version / APP.name, tmp_path, url)
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("store", STORES)
-def test_this_version_leaves_work_of_every_kind_in_a_store(store, request, tmp_path):
-    name, dump, _ = STORES[store]
+@pytest.mark.parametrize(
+    "store", [store if store == "sqlite" else pytest.param(store, marks=pytest.mark.proof) for store in STORES]
+)
+def test_this_version_leaves_work_of_every_kind_in_a_store_and_finishes_it_from_a_dump(store, request, tmp_path):
+    name, dump, load = STORES[store]
+    with TemporaryDirectory(prefix="shop-") as folder:
+        url = clean_store(request, store, Path(folder))
+        with closing(Site(Path(folder), APP, url, environment={"RECORDING": "1"})) as site:
+            Path(folder, "celeriac").symlink_to(SOURCE / "celeriac")  # stored tracebacks then name only this folder
+            site.start_worker(*WORKER, new_interpreter=True)
+            call(site, "send_work")
+        text = dump(url)
+    if store == "sqlite":
+        keys = re.findall(r"""INSERT INTO "kv" VALUES\('([^']*)""", text)
+        assert keys
+        assert not [key for key in keys if not key.startswith(tuple(KEY_FAMILIES))]
     url = clean_store(request, store, tmp_path)
-    app = HERE / __version__ / "stored_shop.py"
-    with (
-        TemporaryDirectory(prefix="shop-") as folder,
-        closing(Site(Path(folder), app, url, environment={"RECORDING": "1"})) as site,
-    ):
-        Path(folder, "celeriac").symlink_to(SOURCE / "celeriac")  # stored tracebacks then name only this folder
-        site.start_worker(*WORKER, new_interpreter=True)
-        call(site, "send_work")
-    text = dump(url)
+    load(url, text)
     time.sleep(1)  # until the call named "expired" has expired
-    finish(__version__, tmp_path, url)
+    finish(APP, tmp_path, url)
     if "CELERIAC_WRITE_STORES" in os.environ:
+        (HERE / __version__).mkdir(exist_ok=True)
+        shutil.copy(APP, HERE / __version__)
         (HERE / __version__ / name).write_text(text)

@@ -102,4 +102,4 @@ def test_an_idle_worker_reads_the_pauses_only_at_its_start(redis_url, redis_serv
             time.sleep(0.2)
         outside.echo("end")
         commands = list(iter(lambda: monitor.next_command()["command"], "ECHO end"))
-    assert sum("limit:paused" in command for command in commands) == 1
+    assert sum("paused-tasks" in command for command in commands) == 1

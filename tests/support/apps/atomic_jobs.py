@@ -270,20 +270,14 @@ def book_in_step():
         durable.step("book", book, "in place")
 
 
-@app.task(name="note_after_upgrade", durable=True)
-def note_after_upgrade():
-    durable.sleep("upgrade", 10)
-    durable.step("note", leave_note, "upgrades")
-
-
 @app.task(name="call_in_hook", on_success=lambda *_: leave_note())
 def call_in_hook():
     pass
 
 
 @app.task(name="leave_note", atomic=True)
-def leave_note(file="hooks"):
-    note(file)
+def leave_note():
+    note("hooks")
 
 
 @app.task(name="echo")

@@ -188,7 +188,7 @@ def send_special_chords():
             while can_workers_write and "in a transaction" not in Path("effects").read_text():
                 time.sleep(0.05)
         expected["in a transaction"] = [0, 1]
-    app.conf.result_chord_interop = False  # also the form in which 0.1.0rc1 has stored all chords
+    app.conf.result_chord_interop = False
     chord(members(["shim"] * 2), effect.s("own")).delay()
     return expected
 

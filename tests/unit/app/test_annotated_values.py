@@ -287,7 +287,7 @@ def test_a_registered_type_keeps_its_encoding(app):
 
 
 @pytest.mark.parametrize(
-    ("annotation", "value", "in_rc1"),
+    ("annotation", "value", "plain"),
     [
         (Plan, Plan.PRO, Plan.PRO),
         (tuple[int, Plan], (1, Plan.PRO), (1, Plan.PRO)),
@@ -297,10 +297,10 @@ def test_a_registered_type_keeps_its_encoding(app):
     ],
     ids=repr,
 )
-def test_a_dumped_argument_is_the_same_key_as_in_the_first_release(app, annotation, value, in_rc1):
+def test_a_dumped_argument_is_the_same_key_as_its_plain_value(app, annotation, value, plain):
     task, _ = echo_task(app, annotation)
     (dumped,), _ = task._celeriac.models().plain([value], {}, "json")
-    assert key_of(dumped, b"") == key_of(in_rc1, b"")
+    assert key_of(dumped, b"") == key_of(plain, b"")
 
 
 def test_a_schedule_is_refused_if_its_data_does_not_fit_but_an_old_one_can_be_paused(app):

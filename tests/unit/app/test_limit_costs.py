@@ -12,10 +12,8 @@ from functools import partial, wraps
 from itertools import cycle, pairwise
 
 import pytest
-from msgspec.structs import replace
 
 from celeriac import Celeriac, Limit, durable
-from celeriac.client.journals.store import find_stored
 from celeriac.client.named_limits import LimitedCall
 from celeriac.exceptions import CeleriacError, NoEffectWarning
 from celeriac.model.context import under_limits
@@ -419,20 +417,6 @@ def test_the_body_cannot_catch_the_refusal_of_a_step(app, service, body, text):
     with pytest.raises(TypeError if "keyword" in text else ValueError, match=text):
         agent.delay().get()
     assert not service.starts
-
-
-@pytest.mark.parametrize(("version", "state"), [(0, "SUCCESS"), (1, "FAILURE")])
-def test_only_a_task_that_began_before_the_refusal_may_bypass_limits(app, service, version, state):
-    @app.task(durable=True)
-    def agent():
-        durable.sleep("upgrade", 10)
-        durable.step("ask", app.tasks["plain"], {"tokens": 1, "account": "acme"})
-
-    result = agent.delay()
-    service.sandbox.advance(1)
-    find_stored(app, result.id).change(lambda journal: replace(journal, version=version))
-    service.sandbox.advance(10)
-    assert result.state == state
 
 
 def test_a_retry_by_hand_in_a_step_waits_for_its_hold(app, service):

@@ -142,8 +142,7 @@ def test_a_child_is_sent_once_whenever_its_relay_runs(
     assert not accept_offer(app, offer_ids(sandbox)[0])
 
 
-def test_pages_keep_the_format_of_the_first_release(app, sandbox):
-    """A process of 0.1.0rc1 finds each page under its name in `pages`, and gives its own pages random names."""
+def test_a_journal_finds_each_page_by_its_name_and_goes_on_if_the_next_name_is_taken(app, sandbox):
     numbers = []
 
     @app.task(durable=True)

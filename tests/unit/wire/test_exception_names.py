@@ -45,7 +45,6 @@ CELERIAC_ONLY = frozenset(
         errors.RightMissing,
         errors.SchemaMissing,
         errors.SchemaTooNew,
-        errors.SchemaTooOld,
         errors.SignatureError,
         errors.UnknownOption,
         errors.WaitTimeout,

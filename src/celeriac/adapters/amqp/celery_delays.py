@@ -1,4 +1,4 @@
-"""Celery's delay queues, which its clients rely on workers to declare. Celeriac 0.1.0rc1 also sent through them.
+"""Celery's delay queues, which its clients rely on workers to declare.
 
 A delay is a 28-bit number of seconds, encoded in the routing key as one segment per bit, highest first. Level n
 consists of an exchange and a queue with a time to live of 2**n seconds. A message whose bit n is set goes through that

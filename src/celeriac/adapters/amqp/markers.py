@@ -17,7 +17,7 @@ from celeriac.model.ports import Markers
 
 
 def marker_exchange(token: str) -> str:
-    """Return a marker's name. Its start fits the permissions that 0.1.0rc1 lists, and its end those for Celery."""
+    """Return a marker's name. Its start fits the permissions that `celeriac schema` lists, its end those for Celery."""
     return f"{SCRATCH_PREFIX}identity.{token}.celery.pidbox"
 
 

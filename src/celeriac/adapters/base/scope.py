@@ -1,7 +1,7 @@
 """The scope that separates the keys of several brokers in one state store (ADR 84).
 
-The first broker to write to a *section* of the keys uses them as they are, and so has what 0.1.0rc1 stored. Those of
-every other broker end with a digest of its identity.
+The first broker to write to a *section* of the keys uses them as they are. Those of every other broker end with a digest
+of its identity.
 
 | Key | Value |
 |---|---|
@@ -201,7 +201,7 @@ class ScopedKv(AtomicKvStore):
         kv: The keys as they are stored.
         scope: The broker's scope.
         schedule_prefixes: The beginnings of the keys of periodic tasks that get the scope. Each is a section of its own,
-            because 0.1.0rc1 already separated them.
+            and so has its own first broker.
     """
 
     def __init__(self, kv: AtomicKvStore, scope: BrokerScope, schedule_prefixes: Sequence[str]) -> None:

@@ -100,7 +100,7 @@ class StateStore:
     def adopt(self, name: str, identity: str) -> None:
         """Copy the revocations and pauses under another name of the broker to its identity. Raises as `session`.
 
-        The originals stay, for the workers of 0.1.0rc1 that still read them.
+        The originals stay, because the processes that use that name read them until they next check the registry.
         """
         source = f"{self.prefix}:{name}:"
         target = f"{self.prefix}:{identity}:"

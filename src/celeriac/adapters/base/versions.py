@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.model.errors import SchemaMissing, SchemaTooNew, SchemaTooOld
+from celeriac.model.errors import SchemaMissing, SchemaTooNew
 
 ALEMBIC_ADVICE = "if you use Alembic, add celeriac.contrib.alembic.include_name to its env.py"
 
@@ -20,10 +20,6 @@ class TableMissing(StoreMisconfigured, SchemaMissing):
 
 class StoreTooNew(StoreMisconfigured, SchemaTooNew):
     """A newer release has changed the store in a way that this one cannot work with."""
-
-
-class UnreleasedSchema(StoreMisconfigured, SchemaTooOld):
-    """A development version has written the store."""
 
 
 def oldest_version(are_compatible: Sequence[bool]) -> int:

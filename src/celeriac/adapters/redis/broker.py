@@ -26,7 +26,7 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
 from celeriac.adapters.redis.consumer import RedisQueueListener
 from celeriac.adapters.redis.dead_letters import FailureKeys
-from celeriac.adapters.redis.diagnostics import check_layout, fetch_notices
+from celeriac.adapters.redis.diagnostics import fetch_notices
 from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.failures import RedisFailures
 from celeriac.adapters.redis.lanes import RedisLanes
@@ -182,13 +182,12 @@ class RedisBroker(Broker):
     # ---------------------------------------------------------------- lifecycle
 
     def open(self) -> None:
-        """Connect, and check the layout of the keys. Idempotent. Raises `StoreUnavailable` or `StoreMisconfigured`."""
+        """Connect. Idempotent. Raises `StoreUnavailable` or `StoreMisconfigured`."""
         if self._is_open:
             return
         self._enable_connections(True)
         try:
             self._shared.open()
-            check_layout(self._shared, self._keys)
         except BaseException:
             if not self._is_open:  # otherwise another thread has opened it meanwhile
                 self._enable_connections(False)

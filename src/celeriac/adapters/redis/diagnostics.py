@@ -12,26 +12,12 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.adapters.base.versions import UnreleasedSchema
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.adapters.redis.keys import RedisKeys
 
 _NO_EVICTION = "noeviction"
-
-
-def check_layout(shared: SharedRedisConnection, keys: RedisKeys) -> None:
-    """Raise `UnreleasedSchema` if the store may hold tasks in keys that this version does not read."""
-    (count,) = shared.run([("EXISTS", *keys.unsupported)])
-    # A sender's ACL rules may allow only the keys of its queues. What it may not do is reported when it tries.
-    if not isinstance(count, ServerError) and count:
-        raise UnreleasedSchema(
-            f"{shared.conn.where} has keys of a development version of celeriac, whose layout this version cannot read; "
-            f"let workers of that version finish its tasks, stop them, and delete the keys {keys.own_prefix}*, or use "
-            "another database or global_keyprefix"
-        )
 
 
 def fetch_notices(shared: SharedRedisConnection, publish_replicas: int = 0, *, has_tasks: bool = True) -> list[str]:

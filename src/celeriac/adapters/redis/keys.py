@@ -65,8 +65,6 @@ TAG_TIME = slice(TAG_SENDER_CHARS + 1, TAG_SENDER_CHARS + 14)
 """A delivery tag begins with its sender, a hyphen and 13 digits of POSIX microseconds, all hexadecimal."""
 _TIME_IN_TAG = re.compile(rb'"delivery_tag": "[0-9a-f]+-([0-9a-f]{13})["-]')
 _CLAIM_TAG = re.compile(r"celeriac:[^:]+:\d+:\d+:(.*)", re.DOTALL)
-_UNSUPPORTED = ("nodes", "gone", "count", "letters:last", "laned:last")
-"""One of these exists wherever a version before 0.1.0 has stored a claim, a delayed message, a dead letter or a lane."""
 
 
 class LaneKeys(NamedTuple):
@@ -114,8 +112,6 @@ class RedisKeys:
         self.replies = own_prefix + "replies"
         self.binding_deadlines = prefix + "_kombu.binding_deadlines"
         """The expiry times of exchange bindings that are not permanent."""
-        self.unsupported = tuple(own_prefix + name for name in _UNSUPPORTED)
-        """Keys that show that the store has a layout which this version cannot read."""
 
     def list_of(self, queue: str, step: int) -> str:
         """Return the list key of a queue and priority step."""

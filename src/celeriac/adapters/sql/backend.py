@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreDenied, StoreMisconfigured, StoreRejected
-from celeriac.adapters.base.versions import StoreTooNew, UnreleasedSchema
+from celeriac.adapters.base.versions import StoreTooNew
 from celeriac.adapters.registry import broker_factory
 from celeriac.adapters.sql import chords, kv, schema
 from celeriac.adapters.sql.database import Database, await_writable
@@ -97,7 +97,7 @@ class SqlBackend(StateBackend):
             self.results.prepare()
         try:
             self._tables.require(schema.RESULTS, self.database.fixed_timeout)
-        except (StoreTooNew, UnreleasedSchema):
+        except StoreTooNew:
             raise
         except STORE_ERRORS:
             pass  # plain tasks need none of our own tables, and whatever does gets the error

@@ -18,7 +18,7 @@ from sqlalchemy.ext.compiler import compiles
 
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.priorities import LEVELS
-from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing, UnreleasedSchema, check_usable, oldest_version
+from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing, check_usable, oldest_version
 from celeriac.adapters.sql.database import DEFAULT_SCHEMA, Database
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import (
@@ -336,7 +336,6 @@ class Tables:
 
         Raises:
             StoreTooNew: A newer release has upgraded the tables.
-            UnreleasedSchema: A development version has created them.
             StoreMisconfigured: The tables are missing or outdated, and this process cannot change them.
         """
         now = time.monotonic()
@@ -405,11 +404,9 @@ class Tables:
         _execute_all(conn, statements)
 
     def _versions(self, conn: sa.Connection) -> dict[str, int]:
-        """Return the stored version of each component. Raises StoreTooNew or UnreleasedSchema."""
-        if not self._usable_until:
-            if not has_table(conn, versions):
-                return {}
-            _refuse_unreleased(conn, self.database)
+        """Return the stored version of each component. Raises StoreTooNew."""
+        if not self._usable_until and not has_table(conn, versions):
+            return {}
         found = {row.component: row for row in conn.execute(versions.select())}
         self.note_creation(min((row.created_at for row in found.values()), default=None))
         for component in self._components:
@@ -441,16 +438,6 @@ class Tables:
                 yield versions.update().where(versions.c.component == component.name).values(numbers)
             elif version == component.version:  # single tables may have been dropped
                 yield from _creation(conn, [each for each in component.tables if not has_table(conn, each)], _VACUUM)
-
-
-def _refuse_unreleased(conn: sa.Connection, db: Database) -> None:
-    """Raise UnreleasedSchema for the tables of a development version, whose version numbers also began at 1."""
-    if not column_names(conn, versions).issuperset(versions.c.keys()):
-        raise UnreleasedSchema(
-            f"{db.description} has the tables of a development version of Celeriac, which cannot be upgraded; let that "
-            "version finish its tasks, drop all tables whose names begin with celeriac_, and run `celeriac schema "
-            "create` (for django://, `manage.py migrate`)"
-        )
 
 
 def create_tables(conn: sa.Connection, tables: Sequence[sa.Table]) -> None:

@@ -18,7 +18,7 @@ from functools import cache
 from typing import NamedTuple
 
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
-from celeriac.adapters.base.versions import UnreleasedSchema, check_usable, oldest_version
+from celeriac.adapters.base.versions import check_usable, oldest_version
 
 _SCHEMA = """
 create table meta(name text primary key, value) without rowid;
@@ -117,8 +117,6 @@ create table task_history(key blob not null unique, value blob not null);
 
 APPLICATION_ID = int.from_bytes(b"Clrc", "big")
 """Distinguishes this file from another program's database."""
-_PRERELEASE_ID = int.from_bytes(b"CelQ", "big")
-"""Marks the files of development versions before 0.1.0, whose version numbers mean other schemas."""
 
 
 class StateRow(NamedTuple):
@@ -175,7 +173,7 @@ def is_store_file(path: str) -> bool:
             (application_id,) = conn.execute("pragma application_id").fetchone()
     except sqlite3.Error as exc:
         raise StoreUnavailable(f"cannot read {path}: {exc}") from exc
-    return application_id in (APPLICATION_ID, _PRERELEASE_ID)
+    return bool(application_id == APPLICATION_ID)
 
 
 def version_of(conn: sqlite3.Connection) -> int:
@@ -184,12 +182,6 @@ def version_of(conn: sqlite3.Connection) -> int:
     if application_id == APPLICATION_ID:
         row = conn.execute("select value from meta where name='schema'").fetchone()
         return int(row[0]) if row else 0
-    if application_id == _PRERELEASE_ID:
-        _, _, path = conn.execute("pragma database_list").fetchone()
-        raise UnreleasedSchema(
-            f"{path!r} was written by a development version before Celeriac 0.1.0 and cannot be upgraded; "
-            "let that version finish its tasks, then delete the file, or use another file"
-        )
     # Celery's sqla+sqlite transport may have used the file before. Its tables are left for `celeriac migrate`.
     (tables,) = conn.execute(
         "select count(*) from sqlite_master where tbl_name not in ('kombu_queue', 'kombu_message', 'sqlite_sequence')"

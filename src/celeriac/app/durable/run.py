@@ -185,11 +185,6 @@ class DurableRun:
         return self.replay.key_ahead() is not None
 
     @property
-    def may_bypass_options(self) -> bool:
-        """See `DurableControl`."""
-        return not self.is_eager and self.writer.journal.version == 0
-
-    @property
     def fields(self) -> RequestFields:
         """The fields of the run's message. Not available if the task was called directly."""
         fields = self.run.context.fields

@@ -49,8 +49,7 @@ def limited_call_of(
     task = run.task
     internals = getattr(function, "_celeriac", None)  # also finds the task behind the proxy of `shared_task`
     if isinstance(internals, TaskInternals) and internals.is_bound:
-        if not run.may_bypass_options:
-            _refuse_bypass(cast("TaskLike", internals.task), task, declared)
+        _refuse_bypass(cast("TaskLike", internals.task), task, declared)
         function = internals.task.run
     if not declared:
         return None

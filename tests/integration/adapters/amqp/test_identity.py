@@ -34,13 +34,13 @@ WAIT_S = 30 * SCALE
 JOBS = APPS / "rights_jobs.py"
 CONFIGURE = {
     "all": ".*",
-    "rc1": r"^(celery|celeriac\.scratch\..*)$",
+    "scratch": r"^(celery|celeriac\.scratch\..*)$",
     "celery": r"^(celery|amq\.default|celeryev.*|.*\.pidbox)$",
     "none": "^$",
     "blind": "^$",
 }
 """By kind of user. "blind" cannot even ask for a marker."""
-CAN_MARK = ("all", "rc1", "celery")
+CAN_MARK = ("all", "scratch", "celery")
 
 
 class Fleet:
@@ -278,8 +278,10 @@ def test_state_namespace_separates_equal_urls_and_applies_only_to_the_apps_own_b
                 assert share_state(clone, broker) == is_own
 
 
-def test_the_state_of_rc1_is_adopted_node_by_node_and_doctor_names_the_rest(fleet: Fleet, tmp_path: Path) -> None:
-    """0.1.0rc1 stores what this version does with the node's name and the virtual host as `state_namespace`."""
+def test_state_under_the_names_of_nodes_is_adopted_one_by_one_and_doctor_names_the_rest(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    """Here `state_namespace` puts the state under each node's name and the virtual host."""
     nodes = {name: fleet.node(name) for name in "ab"}
     old = {name: fleet.process(node, state_namespace=f"{name}/{fleet.vhost.name}") for name, node in nodes.items()}
     ids = [revoke(process) for process in old.values()]

@@ -224,24 +224,12 @@ def migrate():
     assert app.history.search().runs == []  # its table was created too
 
 
-def development_tables():
+def dropped_tables():
     from django.core.management import call_command
     from django.db import connection
     from django.db.migrations.recorder import MigrationRecorder
 
-    from celeriac.exceptions import ImproperlyConfigured
-
-    query("CREATE TABLE celeriac_schema (component varchar(50), version integer)")
-    query("INSERT INTO celeriac_schema VALUES ('broker', 1)")
-    query("CREATE TABLE celeriac_message (id integer)")
     MigrationRecorder(connection).record_applied("celeriac", "0001_initial")
-    for refused in (lambda: note.delay("too early"), lambda: call_command("migrate")):
-        try:
-            refused()
-        except ImproperlyConfigured as exc:
-            print(exc)
-    query("DROP TABLE celeriac_schema")
-    query("DROP TABLE celeriac_message")
     call_command("migrate")
     note.delay("sent")
     assert query("SELECT task FROM celeriac_message") == ["note"]

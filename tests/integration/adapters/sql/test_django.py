@@ -91,8 +91,8 @@ def test_an_open_transaction_with_the_first_unique_call_blocks_nobody(tmp_path, 
     run(tmp_path, environment, "first_unique_call")
 
 
-def test_the_tables_of_a_development_version_are_refused_and_migrate_replaces_dropped_ones(tmp_path, environment):
-    assert run(tmp_path, environment, "development_tables").count("drop all tables whose names begin with") == 2
+def test_migrate_creates_missing_tables_although_its_migration_is_recorded(tmp_path, environment):
+    run(tmp_path, environment, "dropped_tables")
 
 
 ROW_COUNTS = """

@@ -14,7 +14,6 @@ from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
-from celeriac.beat import StoreScheduler
 from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable, ImproperlyConfigured
 from celeriac.model.chords import ChordHeader
@@ -230,24 +229,6 @@ def test_an_upgrade_gives_up_soon_if_a_transaction_keeps_the_table_in_use(url, o
 
     sender.database.write(upgrade_during_a_write, timeout=BULK)
     opened(url)
-
-
-def test_the_tables_of_a_development_version_are_refused_until_they_are_dropped(url, opened, make_app, capsys):
-    opened(url).close()
-    sql(url, "ALTER TABLE celeriac_schema DROP oldest_version")
-    fix = "development version.*drop all tables whose names begin with celeriac_"
-    with pytest.raises(BrokerMisconfigured, match=fix):
-        opened(url)
-    with pytest.raises(BackendMisconfigured, match=fix):
-        opened(url, SqlBackend)
-    with pytest.raises(BackendMisconfigured, match=fix):
-        StoreScheduler(make_app(url)).tick()
-    for action in ("create", "upgrade", "sql"):
-        assert command(make_app(url), action) == 78
-        assert "development version" in capsys.readouterr().err
-    sql(url, f"DROP TABLE {', '.join(tables_in(url) - CELERYS_TABLES)}")
-    assert command(make_app(url), "create") == 0
-    make_app(url).send_task("add")
 
 
 def wait_for_error(worker, words):

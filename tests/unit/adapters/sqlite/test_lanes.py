@@ -1,4 +1,4 @@
-"""What lanes cost on the SQLite broker, counted in steps of SQLite's virtual machine, and older releases beside them."""
+"""What lanes cost on the SQLite broker, counted in steps of SQLite's virtual machine."""
 
 from __future__ import annotations
 

@@ -4,11 +4,8 @@ from __future__ import annotations
 
 import re
 import sqlite3
-import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -17,7 +14,6 @@ from celeriac.adapters import sqlite
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
-from support.waiting import MIN_WAIT_S
 
 
 def _add_colour(conn: sqlite3.Connection) -> None:
@@ -107,27 +103,3 @@ def test_an_upgrade_that_many_connections_start_at_once_is_applied_once(tmp_path
         seen = list(pool.map(lambda _: versions(path, (*MIGRATIONS, upgrade)), range(8)))
     assert seen == [str(len(MIGRATIONS) + 1)] * 8
     assert len(applied) == 1
-
-
-@pytest.mark.parametrize("version", [1, 8])
-def test_a_file_of_a_development_version_is_refused_by_name_and_left_alone(tmp_path: Path, version: int) -> None:
-    path = tmp_path / "early.db"
-    with closing(sqlite3.connect(path, isolation_level=None)) as conn:
-        conn.execute("pragma application_id=0x43656C51")
-        conn.execute("create table meta(name text primary key, value) without rowid")
-        conn.execute("insert into meta values('schema', ?)", (version,))
-    with pytest.raises(StoreMisconfigured, match=r"early\.db' was written by a development version.*delete the file"):
-        versions(path, MIGRATIONS)
-    with closing(sqlite3.connect(path)) as conn:
-        assert conn.execute("select name from sqlite_master").fetchall() == [("meta",)]
-
-
-def test_beat_exits_with_the_refusal_of_a_file_of_a_development_version(tmp_path: Path) -> None:
-    path = tmp_path / "early.db"
-    with closing(sqlite3.connect(path, isolation_level=None)) as conn:
-        conn.execute("pragma application_id=0x43656C51")
-    line = [sys.executable, "-m", "celeriac", "-b", f"sqlite:///{path}", "beat"]
-    done = subprocess.run(line, cwd=tmp_path, capture_output=True, text=True, timeout=4 * MIN_WAIT_S, check=False)
-    assert done.returncode == 78, done.stderr
-    assert "was written by a development version" in done.stderr
-    assert "Correct" not in done.stderr

@@ -1,4 +1,4 @@
-"""The app that wrote the stores in this folder, with work of every kind. Do not change it after its release.
+"""The app that writes the stores, with work of every kind. A copy in the folder of a version never changes.
 
 `send_work` leaves that work unfinished, `release_work` lets it go on, and then each of `EFFECTS` has happened once.
 """
