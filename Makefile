@@ -95,8 +95,8 @@ lint: $(STAMP) ## format, lint and types
 	$(VENV)/bin/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
 	$(VENV)/bin/ruff check --quiet .
 	$(VENV)/bin/mypy
-	$(VENV)/bin/mypy --platform win32 --cache-dir .mypy_cache/win32 --exclude /posix/ src/celeriac/system
-	$(VENV)/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin src/celeriac/system
+	$(VENV)/bin/mypy --platform win32 --cache-dir .mypy_cache/win32 --exclude /posix/ src/celeriac/_core/system
+	$(VENV)/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin src/celeriac/_core/system
 	$(VENV)/bin/mypy --cache-dir .mypy_cache/pypy pypy/src/msgspec
 
 .PHONY: pyright

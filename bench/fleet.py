@@ -29,7 +29,7 @@ from pathlib import Path
 
 from bench import ROOT
 from celeriac import Celeriac
-from celeriac.model.message import Ack, Settlement
+from celeriac._core.model.message import Ack, Settlement
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
 from support.clock import ManualClock

@@ -13,10 +13,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.message import Message, Record
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.model.ids import random_id
-from celeriac.model.message import Message, Record
 from support.servers.sql import PostgresServer, sql
 
 THREADS, CALLS = 14, 50

@@ -24,9 +24,9 @@ from bench import ROOT
 from bench.stamp import Stamp
 from bench.stores import empty_store
 from celeriac import Celeriac
-from celeriac.history import TaskRun
-from celeriac.history.writer import HistoryWriter
-from celeriac.model.ids import new_id
+from celeriac._core.model.ids import new_id
+from celeriac._core.monitoring.history import TaskRun
+from celeriac._core.monitoring.history.writer import HistoryWriter
 
 ROUNDS = 3
 WORKER = [sys.executable, "-m", "celeriac", "-A", "bench.history_tasks", "worker", "-c", "1"]

@@ -25,7 +25,7 @@ from bench import ROOT
 from bench.processes import cpu_s, tree
 from bench.stores import empty_store
 from celeriac import Celeriac
-from celeriac.model.message import Ack, Claim, Settlement
+from celeriac._core.model.message import Ack, Claim, Settlement
 from celeriac_conformance.chaos.runner import make_audit_log
 
 ROUNDS = 3

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
-from celeriac.model.ids import random_id
+from celeriac._core.model.ids import random_id
 from support.servers.redis import RedisServer
 from support.servers.sql import PostgresServer
 

@@ -24,9 +24,9 @@ from typing import Any
 
 import click
 
+from celeriac._settings.defaults import SETTINGS, Setting
 from celeriac.cli.command_table import COMMANDS, CONFORMANCE_COMMANDS
 from celeriac.cli.program import program
-from celeriac.settings.defaults import SETTINGS, Setting
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"

@@ -13,8 +13,8 @@ from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
 from celeriac import _state
-from celeriac.system.interpreter import IS_PYPY, freeze_objects, set_gc_threshold
-from celeriac.system.processes import CAN_FORK, FORK_IS_SAFE
+from celeriac._core.system.interpreter import IS_PYPY, freeze_objects, set_gc_threshold
+from celeriac._core.system.processes import CAN_FORK, FORK_IS_SAFE
 from support.proof_only import is_proof_only
 from support.proof_size import IS_QUICK, quick_sample
 

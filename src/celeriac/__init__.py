@@ -5,18 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 from celeriac import _state
+from celeriac._client.named_limits import Limit
+from celeriac._core.model.context import detached
+from celeriac._core.model.entities import Binding, Broadcast, Exchange, Queue
+from celeriac._core.model.ids import new_id as uuid
+from celeriac._core.runtime.patching import maybe_patch_concurrency
+from celeriac._features.output import emit
 from celeriac.app import Celeriac, Celery
 from celeriac.app.decorators import shared_batch_task, shared_task
-from celeriac.app.output import emit
 from celeriac.app.report import bugreport
 from celeriac.app.task import CoroutineTask, Task
 from celeriac.canvas import Signature, chain, chord, chunks, group, maybe_signature, signature, subtask, xmap, xstarmap
-from celeriac.client.named_limits import Limit
-from celeriac.model.context import detached
-from celeriac.model.entities import Binding, Broadcast, Exchange, Queue
-from celeriac.model.ids import new_id as uuid
 from celeriac.result import AsyncResult, EagerResult, GroupResult, ResultSet
-from celeriac.runtime.patching import maybe_patch_concurrency
 
 __version__ = "0.1.0.dev0"
 

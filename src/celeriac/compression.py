@@ -5,6 +5,6 @@
 
 from __future__ import annotations
 
-from celeriac.wire.serialization.compression import compress, decompress, encoders, register
+from celeriac._core.wire.serialization.compression import compress, decompress, encoders, register
 
 __all__ = ["compress", "decompress", "encoders", "register"]

@@ -18,22 +18,22 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mappin
 from functools import wraps
 from typing import Any, Concatenate, Literal, ParamSpec, TypeVar, cast, overload
 
-from celeriac.app.durable.branches import ShieldedBlock
-from celeriac.app.durable.calls import current_step, idempotency_key, is_changed, is_done
-from celeriac.app.durable.children import WorkflowCall
-from celeriac.app.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
-from celeriac.app.durable.options import Step
-from celeriac.app.durable.run import DurableRun, refuse
-from celeriac.app.durable.steps import LoopCall, StepCall
-from celeriac.app.durable.waits import EventCall, SleepCall, When
-from celeriac.app.durable.writer import describe
+from celeriac._core.model.context import get_current_run
+from celeriac._core.model.durable import Cancelled, Suspended
+from celeriac._core.model.errors import JournalLost, JournalMismatch, WaitTimeout
+from celeriac._core.runtime.event_loop import running_loop
+from celeriac._features.durable.branches import ShieldedBlock
+from celeriac._features.durable.calls import current_step, idempotency_key, is_changed, is_done
+from celeriac._features.durable.children import WorkflowCall
+from celeriac._features.durable.drivers import BLOCKING, ON_LOOP, Driver, run_blocking
+from celeriac._features.durable.options import Step
+from celeriac._features.durable.rules import check_name
+from celeriac._features.durable.run import DurableRun, refuse
+from celeriac._features.durable.steps import LoopCall, StepCall
+from celeriac._features.durable.waits import EventCall, SleepCall, When
+from celeriac._features.durable.writer import describe
 from celeriac.canvas import Signature
 from celeriac.canvas.mapping import as_node
-from celeriac.core.durable import check_name
-from celeriac.model.context import get_current_run
-from celeriac.model.durable import Cancelled, Suspended
-from celeriac.model.errors import JournalLost, JournalMismatch, WaitTimeout
-from celeriac.runtime.event_loop import running_loop
 
 __all__ = [
     "Cancelled",

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from celeriac.model.errors import ImproperlyConfigured, SecurityError
-from celeriac.settings import Settings
-from celeriac.wire.serialization.registry import add, disable_insecure_serializers
+from celeriac._core.model.errors import ImproperlyConfigured, SecurityError
+from celeriac._core.wire.serialization.registry import add, disable_insecure_serializers
+from celeriac._settings import Settings
 
 _NEEDED = "app.setup_security() needs {0}: set security_key, security_certificate and security_cert_store, or pass {1}"
 
@@ -37,7 +37,7 @@ def enable_signing(
         raise ImproperlyConfigured(_NEEDED.format(missing[0], "key=, cert= and store="))
     password = key_password or conf["security_key_password"]
     allowed = frozenset(allowed_serializers or ())
-    from celeriac.wire.serialization import signing
+    from celeriac._core.wire.serialization import signing
 
     own_key = signing.read_key(*_read(given, "security_key"), _as_bytes(password))
     own = signing.read_certificate(*_read(given, "security_certificate"))

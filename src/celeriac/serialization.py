@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from celeriac.wire.serialization.json import register_type
-from celeriac.wire.serialization.registry import (
+from celeriac._core.wire.serialization.json import register_type
+from celeriac._core.wire.serialization.registry import (
     disable_insecure_serializers,
     enable_insecure_serializers,
     register,

@@ -3,8 +3,8 @@
 docs/reference/behaviour/signals.md lists the sender, the arguments and the process of each.
 """
 
-from celeriac.runtime.dispatch import Signal
-from celeriac.runtime.signals import (
+from celeriac._core.runtime.dispatch import Signal
+from celeriac._core.runtime.signals import (
     after_setup_logger,
     after_setup_task_logger,
     after_task_publish,

@@ -21,12 +21,12 @@ from typing import Any, Literal
 import pytest
 
 from celeriac import Celeriac, chord, group
+from celeriac._core.model.ports import StateBackend
+from celeriac._settings.adapters import make_backend, make_broker
 from celeriac.adapters.registry import load_broker_class
 from celeriac.adapters.table import backend_row, broker_row
 from celeriac.exceptions import ChordError, OperationalError, TaskRevokedError
-from celeriac.model.ports import StateBackend
 from celeriac.result import GroupResult
-from celeriac.settings.adapters import make_backend, make_broker
 from celeriac_conformance.backend_suite import BackendSuite
 from celeriac_conformance.broker_suite import BrokerSuite
 from celeriac_conformance.bus_suite import BusSuite

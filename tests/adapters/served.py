@@ -16,10 +16,10 @@ import pytest
 
 from adapters import harness
 from celeriac import chord
-from celeriac.adapters.remote import calls
+from celeriac._core.model.errors import BrokerMisconfigured, BrokerUnavailable
+from celeriac._core.model.message import Ack, Message, Settlement
+from celeriac.adapters.extra.remote import calls
 from celeriac.adapters.table import backend_row
-from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
-from celeriac.model.message import Ack, Message, Settlement
 from support.servers.ports import free_port
 from support.waiting import WAIT_S, eventually
 

@@ -4,7 +4,7 @@ import pytest
 
 from adapters import harness
 from celeriac import chord
-from celeriac.model.errors import BackendMisconfigured
+from celeriac._core.model.errors import BackendMisconfigured
 
 
 def settings(place):

@@ -1,7 +1,7 @@
 import pytest
 
 from adapters import harness, limits
-from celeriac.model.errors import BackendMisconfigured
+from celeriac._core.model.errors import BackendMisconfigured
 
 
 def settings(place):

@@ -1,7 +1,7 @@
 import pytest
 
 from adapters import harness, limits
-from celeriac.model.errors import BackendMisconfigured
+from celeriac._core.model.errors import BackendMisconfigured
 
 # The published key of the emulator's development account.
 KEY = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="

@@ -11,9 +11,9 @@ import pytest
 
 from adapters import harness
 from adapters.test_azure_blob import KEY
-from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac.model.message import Bury, Message, Release, Settlement
-from celeriac.wire.envelope import encode_envelope
+from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
+from celeriac._core.model.message import Bury, Message, Release, Settlement
+from celeriac._core.wire.envelope import encode_envelope
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog
 

@@ -7,15 +7,15 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from adapters import harness
+from celeriac._core.model.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.message import Message, Record
 from celeriac.adapters.base.key_value import ExpiringKvStore
 from celeriac.adapters.base.kv_chords import PolledChords
-from celeriac.adapters.base.queues import Traits
-from celeriac.adapters.base.simple_broker import SimpleBroker
-from celeriac.adapters.filesystem.backend import FileBackend
-from celeriac.adapters.filesystem.broker import FileBroker
-from celeriac.model.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Message, Record
+from celeriac.adapters.extra.filesystem.backend import FileBackend
+from celeriac.adapters.extra.filesystem.broker import FileBroker
+from celeriac.adapters.simple.broker import SimpleBroker
+from celeriac.adapters.simple.queues import Traits
 from celeriac_conformance.proxy import FaultyProxy
 from support.brokers import opened
 from support.waiting import eventually
@@ -23,7 +23,7 @@ from support.waiting import eventually
 PLAIN_STORE = """
 from celeriac.adapters.base.key_value import KeyValueBackend
 from celeriac.adapters.base.kv_chords import PolledChords
-from celeriac.adapters.filesystem.backend import FileBackend
+from celeriac.adapters.extra.filesystem.backend import FileBackend
 
 class Plain(FileBackend):
     _update = KeyValueBackend._update

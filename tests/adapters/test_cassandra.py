@@ -8,8 +8,8 @@ import pytest
 
 from adapters import harness
 from celeriac import chord
-from celeriac.model.errors import BackendMisconfigured, BackendUnavailable
-from celeriac.model.message import Record
+from celeriac._core.model.errors import BackendMisconfigured, BackendUnavailable
+from celeriac._core.model.message import Record
 from support.servers import catalog
 from support.waiting import eventually
 

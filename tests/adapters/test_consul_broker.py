@@ -5,9 +5,9 @@ from urllib.request import Request, urlopen
 import pytest
 
 from adapters import harness
+from celeriac._core.model.message import Depth
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.queues import QueueItem
-from celeriac.model.message import Depth
+from celeriac.adapters.simple.queues import QueueItem
 
 
 def settings(place):

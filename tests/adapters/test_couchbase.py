@@ -12,7 +12,7 @@ from contextlib import closing
 import pytest
 
 from adapters import harness
-from celeriac.model.errors import BackendMisconfigured, BackendUnavailable
+from celeriac._core.model.errors import BackendMisconfigured, BackendUnavailable
 from celeriac_conformance.base import held_resources
 from support.forking import in_child
 

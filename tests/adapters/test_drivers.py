@@ -32,7 +32,7 @@ sys.meta_path.insert(0, NoDrivers())
 
 from celeriac import Celeriac
 from celeriac.exceptions import ImproperlyConfigured
-from celeriac.settings.adapters import make_backend, make_broker
+from celeriac._settings.adapters import make_backend, make_broker
 
 assert Celeriac().send_task("add").state == "PENDING"
 found = {"asked": list(asked)}

@@ -7,8 +7,8 @@ from urllib.parse import quote
 import pytest
 
 from adapters import harness, test_elasticsearch
-from celeriac.model.errors import BackendMisconfigured
-from celeriac.model.message import Record
+from celeriac._core.model.errors import BackendMisconfigured
+from celeriac._core.model.message import Record
 from support.servers.catalog.elasticsearch import PASSWORD
 
 ESCAPED_PASSWORD = quote(PASSWORD, safe="")

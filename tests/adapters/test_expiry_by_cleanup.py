@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from celeriac.model.message import Record
+from celeriac._core.model.message import Record
 from support.waiting import eventually
 
 

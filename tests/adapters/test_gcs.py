@@ -5,7 +5,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 from adapters import harness, limits
-from celeriac.model.errors import BackendMisconfigured
+from celeriac._core.model.errors import BackendMisconfigured
 
 
 def settings(place):

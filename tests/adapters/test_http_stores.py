@@ -10,8 +10,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.base.http import HttpClient
 from celeriac.adapters.registry import open_backend_class
+from celeriac.adapters.simple.http import HttpClient
 from support.servers.tls import Authority
 from support.waiting import eventually
 

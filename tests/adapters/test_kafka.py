@@ -8,9 +8,9 @@ from contextlib import ExitStack, closing
 import pytest
 
 from adapters import harness
+from celeriac._core.model.message import Ack, Bury, Message, Settlement
 from celeriac.adapters.base.errors import StoreRejected
-from celeriac.adapters.kafka.config import DELAYED_SUFFIX
-from celeriac.model.message import Ack, Bury, Message, Settlement
+from celeriac.adapters.extra.kafka.config import DELAYED_SUFFIX
 from support.servers import catalog
 from support.waiting import eventually
 

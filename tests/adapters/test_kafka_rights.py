@@ -13,9 +13,9 @@ import pytest
 from adapters import harness
 from adapters.test_kafka import SYSTEM, ack, ids, message, take
 from celeriac import chord
+from celeriac._core.model.message import Bury, Message, Settlement
 from celeriac.adapters.base.errors import QueueDenied, StoreLoginRefused
 from celeriac.cli.failure import EXIT_CONFIG
-from celeriac.model.message import Bury, Message, Settlement
 from celeriac_conformance.broker.denials import BrokerDenialTests
 from support.servers.catalog import kafka
 from support.servers.ports import free_port

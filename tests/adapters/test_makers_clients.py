@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from adapters import test_ironcache, test_ironmq, test_slmq
-from celeriac.model.message import Message, Record
+from celeriac._core.model.message import Message, Record
 
 # These clients have no timeouts, so the time limit of each test bounds their requests.
 MESSAGE = Message("a", "t", "q", b"{}", b"[]")

@@ -3,8 +3,8 @@ from contextlib import closing
 import pytest
 
 from adapters import harness
-from celeriac.model.errors import BackendRejected, BackendUnavailable
-from celeriac.model.message import Record
+from celeriac._core.model.errors import BackendRejected, BackendUnavailable
+from celeriac._core.model.message import Record
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog
 from support.waiting import SCALE, eventually

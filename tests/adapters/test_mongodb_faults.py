@@ -10,10 +10,10 @@ import pytest
 from adapters import harness
 from adapters.test_mongodb_broker import SYSTEM
 from celeriac import Celeriac, exceptions
-from celeriac.adapters.mongodb.backend import MongoBackend
-from celeriac.adapters.mongodb.broker import MongoBroker
+from celeriac._core.model.message import Ack, Message, Record, Settlement
+from celeriac.adapters.extra.mongodb.backend import MongoBackend
+from celeriac.adapters.extra.mongodb.broker import MongoBroker
 from celeriac.exceptions import OperationalError
-from celeriac.model.message import Ack, Message, Record, Settlement
 from celeriac_conformance import fault_suite
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog

@@ -9,8 +9,8 @@ import pytest
 
 from adapters import harness
 from celeriac import Queue
-from celeriac.model.errors import BrokerMisconfigured, BrokerUnavailable
-from celeriac.model.message import Depth, Message, Release, Settlement
+from celeriac._core.model.errors import BrokerMisconfigured, BrokerUnavailable
+from celeriac._core.model.message import Depth, Message, Release, Settlement
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog
 

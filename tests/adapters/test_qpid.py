@@ -3,8 +3,8 @@ from contextlib import closing
 import pytest
 
 from adapters import harness
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Depth, Message
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.message import Depth, Message
 from support.servers import catalog
 from support.waiting import eventually
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from adapters import harness, test_qpid
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Depth, Message
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.message import Depth, Message
 
 ON_RABBITMQ = replace(test_qpid.SYSTEM, server="rabbitmq4")
 globals().update(harness.tests_of(ON_RABBITMQ))

@@ -4,7 +4,7 @@ from contextlib import closing, suppress
 import pytest
 
 from adapters import harness, limits
-from celeriac.model.errors import BackendMisconfigured
+from celeriac._core.model.errors import BackendMisconfigured
 
 
 def settings(place):

@@ -4,7 +4,7 @@ from contextlib import closing
 import pytest
 
 from adapters import harness
-from celeriac.model.errors import BrokerMisconfigured
+from celeriac._core.model.errors import BrokerMisconfigured
 
 
 def settings(place):

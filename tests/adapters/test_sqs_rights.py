@@ -14,8 +14,8 @@ import pytest
 from adapters import harness
 from adapters.test_sqs import SYSTEM, message, opened
 from celeriac import Celeriac, chord
+from celeriac._core.model.message import Bury, Settlement
 from celeriac.exceptions import AccessDenied, BrokerMisconfigured, BrokerRejected
-from celeriac.model.message import Bury, Settlement
 from celeriac_conformance.broker.denials import BrokerDenialTests
 from support.waiting import eventually
 

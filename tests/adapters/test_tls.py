@@ -15,11 +15,11 @@ from urllib.parse import urlencode
 import pytest
 
 from celeriac import Celeriac, chord
+from celeriac._core.model.errors import BackendMisconfigured, BrokerMisconfigured, MissingDependency
+from celeriac._settings.adapters import make_backend, make_broker, make_state
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, backend_row, broker_row
-from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, MissingDependency
-from celeriac.settings.adapters import make_backend, make_broker, make_state
 from support.databases import working
 from support.servers.catalog import HOME
 from support.servers.ports import free_port

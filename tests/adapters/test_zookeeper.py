@@ -1,8 +1,8 @@
 import pytest
 
 from adapters import harness
+from celeriac._core.model.message import Message
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.model.message import Message
 from support.servers.ports import free_port
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 IS_PYPY = sys.implementation.name == "pypy"
 IS_WINDOWS = sys.platform == "win32"
 PYTHON = sys.version_info
-ASYNCIO_INTERNALS = "runtime/asyncio_internals.py"
+ASYNCIO_INTERNALS = "_core/runtime/asyncio_internals.py"
 
 
 class Use(NamedTuple):
@@ -68,17 +68,17 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
         Patch("asyncio.events", "_running_loop", when=IS_PYPY),
         Patch("asyncio.events:_running_loop", "loop_pid", when=IS_PYPY),
     ],
-    "adapters/cosmosdb.py": [
+    "adapters/extra/cosmosdb.py": [
         Private("azure.cosmos._cosmos_client_connection:CosmosClientConnection", "_global_endpoint_manager"),
         Private("azure.cosmos._global_endpoint_manager:_GlobalEndpointManager", "_refresh_thread executor"),
     ],
-    "adapters/gcs.py": [Private("google.cloud.storage:Client", "_http")],
-    "adapters/kafka/broker.py": [Private(_KAFKA_ERROR, "_INVALID_ARG")],
-    "adapters/kafka/cluster.py": [
+    "adapters/extra/gcs.py": [Private("google.cloud.storage:Client", "_http")],
+    "adapters/extra/kafka/broker.py": [Private(_KAFKA_ERROR, "_INVALID_ARG")],
+    "adapters/extra/kafka/cluster.py": [
         Private(_KAFKA_ERROR, "_AUTHENTICATION _FATAL _PARTITION_EOF _SSL _UNKNOWN_PARTITION")
     ],
-    "adapters/kafka/member.py": [Private(_KAFKA_ERROR, "_ASSIGNMENT_LOST")],
-    "adapters/remote/pyro.py": [
+    "adapters/extra/kafka/member.py": [Private(_KAFKA_ERROR, "_ASSIGNMENT_LOST")],
+    "adapters/extra/remote/pyro.py": [
         Private("Pyro5.api:Proxy", "_pyroBind _pyroClaimOwnership _pyroConnection"),
         Patch("Pyro5.api:Proxy", "_pyroHandshake _pyroMaxRetries _pyroSerializer _pyroTimeout"),
         Patch("Pyro5.api:config", "COMMTIMEOUT POLLTIMEOUT SERVERTYPE SOCK_NODELAY THREADPOOL_SIZE"),
@@ -91,54 +91,54 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
     ],
     "adapters/sql/pool.py": [Private("sqlalchemy.pool:QueuePool", "_max_overflow")],
     "adapters/sql/results.py": [Patch("sqlalchemy.schema:SchemaItem", "_use_schema_map")],
-    "adapters/stomp.py": [
+    "adapters/extra/stomp.py": [
         Patch("stomp.transport:Transport", "receive"),
         Patch("stomp.listener:HeartbeatListener", "send_sleep"),
     ],
-    "app/atomic.py": [Patch("sqlalchemy.orm:Session", "close")],
+    "_features/atomic/transaction.py": [Patch("sqlalchemy.orm:Session", "close")],
     "app/django.py": [_CONNECTIONS],
-    "app/open_transactions.py": [Private(_ATOMIC, "_from_testcase")],
+    "_features/durable/open_transactions.py": [Private(_ATOMIC, "_from_testcase")],
     "cli/commands/doctor/loaded_checks.py": [Private(_KOMBU_REGISTRY, "_decoders")],
     "cli/commands/shell.py": [Added("sys", "ps1 ps2")],
     "cli/program.py": [Patch("warnings", "showwarning")],
     "cli/streams.py": [Patch("sys", "stdin stdout stderr")],
-    "client/blocking.py": [_GETFRAME],
-    "client/unawaited.py": [_GETFRAME],
+    "_client/blocking.py": [_GETFRAME],
+    "_client/unawaited.py": [_GETFRAME],
     "contrib/django/backend.py": [Patch("django_tasks.base:TaskResult", "status finished_at _return_value")],
     "contrib/sphinx.py": [Patch("sphinx.domains.python:PythonDomain", "object_types")],
     "contrib/web2py.py": [
         Added("gluon.globals:Response", "custom_commit"),
         Added("gluon.settings:global_settings", "web2py_version"),
     ],
-    "core/unfit.py": [Private("inspect:Signature.bind", "self")],
-    "execution/green_threads.py": [_THREAD],
-    "execution/subtasks.py": [_GETFRAME],
-    "execution/thread_calls.py": [Patch("asgiref.sync:SyncToAsync", "single_thread_executor")],
-    "logs/capture.py": [Patch("logging:Handler", "format")],
-    "logs/format.py": [Private("logging:Formatter", "_fmt")],
-    "logs/setup.py": [
+    "_core/rules/unfit.py": [Private("inspect:Signature.bind", "self")],
+    "_core/execution/green_threads.py": [_THREAD],
+    "_core/execution/subtasks.py": [_GETFRAME],
+    "_core/execution/thread_calls.py": [Patch("asgiref.sync:SyncToAsync", "single_thread_executor")],
+    "_core/logs/capture.py": [Patch("logging:Handler", "format")],
+    "_core/logs/format.py": [Private("logging:Formatter", "_fmt")],
+    "_core/logs/setup.py": [
         Private("logging:FileHandler", "_open"),
         Patch("logging:Logger", "handlers"),
         Patch("sys", "stdout stderr"),
     ],
-    "model/introspection.py": [Private("wrapt.decorators:_AdapterFunctionWrapper", "_self_adapter")],
-    "model/tolerance.py": [_GETFRAME],
-    "pools/green.py": [
+    "_core/model/introspection.py": [Private("wrapt.decorators:_AdapterFunctionWrapper", "_self_adapter")],
+    "_core/model/tolerance.py": [_GETFRAME],
+    "_core/pools/green.py": [
         _SOCKET,
         Private("_thread", "_local"),
         Patch("gevent:Greenlet", "spawn_tree_locals"),
         Added("greenlet:greenlet", "celeriac_guard celeriac_restore_loop"),
     ],
-    "pools/inspection.py": [_SOCKET],
-    "runtime/alchemy.py": [
+    "_core/pools/inspection.py": [_SOCKET],
+    "_core/runtime/alchemy.py": [
         Private("sqlalchemy.engine:Connection", "_is_autocommit_isolation _trans_context_manager"),
         Private("sqlalchemy.orm:Session", "_trans_context_manager"),
     ],
-    "runtime/django_tests.py": [
+    "_core/runtime/django_tests.py": [
         Private("django.test.utils", "_TestState"),
         Private("django.test.utils:setup_test_environment", "saved_data"),
     ],
-    "runtime/django_threads.py": [
+    "_core/runtime/django_threads.py": [
         _CONNECTIONS,
         Private("asgiref.sync", "_restore_context"),
         Patch("asgiref.sync:SyncToAsync", "context_to_thread_executor thread_sensitive_context"),
@@ -146,7 +146,7 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
         Added("asgiref.sync:AsyncToSync.executors", "current"),
     ],
     # It also undoes and repeats whatever gevent and eventlet have patched, by their own lists.
-    "runtime/patching.py": [
+    "_core/runtime/patching.py": [
         _THREAD,
         Private("gevent.monkey", "saved"),
         Private("eventlet.green.time", "__patched__"),
@@ -164,22 +164,22 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
         Patch("threading:Thread", "_ident"),
         Patch("threading:Thread", "_after_fork", when=PYTHON >= (3, 13)),
     ],
-    "runtime/restart.py": [_EXIT_FUNCTIONS],
-    "settings/django_changes.py": [
+    "_core/runtime/restart.py": [_EXIT_FUNCTIONS],
+    "_settings/django_changes.py": [
         Private("django.conf:LazySettings", "_wrapped"),
         Patch("django.conf:LazySettings", "__setattr__ __delattr__"),
     ],
-    "system/interpreter.py": [Private("__pypy__:thread", "_raise_in_thread", when=IS_PYPY)],
-    "system/posix/channels.py": [_SOCKET, _THREAD],
-    "system/posix/processes.py": [_SOCKET, Patch("subprocess:Popen", "returncode")],
-    "system/posix/sockets.py": [_SOCKET],
-    "system/windows/channels.py": [_SOCKET, _WINAPI],
-    "system/windows/processes.py": [
+    "_core/system/interpreter.py": [Private("__pypy__:thread", "_raise_in_thread", when=IS_PYPY)],
+    "_core/system/posix/channels.py": [_SOCKET, _THREAD],
+    "_core/system/posix/processes.py": [_SOCKET, Patch("subprocess:Popen", "returncode")],
+    "_core/system/posix/sockets.py": [_SOCKET],
+    "_core/system/windows/channels.py": [_SOCKET, _WINAPI],
+    "_core/system/windows/processes.py": [
         _WINAPI,
         Private("sys", "_base_executable"),
         Private("subprocess:Popen", "_handle", when=IS_WINDOWS),
     ],
-    "system/windows/signals.py": [_THREAD, _WINAPI],
+    "_core/system/windows/signals.py": [_THREAD, _WINAPI],
     "testing/alchemy.py": [Patch("sqlalchemy.engine:Transaction", "commit")],
     "testing/django.py": [Private(_ATOMIC, "_from_testcase"), Patch(_ATOMIC, "__enter__ __exit__")],
     "testing/django_test_case.py": [
@@ -189,12 +189,12 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
         Patch("django.db.transaction", "mark_for_rollback_on_error"),
     ],
     "utils/log.py": [Patch("logging:Logger", "parent")],
-    "wire/codec/annotations.py": [Private("typing:Final", "_name")],
-    "wire/codec/forms.py": [
+    "_core/wire/codec/annotations.py": [Private("typing:Final", "_name")],
+    "_core/wire/codec/forms.py": [
         Private("typing:NotRequired", "_name", when=PYTHON >= (3, 11)),
         Private("typing:Protocol", "_is_protocol"),
     ],
-    "wire/patterns.py": [Private("re", "_parser", when=PYTHON >= (3, 11))],
+    "_core/wire/patterns.py": [Private("re", "_parser", when=PYTHON >= (3, 11))],
     "worker/child/inspection.py": [_CURRENT_FRAMES],
     "worker/debugger.py": [_GETFRAME],
     "worker/ipc.py": [_SOCKET],

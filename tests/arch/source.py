@@ -175,7 +175,7 @@ def imports(module: Module) -> tuple[Import, ...]:
 def _imports(module: Module) -> Iterator[Import]:
     """Every import of a module, inside functions too.
 
-    `from celeriac.model import errors` is an import of `celeriac.model.errors`. Strings given to
+    `from celeriac._core.model import errors` is an import of `celeriac._core.model.errors`. Strings given to
     `import_module` or `__import__` count as imports as well, so that nothing hides there.
     """
 

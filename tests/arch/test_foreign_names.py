@@ -23,17 +23,17 @@ NOT_FOREIGN = {
     "_state.py": "_resolve",
     "adapters/": "_deleted _doc _etag _id _id_sequence _primary_term _rev _scroll_id _seq_no _source _x",
     "adapters/amqp/": "holds_claims",
-    "adapters/base/": "_ack _calling _check_visible _count _end_search _move _peek _purge _receive _translating",
-    "adapters/stomp.py": "_connection",
+    "adapters/simple/": "_ack _calling _check_visible _count _end_search _move _peek _purge _receive _translating",
+    "adapters/extra/stomp.py": "_connection",
     "app/": "_before_annotations _default_send_task _entered _has_preload_option _lost _max_retries _pushed _tasks",
     "beat/": "_connection _do_sync",
     "canvas/": "_added",
     "cli/": "_is_forbidden _restore",
-    "client/": "_not_compared",
+    "_client/": "_not_compared",
     "contrib/tryton.py": "_request",
-    "model/": "_celeriac_convert_hints _idle_request _source",
-    "pools/": "isolate make_guard",
-    "settings/": """_PORT _added _base_dir _derived _is_loading _lock _mutable_defaults _on_loaded _pending _read_again
+    "_core/model/": "_celeriac_convert_hints _idle_request _source",
+    "_core/pools/": "isolate make_guard",
+    "_settings/": """_PORT _added _base_dir _derived _is_loading _lock _mutable_defaults _on_loaded _pending _read_again
         _reported _source""",
     "testing/": "_schedules undo",
     "celery/": """_all_events _ask _backend _by_kind _cls _config_source _found _open_schedule _params_from_url

@@ -88,28 +88,28 @@ CLI_DEPENDENCIES = {"click", "rich"}
 """Only the command line may import these, so that worker processes never load them."""
 
 OPTIONAL = {
-    ("psutil", "celeriac.system.readings"),
-    ("pybase64", "celeriac.wire.envelope"),
+    ("psutil", "celeriac._core.system.readings"),
+    ("pybase64", "celeriac._core.wire.envelope"),
     ("celery", "celeriac.cli.commands.doctor"),  # asks the compatibility package which names it refuses
-    ("yaml", "celeriac.wire"),
-    ("backports", "celeriac.wire.serialization.compression"),
-    ("brotli", "celeriac.wire.serialization.compression"),
-    ("cryptography", "celeriac.wire.serialization.signing"),
-    ("cryptography", "celeriac.wire.serialization.encryption"),
-    ("pydantic", "celeriac.wire.codec.libraries"),
-    ("pydantic_core", "celeriac.wire.serialization.models"),
-    ("annotationlib", "celeriac.model.introspection"),  # in the standard library from Python 3.14 on
-    ("arango", "celeriac.adapters.arangodb"),
+    ("yaml", "celeriac._core.wire"),
+    ("backports", "celeriac._core.wire.serialization.compression"),
+    ("brotli", "celeriac._core.wire.serialization.compression"),
+    ("cryptography", "celeriac._core.wire.serialization.signing"),
+    ("cryptography", "celeriac._core.wire.serialization.encryption"),
+    ("pydantic", "celeriac._core.wire.codec.libraries"),
+    ("pydantic_core", "celeriac._core.wire.serialization.models"),
+    ("annotationlib", "celeriac._core.model.introspection"),  # in the standard library from Python 3.14 on
+    ("arango", "celeriac.adapters.extra.arangodb"),
     ("azure", "celeriac.adapters"),
-    ("cassandra", "celeriac.adapters.cassandra"),
-    ("couchbase", "celeriac.adapters.couchbase"),
-    ("elastic_transport", "celeriac.adapters.elasticsearch"),
+    ("cassandra", "celeriac.adapters.extra.cassandra"),
+    ("couchbase", "celeriac.adapters.extra.couchbase"),
+    ("elastic_transport", "celeriac.adapters.extra.elasticsearch"),
     ("google", "celeriac.adapters"),
-    ("grpc", "celeriac.adapters.pubsub"),
+    ("grpc", "celeriac.adapters.extra.pubsub"),
     ("httpx", "celeriac.adapters"),
-    ("Pyro5", "celeriac.adapters.remote.pyro"),
-    ("zmq", "celeriac.adapters.remote.zeromq"),
-    ("pymemcache", "celeriac.adapters.tyrant"),
+    ("Pyro5", "celeriac.adapters.extra.remote.pyro"),
+    ("zmq", "celeriac.adapters.extra.remote.zeromq"),
+    ("pymemcache", "celeriac.adapters.extra.tyrant"),
     ("boto3", "celeriac.adapters"),
     ("botocore", "celeriac.adapters"),
     ("asgiref", "celeriac.adapters.sql.django"),
@@ -146,21 +146,21 @@ OPTIONAL = {
     ("asgiref", "celeriac.console.django"),
     ("flask", "celeriac.web.flask"),
     ("prometheus_client", "celeriac.worker.observers.metrics"),
-    ("prometheus_client", "celeriac.control.metrics"),
+    ("prometheus_client", "celeriac._core.monitoring.metrics"),
     ("prometheus_client", "celeriac.console.metrics"),
     ("ephem", "celeriac.schedules.sun"),
     ("tblib", "celeriac.result.remote_tracebacks"),
-    ("pymongo", "celeriac.adapters.mongodb"),
-    ("bson", "celeriac.adapters.mongodb"),
-    ("pymemcache", "celeriac.adapters.memcached"),
-    ("confluent_kafka", "celeriac.adapters.kafka"),
-    ("kazoo", "celeriac.adapters.zookeeper"),
-    ("proton", "celeriac.adapters.qpid"),
-    ("stomp", "celeriac.adapters.stomp"),
+    ("pymongo", "celeriac.adapters.extra.mongodb"),
+    ("bson", "celeriac.adapters.extra.mongodb"),
+    ("pymemcache", "celeriac.adapters.extra.memcached"),
+    ("confluent_kafka", "celeriac.adapters.extra.kafka"),
+    ("kazoo", "celeriac.adapters.extra.zookeeper"),
+    ("proton", "celeriac.adapters.extra.qpid"),
+    ("stomp", "celeriac.adapters.extra.stomp"),
     ("sqlalchemy", "celeriac.app.task"),  # only the type of `Task.connection`
     ("sqlalchemy", "celeriac.adapters.sql"),
-    ("sqlalchemy", "celeriac.app.atomic"),  # only if the program has imported it
-    ("sqlalchemy", "celeriac.app.durable.sessions"),  # only if the program has imported it
+    ("sqlalchemy", "celeriac._features.atomic.transaction"),  # only if the program has imported it
+    ("sqlalchemy", "celeriac._features.durable.sessions"),  # only if the program has imported it
     ("sqlalchemy", "celeriac.testing.alchemy"),
     ("psycopg", "celeriac.adapters.sql"),  # only for an engine that has this driver
     ("celeriac_pytest", "celeriac.contrib.pytest"),
@@ -168,13 +168,13 @@ OPTIONAL = {
     ("IPython", "celeriac.cli.commands.shell"),
     ("traitlets", "celeriac.cli.commands.shell"),
     ("bpython", "celeriac.cli.commands.shell"),
-    ("gevent", "celeriac.pools"),
-    ("eventlet", "celeriac.pools"),
-    ("gevent", "celeriac.runtime.patching"),
-    ("eventlet", "celeriac.runtime.patching"),
-    ("eventlet", "celeriac.execution.green_threads"),
-    ("greenlet", "celeriac.pools.green"),
-    ("greenlet", "celeriac.execution.step_limits"),
+    ("gevent", "celeriac._core.pools"),
+    ("eventlet", "celeriac._core.pools"),
+    ("gevent", "celeriac._core.runtime.patching"),
+    ("eventlet", "celeriac._core.runtime.patching"),
+    ("eventlet", "celeriac._core.execution.green_threads"),
+    ("greenlet", "celeriac._core.pools.green"),
+    ("greenlet", "celeriac._core.execution.step_limits"),
     ("watchfiles", "celeriac.worker.autoreload"),
 }
 """(package, where it may be imported)."""
@@ -201,7 +201,7 @@ IMPURE = {
     "threading",
     "time",
     "uuid",
-    "celeriac.model.ids",
+    "celeriac._core.model.ids",
 }
 """What `core` must not import: I/O, threads, clocks and chance are passed in."""
 

@@ -10,9 +10,9 @@ FRONT_ENDS = {"cli", "console", "web"}
 
 CLOSED_MODULES = (
     "celeriac.adapters",
-    "celeriac.client",
-    "celeriac.history.writer",
-    "celeriac.model.ports",
+    "celeriac._client",
+    "celeriac._core.monitoring.history.writer",
+    "celeriac._core.model.ports",
     "celeriac.operations.connections",
 )
 CLOSED_NAMES = {"make_backend", "make_broker", "make_state_store", "producer", "result_consumer", "state_store"}

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import click
 
+from celeriac._settings.defaults import SETTINGS
 from celeriac.cli.command_table import COMMANDS
 from celeriac.cli.program import program
-from celeriac.settings.defaults import SETTINGS
 from support.paths import ROOT, SOURCE
 
 RECORD = Path(__file__).with_name("public_names.txt")

@@ -36,12 +36,12 @@ CELERY_NAMED_PACKAGES = {
 """Where signatures are Celery's."""
 
 SHARED_CLASS_NAMES = {
-    "Command": {"celeriac.contrib.django.management.commands.flush", "celeriac.control.commands"},
-    "Request": {"celeriac.control.messages", "celeriac.worker.request"},
-    "Step": {"celeriac.app.durable.options", "celeriac.worker.bootsteps.blueprint"},
+    "Command": {"celeriac.contrib.django.management.commands.flush", "celeriac._core.control.commands"},
+    "Request": {"celeriac._core.control.messages", "celeriac.worker.request"},
+    "Step": {"celeriac._features.durable.options", "celeriac.worker.bootsteps.blueprint"},
     "Task": {"celeriac.app.task", "celeriac.events.task_state"},
     **{
-        name: {f"celeriac.system.posix.{subject}", f"celeriac.system.windows.{subject}"}
+        name: {f"celeriac._core.system.posix.{subject}", f"celeriac._core.system.windows.{subject}"}
         for name, subject in {
             "ChannelListener": "notifications",
             "Notifier": "notifications",

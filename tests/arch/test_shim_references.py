@@ -36,7 +36,7 @@ INTERNALS = {
     "celeriac.events.state:State": "_worker_event",
     "celeriac.result:ResultSet": "_app",
     "celeriac.result.backend:ResultStore": "_meta",
-    "celeriac.settings:Settings": "_configured",
+    "celeriac._settings:Settings": "_configured",
     "celeriac.worker.control.handlers:CommandHandlers": "_tasks answer",
     "celeriac.worker.node.loop:Node": "_announce_stop _stops",
     "celeriac.worker.request:Request": "_fields",
@@ -98,7 +98,7 @@ def references(tree: ast.Module) -> Iterator[tuple[str, str]]:
 
 def test_imports_their_attributes_and_paths_in_strings_resolve():
     found = {(file, *reference) for file, tree in TREES.items() for reference in references(tree)}
-    assert {"celeriac.model.context:Context", "celeriac.app.control:Inspect"} <= {path for _, path, _ in found}
+    assert {"celeriac._core.model.context:Context", "celeriac.app.control:Inspect"} <= {path for _, path, _ in found}
     assert sorted(one for one in found if not exists(*one[1:])) == []
 
 

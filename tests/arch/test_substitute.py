@@ -118,7 +118,9 @@ def test_our_structs_and_decoders_can_be_created_with_the_substitute():
     ]
     done = python("-c", IMPORT_ALL, *modules, path=str(ROOT / "tests"))
     assert done.returncode == 0, done.stderr
-    assert {"celeriac.model.message", "celeriac.wire.ipc", "celeriac.console.endpoint"} <= set(done.stdout.split())
+    assert {"celeriac._core.model.message", "celeriac._core.wire.ipc", "celeriac.console.endpoint"} <= set(
+        done.stdout.split()
+    )
 
 
 def test_the_substitute_refuses_to_run_on_cpython():

@@ -1,4 +1,4 @@
-"""Only `celeriac.system` knows the operating system and the interpreter."""
+"""Only `celeriac._core.system` knows the operating system and the interpreter."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import re
 from arch.source import imports, modules
 
 ONE_SYSTEM = re.compile(
-    r"(fcntl|resource|pwd|grp|termios|tty|pty|posix|msvcrt|_winapi|winreg|psutil|celeriac\.system\.(posix|windows))(\..*)?"
+    r"(fcntl|resource|pwd|grp|termios|tty|pty|posix|msvcrt|_winapi|winreg|psutil|celeriac\._core\.system\.(posix|windows))(\..*)?"
     r"|sys\.platform"
     r"|os\.(name|uname|fork|register_at_fork|kill|killpg|exec\w+|wait\w*|W[A-Z]{4,}|EX_\w+|[gs]ete?[ug]id|[gs]etgroups|setsid"
     r"|chown|mkfifo|pread|pwrite|readv|writev|getloadavg|O_(CLOEXEC|NOFOLLOW|NONBLOCK|NOCTTY))"

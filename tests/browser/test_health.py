@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.monitoring.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac.beat import catalog
-from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
 from support.console import NODE, runs_of, shop_on
 from support.waiting import WAIT_S
 

@@ -8,6 +8,9 @@ import time
 
 from msgspec.structs import replace
 
+from celeriac._core.model.message import Receipt, Release, Settlement, SettleResult
+from celeriac._core.model.ports import SlotTableFile
+from celeriac._core.system.files import anonymous_file
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.admin import SqliteAdmin
@@ -15,9 +18,6 @@ from celeriac.adapters.sqlite.backend import SqliteBackend, SqliteWaits
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.bus import SqliteBus
 from celeriac.adapters.sqlite.wakeups import SqliteWakeups
-from celeriac.model.message import Receipt, Release, Settlement, SettleResult
-from celeriac.model.ports import SlotTableFile
-from celeriac.system.files import anonymous_file
 
 MUTANTS = []
 

@@ -5,12 +5,12 @@ import time
 
 from msgspec.structs import replace
 
+from celeriac._core.model.errors import BackendRejected, CeleriacError
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.states import SUCCESS
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.listener import SqliteWatch
-from celeriac.model.errors import BackendRejected, CeleriacError
-from celeriac.model.ids import random_id
-from celeriac.model.states import SUCCESS
 from conformance.mutants import Waits, caught_by
 
 

@@ -7,10 +7,10 @@ from types import MappingProxyType
 
 from msgspec.structs import replace
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.message import Ack, Bury, Receipt, Release, Settlement, SettleResult
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.messages import decode_message
-from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Ack, Bury, Receipt, Release, Settlement, SettleResult
 from conformance.mutants import Admin, Broker, Wakeups, caught_by
 
 

@@ -4,10 +4,10 @@ import time
 
 from msgspec.structs import replace
 
+from celeriac._core.model.chords import CompletedHeader
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.chords import SqliteChords
-from celeriac.model.chords import CompletedHeader
 from conformance.mutants import caught_by
 
 

@@ -2,9 +2,9 @@
 
 import time
 
+from celeriac._core.model.message import Release, SettleResult
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.model.message import Release, SettleResult
 from conformance.mutants import Bus, Waits, caught_by
 from conformance.mutants_kv import Kv
 

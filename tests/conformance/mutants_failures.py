@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from celeriac.model.message import Bury, ErrorSummary
+from celeriac._core.model.message import Bury, ErrorSummary
 from conformance.mutants import Admin, Broker, caught_by
 
 

@@ -4,10 +4,10 @@ import itertools
 
 from msgspec.structs import replace
 
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.message import Ack, Bury, Release, Settlement
 from celeriac.adapters.sqlite.lane_views import SqliteLanes
 from celeriac.adapters.sqlite.lanes import LaneTurns
-from celeriac.model.attempts import Cause
-from celeriac.model.message import Ack, Bury, Release, Settlement
 from conformance.mutants import Admin, Broker, caught_by
 
 

@@ -8,18 +8,18 @@ from typing import NamedTuple, get_args, get_type_hints
 
 import pytest
 
+from celeriac._core.model.ports import Backend, Broker
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.rpc.backend import RpcBackend
-from celeriac.adapters.filesystem.backend import FileBackend
-from celeriac.adapters.filesystem.broker import FileBroker
+from celeriac.adapters.extra.filesystem.backend import FileBackend
+from celeriac.adapters.extra.filesystem.broker import FileBroker
+from celeriac.adapters.extra.remote.client import RemoteBackend, RemoteBroker
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.adapters.remote.client import RemoteBackend, RemoteBroker
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.ports import Backend, Broker
 from support.paths import ROOT
 
 PAGE = ROOT / "docs/reference/behaviour/adapters.md"

@@ -12,9 +12,9 @@ from urllib.parse import quote
 
 import pytest
 
+from celeriac._core.model.message import Bury, Message, Settlement
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.model.message import Bury, Message, Settlement
 from celeriac_conformance.backend.storage import BackendStorageTests as BackendKeeping
 from celeriac_conformance.backend.waiting import BackendWaitTests
 from celeriac_conformance.backend.watch import BackendWatchTests

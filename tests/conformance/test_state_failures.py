@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac.adapters.filesystem.broker import FileBroker
+from celeriac.adapters.extra.filesystem.broker import FileBroker
 from celeriac_conformance.broker.failures import BrokerFailureTests
 from support.deploy import url_of
 

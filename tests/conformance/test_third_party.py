@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.model import facts
+from celeriac._core.model import facts
 from support.paths import ROOT
 from support.waiting import SCALE, eventually
 from support.workers import Worker
@@ -229,7 +229,7 @@ def test_the_code_on_the_page_is_the_package():
 def test_the_package_imports_nothing_of_ours_but_the_model():
     for path in (PACKAGE / "celeriac_folder").glob("*.py"):
         imported = re.findall(r"^from (celeriac\.\S+) import", path.read_text(), re.MULTILINE)
-        assert all(name.startswith("celeriac.model.") for name in imported), f"{path.name}: {imported}"
+        assert all(name.startswith("celeriac._core.model.") for name in imported), f"{path.name}: {imported}"
 
 
 def test_the_page_has_a_row_for_each_fact():

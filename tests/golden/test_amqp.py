@@ -8,6 +8,9 @@ import json
 import pytest
 from msgspec.structs import replace
 
+from celeriac._core.wire import protocol2
+from celeriac._core.wire.broadcast import decode_broadcast_envelope
+from celeriac._core.wire.headers import UNREADABLE, aware
 from celeriac.adapters.amqp.codec import methods
 from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
 from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Deliver, FrameParser, GetOk, Method, PublisherConfirm
@@ -19,9 +22,6 @@ from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
-from celeriac.wire import protocol2
-from celeriac.wire.broadcast import decode_broadcast_envelope
-from celeriac.wire.headers import UNREADABLE, aware
 from support import vectors
 from support.paths import VECTORS
 

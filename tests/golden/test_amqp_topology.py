@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from celeriac._core.model.entities import Entities, Exchange, Queue
 from celeriac.adapters.amqp.celery_delays import (
     DELAY_S_MAX,
     PREFIX,
@@ -14,7 +15,6 @@ from celeriac.adapters.amqp.celery_delays import (
     queue_bindings,
 )
 from celeriac.adapters.amqp.declare import BindExchange, BindQueue, DeclareExchange, DeclareQueue, queue_declarations
-from celeriac.model.entities import Entities, Exchange, Queue
 from support.vectors import load
 
 

@@ -7,11 +7,11 @@ import json
 
 import pytest
 
-from celeriac.model.iso import parse_iso
-from celeriac.wire import protocol2
-from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
-from celeriac.wire.headers import aware
+from celeriac._core.model.iso import parse_iso
+from celeriac._core.wire import protocol2
+from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
+from celeriac._core.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
+from celeriac._core.wire.headers import aware
 from support import vectors
 from support.paths import VECTORS
 

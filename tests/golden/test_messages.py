@@ -6,13 +6,13 @@ import json
 
 import pytest
 
-from celeriac.model.call import Call
-from celeriac.model.errors import ContentDisallowed
-from celeriac.model.iso import parse_iso
-from celeriac.wire import protocol1, protocol2
-from celeriac.wire.headers import aware
-from celeriac.wire.saferepr import saferepr
-from celeriac.wire.serialization.json import encode_text
+from celeriac._core.model.call import Call
+from celeriac._core.model.errors import ContentDisallowed
+from celeriac._core.model.iso import parse_iso
+from celeriac._core.wire import protocol1, protocol2
+from celeriac._core.wire.headers import aware
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.json import encode_text
 from support import vectors
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})

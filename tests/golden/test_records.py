@@ -6,13 +6,13 @@ import json
 
 import pytest
 
-from celeriac.model import errors
-from celeriac.model.iso import parse_iso
-from celeriac.model.message import Record
-from celeriac.model.states import EXCEPTION_STATES, SUCCESS
-from celeriac.wire import records
-from celeriac.wire.headers import aware
-from celeriac.wire.serialization.json import encode_text
+from celeriac._core.model import errors
+from celeriac._core.model.iso import parse_iso
+from celeriac._core.model.message import Record
+from celeriac._core.model.states import EXCEPTION_STATES, SUCCESS
+from celeriac._core.wire import records
+from celeriac._core.wire.headers import aware
+from celeriac._core.wire.serialization.json import encode_text
 from support import vectors
 
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})

@@ -6,11 +6,11 @@ import ast
 
 import pytest
 
+from celeriac._core.wire.bindings import encode_binding
 from celeriac.adapters.redis.bus import RedisBus
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.wire.bindings import encode_binding
 from support import vectors
 
 URL = "redis://localhost/2"

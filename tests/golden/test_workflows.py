@@ -8,10 +8,10 @@ import json
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.message import Ack, Settlement
+from celeriac._core.wire.signatures import mapping_of, node_of
 from celeriac.canvas import chain, chord, group, signature
-from celeriac.model.context import RunEnvironment
-from celeriac.model.message import Ack, Settlement
-from celeriac.wire.signatures import mapping_of, node_of
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from support import vectors

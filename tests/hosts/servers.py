@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from celeriac.system.files import EXCLUSIVE, lock_file
+from celeriac._core.system.files import EXCLUSIVE, lock_file
 from hosts.network import Host, Network, unavailable
 from support.paths import ROOT
 from support.waiting import eventually

@@ -13,9 +13,9 @@ import pytest
 import redis
 
 from celeriac import Celeriac
+from celeriac._core.monitoring.worker_registry import WorkerRegistry
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.cli import main
-from celeriac.control.worker_registry import WorkerRegistry
 from support.paths import APPS, celery_python
 from support.processes import run_python
 from support.waiting import SCALE, eventually

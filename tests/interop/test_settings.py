@@ -6,8 +6,8 @@ import json
 import subprocess
 from typing import Any
 
-from celeriac.settings.defaults import SETTINGS
-from celeriac.settings.upgrade import DIFFERENCES
+from celeriac._settings.defaults import SETTINGS
+from celeriac._settings.upgrade import DIFFERENCES
 from support.paths import celery_python
 
 SAME_BY_OTHER_WORDS = {

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.urls import parse_url
+from celeriac._core.system.processes import CAN_FORK, send_signal
+from celeriac._core.system.signals import Signals
 from celeriac.exceptions import OperationalError
-from celeriac.model.urls import parse_url
-from celeriac.system.processes import CAN_FORK, send_signal
-from celeriac.system.signals import Signals
 from celeriac_conformance.proxy import FaultyProxy
 from support.paths import APPS, ROOT
 from support.servers.ports import free_port

@@ -1,4 +1,4 @@
-"""Both sides of `celeriac.system` keep the same promises about files, sockets and notifications."""
+"""Both sides of `celeriac._core.system` keep the same promises about files, sockets and notifications."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from celeriac.system import files, notifications, sockets
+from celeriac._core.system import files, notifications, sockets
 from support.waiting import eventually, limit_s
 
 WAIT_S = limit_s(5.0)
@@ -57,7 +57,7 @@ def test_a_locked_range_can_be_mapped_and_read_and_is_free_when_its_process_dies
     path, fd = str(tmp_path / "file"), opened()
     files.write_at(fd, bytes(3 * UNIT_BYTES), 0)
     program = (
-        "import os, sys; from celeriac.system import files\n"
+        "import os, sys; from celeriac._core.system import files\n"
         f"files.lock_range(files.open_or_create(sys.argv[1]), sys.argv[1], range(1, 2), {UNIT_BYTES})\n"
         "print(flush=True); sys.stdin.read(); os._exit(1)"
     )

@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from celeriac import AsyncResult, Celeriac
-from celeriac.core.engine.state import FAILURE_PATH_SHORT_WAIT_S
+from celeriac._core.engine.state import FAILURE_PATH_SHORT_WAIT_S
+from celeriac._core.system.processes import is_running, send_signal
+from celeriac._core.system.signals import Signals
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded, WorkerLostError
-from celeriac.system.processes import is_running, send_signal
-from celeriac.system.signals import Signals
 from celeriac.testing.worker import start_worker
 from support.paths import APPS
 from support.processes import with_sitecustomize

@@ -11,6 +11,8 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.message import Message
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.dedupe import (
     CopyId,
@@ -23,8 +25,6 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import StateStore
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite.kv import SqliteKv
-from celeriac.model.errors import BackendUnavailable
-from celeriac.model.message import Message
 
 MESSAGE = Message("a", "t", "q", b'{"retries":0}', b"[]")
 _numbers = count()

@@ -12,6 +12,11 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from celeriac._core.model.call import Call
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.wire import protocol1, protocol2
+from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
+from celeriac._core.wire.headers import STANDARD_HEADERS, UNREADABLE
 from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
@@ -26,11 +31,6 @@ from celeriac.adapters.amqp.messages.tasks import (
     decode_message,
     encode_message,
 )
-from celeriac.model.call import Call
-from celeriac.model.errors import BrokerRejected
-from celeriac.wire import protocol1, protocol2
-from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac.wire.headers import STANDARD_HEADERS, UNREADABLE
 from property.test_amqp_codec import outcome_of as read_properties
 from property.test_envelope import messages
 from property.test_wire import SAFE, any_texts, calls, outcome_of, plain, texts

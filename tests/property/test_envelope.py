@@ -10,15 +10,15 @@ from hypothesis import assume, example, given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from celeriac.model.call import Call
-from celeriac.model.errors import DecodeError
-from celeriac.model.message import Message
-from celeriac.wire import protocol1, protocol2
-from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
-from celeriac.wire.envelope_parts import RESERVED
-from celeriac.wire.headers import UNREADABLE, encode_mapping
-from celeriac.wire.serialization.serializers import JSON
+from celeriac._core.model.call import Call
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.message import Message
+from celeriac._core.wire import protocol1, protocol2
+from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
+from celeriac._core.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
+from celeriac._core.wire.envelope_parts import RESERVED
+from celeriac._core.wire.headers import UNREADABLE, encode_mapping
+from celeriac._core.wire.serialization.serializers import JSON
 from property.test_wire import SAFE, any_texts, calls, keys, outcome_of, plain, texts, values
 from support.mutations import mutated_json
 

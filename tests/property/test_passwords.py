@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from sqlalchemy import make_url
 
 from celeriac import Celeriac
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.urls import mask_url, parse_url, parse_urls
 from celeriac.adapters.sql.dialects import parse_database_url
 from celeriac.cli import main
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.urls import mask_url, parse_url, parse_urls
 from celeriac.worker.control.snapshot import broker_facts
 
 # The number can pass for a port or a database, the words for hosts, paths and schemes.

@@ -8,12 +8,12 @@ from datetime import timedelta
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from celeriac.model.call import Call
-from celeriac.model.errors import DecodeError
-from celeriac.model.message import Message
-from celeriac.wire.protocol2 import decode_head, decode_request, encode_call
-from celeriac.wire.serialization.compression import decompress, encoders
-from celeriac.wire.serialization.serializers import SERIALIZERS, load_body
+from celeriac._core.model.call import Call
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.message import Message
+from celeriac._core.wire.protocol2 import decode_head, decode_request, encode_call
+from celeriac._core.wire.serialization.compression import decompress, encoders
+from celeriac._core.wire.serialization.serializers import SERIALIZERS, load_body
 from support.proof_only import examples
 
 READ = frozenset({"json", "msgpack", "yaml"})

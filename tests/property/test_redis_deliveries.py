@@ -12,13 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from celeriac._core.model.call import Call
+from celeriac._core.model.message import Routing
+from celeriac._core.wire.envelope import _decode_lenient, decode_envelope, encode_envelope
+from celeriac._core.wire.envelope_parts import RESERVED
+from celeriac._core.wire.protocol2 import decode_head, encode_call
 from celeriac.adapters.redis.deliveries import _judge_shape, decode_by_shape, decode_delivery
 from celeriac.adapters.redis.layouts import DeliveryDecoder, learn_layout
-from celeriac.model.call import Call
-from celeriac.model.message import Routing
-from celeriac.wire.envelope import _decode_lenient, decode_envelope, encode_envelope
-from celeriac.wire.envelope_parts import RESERVED
-from celeriac.wire.protocol2 import decode_head, encode_call
 from property.test_wire import calls
 from support import vectors
 from support.mutations import mutated_json

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.core.retry import (
+from celeriac._core.model.errors import Ignore, MaxRetriesExceededError, Reject, Retry
+from celeriac._core.rules.retry import (
     Attempt,
     BackoffPolicy,
     GiveUp,
@@ -16,7 +17,6 @@ from celeriac.core.retry import (
     decide_retry,
     retries_automatically,
 )
-from celeriac.model.errors import Ignore, MaxRetriesExceededError, Reject, Retry
 
 factors = st.floats(0, 1e6, allow_nan=False)
 chances = st.floats(0, 1, exclude_max=True)

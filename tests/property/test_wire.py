@@ -12,14 +12,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from celeriac.model.call import Call
-from celeriac.model.errors import DecodeError, EncodeError, SecurityError
-from celeriac.model.message import Message, Record
-from celeriac.wire import protocol1, protocol2, records
-from celeriac.wire.exceptions import exception_from, exception_record
-from celeriac.wire.saferepr import CHARS_MAX, saferepr
-from celeriac.wire.serialization.compression import compress, decompress, encoders
-from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, SERIALIZERS
+from celeriac._core.model.call import Call
+from celeriac._core.model.errors import DecodeError, EncodeError, SecurityError
+from celeriac._core.model.message import Message, Record
+from celeriac._core.wire import protocol1, protocol2, records
+from celeriac._core.wire.exceptions import exception_from, exception_record
+from celeriac._core.wire.saferepr import CHARS_MAX, saferepr
+from celeriac._core.wire.serialization.compression import compress, decompress, encoders
+from celeriac._core.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, SERIALIZERS
 from support.proof_only import examples
 
 SAFE = frozenset({"json", "yaml", "msgpack"})

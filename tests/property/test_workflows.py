@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.wire.signatures import mapping_of, node_of
+from celeriac._core.wire.signatures import mapping_of, node_of
 from support.workflow_bench import CRASHES, Bench, Case
 from support.workflow_meaning import grown
 

@@ -157,7 +157,7 @@ def test_descriptors_stay_flat_over_100_000_tasks(site: Site):
 def test_a_process_that_adopts_orphans_reaps_them_but_not_its_own_children(site: Site):
     program = """
 import os, time
-from celeriac.system.processes import reap_orphans
+from celeriac._core.system.processes import reap_orphans
 
 own, orphan = (os.fork() or os._exit(7) for _ in range(2))
 while os.path.exists(f"/proc/{orphan}"):

@@ -182,7 +182,7 @@ CONNECTION = """
         fair.delay("a"), fair.delay("b")
         with app.connection() as connection:
             assert connection.default_channel.queue_declare(queue="laned", passive=True).message_count == 2
-            from celeriac.model.message import Release, Settlement
+            from celeriac._core.model.message import Release, Settlement
             app.send_task("x", queue="due")
             (delivery,) = connection.broker.take(["due"], 1, 0)
             connection.broker.settle([Settlement(delivery.receipt, Release(1e-6))])

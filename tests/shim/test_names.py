@@ -64,7 +64,7 @@ print(type(URL("http://example.com/multiply").get_async(x=1).result).__name__)
 def test_exceptions_keep_their_names_on_the_wire():
     program = """
 import celery, kombu.exceptions, billiard.exceptions
-from celeriac.wire.exceptions import exception_record
+from celeriac._core.wire.exceptions import exception_record
 from celery.exceptions import EncodeError, OperationalError, SoftTimeLimitExceeded, TimeoutError
 for cls in EncodeError, OperationalError, SoftTimeLimitExceeded, TimeoutError:
     print(exception_record(cls("why"), repr)["exc_module"])

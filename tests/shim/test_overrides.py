@@ -227,7 +227,7 @@ def test_a_registration_with_kombu_decides_until_it_is_removed_and_the_accept_li
         register("early", json.dumps, lambda text: "early", "application/x-early")
         import celery
         from celeriac.exceptions import ContentDisallowed
-        from celeriac.wire.serialization.serializers import JSON, load_body, serializer_named
+        from celeriac._core.wire.serialization.serializers import JSON, load_body, serializer_named
 
         assert load_body(b"1", "application/x-early", accept=["early"]) == "early"
         assert serializer_named("json") is JSON and load_body(b"1", "application/json") == 1
@@ -277,7 +277,7 @@ def test_json_is_written_and_read_as_by_kombu_after_each_change_of_its_types(tmp
 
         kombu.register_type(Fraction, "fraction", str, Fraction)
         import celery
-        from celeriac.wire.serialization.json import decode, encode_bytes, encode_text
+        from celeriac._core.wire.serialization.json import decode, encode_bytes, encode_text
 
         values = [datetime(2030, 1, 2), date(2030, 1, 2), time(3), Decimal("1.5"), UUID(int=7), b"x", Fraction(1, 3)]
 

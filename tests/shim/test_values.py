@@ -8,8 +8,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac.model.options import CALL_OPTIONS
-from celeriac.settings.defaults import SETTINGS
+from celeriac._core.model.options import CALL_OPTIONS
+from celeriac._settings.defaults import SETTINGS
 from shim.conftest import PROJECTS, PYTHON, Project
 from support.doctor import assert_marked_lines, doctor, write
 from support.inventory import entries

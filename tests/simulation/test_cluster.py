@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from celeriac.core.engine import plain
+from celeriac._core.engine import plain
 from simulation.seeds import FAILED
 from simulation.simulator.cluster import simulate
 from simulation.simulator.plan import MIXED_FROM, plan_of

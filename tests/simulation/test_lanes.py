@@ -10,8 +10,8 @@ from math import inf
 
 import pytest
 
-from celeriac.core.engine import events as ev
-from celeriac.model.policy import SharedLimit, TaskLimits, TaskPolicy
+from celeriac._core.engine import events as ev
+from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import FAIR, IDLE_POOL, KEY, ORDERED, SLOTS, Cluster, Node
 
 

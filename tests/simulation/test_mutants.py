@@ -7,8 +7,8 @@ from math import inf
 import msgspec
 import pytest
 
-from celeriac.core.engine import arrivals as engine_arrivals
-from celeriac.core.engine import (
+from celeriac._core.engine import arrivals as engine_arrivals
+from celeriac._core.engine import (
     crashes,
     deferral,
     demand,
@@ -21,8 +21,8 @@ from celeriac.core.engine import (
     step,
     waits,
 )
-from celeriac.core.engine.effects import InterruptJob, RequestMessages, RunJobs
-from celeriac.core.engine.events import (
+from celeriac._core.engine.effects import InterruptJob, RequestMessages, RunJobs
+from celeriac._core.engine.events import (
     ChildDied,
     Confirmed,
     Delivered,
@@ -34,8 +34,8 @@ from celeriac.core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac.core.engine.state import EngineState
-from celeriac.model.message import Release
+from celeriac._core.engine.state import EngineState
+from celeriac._core.model.message import Release
 from simulation.simulator.cluster import simulate
 from simulation.simulator.plan import MIXED_FROM
 

@@ -9,9 +9,9 @@ from itertools import accumulate
 
 import pytest
 
-from celeriac.control.limit_table import LimitTable, Override
-from celeriac.core.keys import key_of
-from celeriac.model.policy import SharedLimit, TaskLimits, TaskPolicy
+from celeriac._core.limits.keys import key_of
+from celeriac._core.limits.table import LimitTable, Override
+from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import FAIR, KEY, ORDERED, Cluster, Node
 
 RATE = SharedLimit("provider", interval_s=0.1)

@@ -7,9 +7,9 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from celeriac.control.limit_table import LimitTable, Override
-from celeriac.core.engine import events as ev
-from celeriac.model.policy import SharedLimit, TaskLimits, TaskPolicy
+from celeriac._core.engine import events as ev
+from celeriac._core.limits.table import LimitTable, Override
+from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import Cluster, Node
 
 PLACES = 20

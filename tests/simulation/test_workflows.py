@@ -8,8 +8,8 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
+from celeriac._core.execution import workflow as child_workflow
 from celeriac.adapters.sqlite.chords import SqliteChords
-from celeriac.execution import workflow as child_workflow
 from support.workflow_bench import CRASHES, Case
 from support.workflow_meaning import Chain, Chord, Group, Leaf, leaves, numbered
 

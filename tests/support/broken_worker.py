@@ -12,10 +12,10 @@ from typing import Any
 
 from msgspec import structs
 
+from celeriac._core.model.message import Ack, Claim, Receipt, Record, Settlement, SettleResult
 from celeriac.adapters.sqlite import settle as sqlite_settle
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.sweep import SqliteSweeper
-from celeriac.model.message import Ack, Claim, Receipt, Record, Settlement, SettleResult
 
 _FAULT_EVERY = 10
 """The bug affects one in this many tasks, chosen by id or key so that restarts do not change the choice."""

@@ -16,7 +16,7 @@ import httpx
 import uvicorn
 
 from celeriac import Celeriac
-from celeriac.history import TaskRun
+from celeriac._core.monitoring.history import TaskRun
 from support.apps.shop_jobs import make_app
 from support.paths import APPS
 from support.waiting import WAIT_S, eventually

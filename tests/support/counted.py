@@ -15,7 +15,7 @@ from support.workers import Worker
 # Only the interval changes: the tests would otherwise wait 5 seconds for each record of a worker.
 _MAIN = """
 import sys
-from celeriac.control import worker_registry
+from celeriac._core.monitoring import worker_registry
 worker_registry.RENEW_S = 0.2
 from celeriac.cli import main
 sys.exit(main(["-A", "counted_jobs", *sys.argv[1:]]))

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac.model.call import Call
-from celeriac.model.message import Bury, ErrorSummary, Settlement
-from celeriac.runtime.batches import batched
-from celeriac.wire.protocol2 import encode_call
+from celeriac._core.model.call import Call
+from celeriac._core.model.message import Bury, ErrorSummary, Settlement
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.protocol2 import encode_call
 from support.apps.deploy_jobs import make_app
 from support.databases import new_url
 from support.paths import APPS

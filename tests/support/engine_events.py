@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import groupby
 
-from celeriac.core.engine.events import Event, JobFinished, JobsSucceeded
-from celeriac.model.message import Ack
-from celeriac.model.states import SUCCESS
+from celeriac._core.engine.events import Event, JobFinished, JobsSucceeded
+from celeriac._core.model.message import Ack
+from celeriac._core.model.states import SUCCESS
 
 
 def in_batches(events: Sequence[Event]) -> list[Event]:

@@ -15,12 +15,12 @@ from typing import Any
 
 import celeriac
 from celeriac import exceptions
-from celeriac.model.errors import SoftTimeLimitExceeded
-from celeriac.model.shield import shield
+from celeriac._core.model.errors import SoftTimeLimitExceeded
+from celeriac._core.model.shield import shield
 
 PACKAGE = Path(celeriac.__file__).parent
 TRACED_PATHS = (
-    *(f"{PACKAGE / package}{os.sep}" for package in ("adapters", "client", "runtime", "worker")),
+    *(f"{PACKAGE / package}{os.sep}" for package in ("adapters", "_client", "_core/runtime", "_features", "worker")),
     threading.__file__,
 )
 LINES_MAX = 3000

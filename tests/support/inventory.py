@@ -12,18 +12,18 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, structs
 
+from celeriac._settings import Settings
 from celeriac.adapters.amqp.client.cluster import ClusterMonitor
 from celeriac.adapters.table import Adapter
 from celeriac.exceptions import NoEffectWarning
-from celeriac.settings import Settings
 from support.paths import ROOT
 
 INVENTORY = ROOT / "tests/unit/inventory/celery_options.txt"
 _ADAPTERS = ROOT / "src/celeriac/adapters"
 _BASES = {
     r"\(SqliteBroker\)": ("sqlite/broker.py",),
-    r"\((Simple|Document|Connection|LongPoll)Broker\)": ("base/simple_broker.py", "base/broker.py"),
-    r"\(LongPollBroker\)": ("base/long_polls.py",),
+    r"\((Simple|Document|Connection|LongPoll)Broker\)": ("simple/broker.py", "simple/stateful_broker.py"),
+    r"\(LongPollBroker\)": ("simple/long_polls.py",),
     r"KeyValueBackend\)": ("base/key_value.py",),
 }
 """A pattern of a class statement, and the modules of those base classes that read options."""
@@ -98,8 +98,8 @@ def differences(without: Callable[[], dict[str, str]], changed: Callable[[], dic
 
 def named_by_source(row: Adapter) -> frozenset[str]:
     """Return the string literals in an adapter's code, for an option that only its server or driver would show."""
-    module = row.path.partition(":")[0].split(".")[0]
-    return _literals(module)
+    parts = row.path.partition(":")[0].split(".")
+    return _literals("/".join(parts[:2]) if parts[0] == "extra" else parts[0])
 
 
 @cache

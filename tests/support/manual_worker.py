@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
-from celeriac.model.context import RunEnvironment
-from celeriac.model.message import Settlement, history_of
+from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.message import Settlement, history_of
 from celeriac.operations.connections import Connections
 from celeriac.operations.resume import preview_resume
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv

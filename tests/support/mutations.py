@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from celeriac.wire.envelope import decode_envelope
-from celeriac.wire.headers import UNREADABLE
+from celeriac._core.wire.envelope import decode_envelope
+from celeriac._core.wire.headers import UNREADABLE
 
 T = TypeVar("T")
 

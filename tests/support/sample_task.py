@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from celeriac.model.call import Call
-from celeriac.model.context import RunEnvironment
-from celeriac.model.policy import TaskPolicy
-from celeriac.model.run import ResultPolicy
-from celeriac.wire.protocol2 import encode_call
-from celeriac.wire.records import decode_record
+from celeriac._core.model.call import Call
+from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.run import ResultPolicy
+from celeriac._core.wire.protocol2 import encode_call
+from celeriac._core.wire.records import decode_record
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 

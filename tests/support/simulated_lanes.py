@@ -6,18 +6,18 @@ from collections import Counter
 from itertools import count
 from math import inf
 
+from celeriac._core.engine import effects as fx
+from celeriac._core.engine import events as ev
+from celeriac._core.engine.step import new_state, start, step
+from celeriac._core.limits.lanes import ORDER, lane_of
+from celeriac._core.model.call import Call
+from celeriac._core.model.message import Ack, Settlement
+from celeriac._core.model.policy import EnginePolicy, KeyArgument, LaneRule, PoolPolicy, TaskPolicy
+from celeriac._core.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
-from celeriac.core.engine import effects as fx
-from celeriac.core.engine import events as ev
-from celeriac.core.engine.step import new_state, start, step
-from celeriac.core.lanes import ORDER, lane_of
-from celeriac.model.call import Call
-from celeriac.model.message import Ack, Settlement
-from celeriac.model.policy import EnginePolicy, KeyArgument, LaneRule, PoolPolicy, TaskPolicy
 from celeriac.testing.clock import SandboxClock
-from celeriac.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac.worker.node.keys import configure_limits
 from celeriac.worker.node.permits import PermitStore
 

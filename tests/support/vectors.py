@@ -5,8 +5,8 @@ from __future__ import annotations
 import base64
 import json
 
-from celeriac.model.message import Message
-from celeriac.wire.envelope import decode_envelope
+from celeriac._core.model.message import Message
+from celeriac._core.wire.envelope import decode_envelope
 from support.paths import VECTORS
 
 NOT_COVERED = {

@@ -9,9 +9,9 @@ import sqlalchemy
 from sqlalchemy.orm import Session
 
 from celeriac import chord, durable, group
-from celeriac.model.call import Call
-from celeriac.wire.protocol2 import encode_call
-from celeriac.wire.serialization.serializers import JSON
+from celeriac._core.model.call import Call
+from celeriac._core.wire.protocol2 import encode_call
+from celeriac._core.wire.serialization.serializers import JSON
 
 
 def add_helper_tasks(app):

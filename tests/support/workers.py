@@ -18,8 +18,8 @@ from typing import Any
 import pytest
 
 from celeriac import AsyncResult, Celeriac
-from celeriac.system.files import TRY_EXCLUSIVE, lock_file
-from celeriac.system.processes import FORK_IS_SAFE, is_running
+from celeriac._core.system.files import TRY_EXCLUSIVE, lock_file
+from celeriac._core.system.processes import FORK_IS_SAFE, is_running
 from support.paths import APPS, HAS_PROC
 from support.processes import Process, run_python, start_python
 from support.untidy.plugin import is_untidy

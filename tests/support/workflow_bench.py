@@ -9,9 +9,9 @@ import random
 from collections import Counter
 
 from celeriac import Celeriac, Task
+from celeriac._core.model.canvas import is_empty
 from celeriac.canvas import chain, chord, chunks, group
 from celeriac.exceptions import ChordError, WorkerLostError
-from celeriac.model.canvas import is_empty
 from celeriac.result import GroupResult
 from celeriac.testing import Sandbox
 from celeriac.testing.crashes import POINTS

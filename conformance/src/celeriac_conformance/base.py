@@ -15,7 +15,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from celeriac.system.files import descriptor_count
+from celeriac._core.system.files import descriptor_count
 from celeriac_conformance.client_program import AdapterSpec
 from celeriac_conformance.clients import ClientProcess, adapter_path, scale, wait_limit_s, wait_until
 

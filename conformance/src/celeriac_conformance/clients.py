@@ -17,8 +17,8 @@ from typing import Any, Generic, TypeVar, Union
 
 import msgspec
 
-from celeriac.model.message import Delivery, Depth, Receipt, Record, SettleResult
-from celeriac.system.files import wait_for_pipe
+from celeriac._core.model.message import Delivery, Depth, Receipt, Record, SettleResult
+from celeriac._core.system.files import wait_for_pipe
 from celeriac_conformance.client_program import HEADER, AdapterSpec, ClientReply
 
 T = TypeVar("T")

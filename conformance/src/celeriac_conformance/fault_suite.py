@@ -24,19 +24,19 @@ from functools import cached_property, partial
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from celeriac.model.ports import Backend
+from celeriac._core.model.ports import Backend
 
 # isort: split
 import pytest
 
-from celeriac.model.errors import (
+from celeriac._core.model.errors import (
     BackendMisconfigured,
     BackendUnavailable,
     BrokerMisconfigured,
     BrokerUnavailable,
 )
-from celeriac.model.message import Ack, Delivery, Record, Settlement
-from celeriac.model.ports import Broker
+from celeriac._core.model.message import Ack, Delivery, Record, Settlement
+from celeriac._core.model.ports import Broker
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.base import LONG_LEASE_S, LONG_WAIT_S, NEVER_S, StoreTestBase
 from celeriac_conformance.broker.base import BrokerTestBase, ids_of

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Literal
 
-from celeriac.system.sockets import connect_unix
+from celeriac._core.system.sockets import connect_unix
 
 Direction = Literal["both", "to_server", "to_client"]
 

@@ -29,8 +29,8 @@ from celeriac import (
     xmap,
     xstarmap,
 )
+from celeriac._core.model.tolerance import tolerate_mistakes
 from celeriac._state import set_default_app_factory
-from celeriac.model.tolerance import tolerate_mistakes
 from celery import _import_hook, _integrations, _patches, _values  # noqa: F401 - two are imported for their effect
 from celery._patches.canvas import maybe_signature
 from celery.app.base import Celery, default_app

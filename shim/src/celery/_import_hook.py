@@ -20,8 +20,8 @@ from celery._refused import RULES, Rule, first_rule, rule_for
 
 _IMPORTED_AFTER = {
     "celeriac.app.control": "celery._patches.control",
-    "celeriac.logs.setup": "celery._patches.streams",
-    "celeriac.logs.tasks": "celery._patches.task_lines",
+    "celeriac._core.logs.setup": "celery._patches.streams",
+    "celeriac._core.logs.tasks": "celery._patches.task_lines",
     "celeriac.worker.bootsteps.controller": "celery._patches.worker",
     "celeriac.worker.node.loop": "celery._patches.node",
     "kombu.serialization": "celery._integrations.kombu_serializers",

@@ -37,7 +37,7 @@ RULES = (
     # Private names. The classes are named so that their errors have the advice; other rules name the rest.
     Rule(
         """celery celery.* builtins:object
-        celeriac:chord celeriac.model.context:Context celery.app.amqp:Queues celery.beat:BeatLazyFunc celery.beat:Scheduler
+        celeriac:chord celeriac._core.model.context:Context celery.app.amqp:Queues celery.beat:BeatLazyFunc celery.beat:Scheduler
         celery.app.amqp:AMQP celery.bootsteps:Step celeriac.events.state:Worker celery.loaders.base:BaseLoader
         celery.local:Proxy celery.local:class_property celery.schedules:crontab celery.utils.log:LoggingProxy
         celery.utils.objects:FallbackContext celery.utils.objects:getitem_property celery.utils.term:colored
@@ -88,12 +88,12 @@ RULES = (
     Rule("celery.app.events:Events", "*_cls", "override Receiver, Dispatcher or State"),
     Rule("celery.app.routes celery.app.routes:Router", "*", "set task_routes, and ask app.amqp.router.route()"),
     Rule(
-        "celeriac.settings:Settings",
+        "celeriac._settings:Settings",
         "broker_url changes result_backend timezone",
         PROVIDED_BY_INSTANCES,
     ),
     Rule(
-        "celeriac.settings:Settings",
+        "celeriac._settings:Settings",
         "bind_to *deprecated_settings finalize fromkeys iter* key_t swap_with",
         "use app.conf as a mapping, and `celeriac upgrade settings` to find old names",
     ),

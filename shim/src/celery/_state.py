@@ -3,6 +3,8 @@
 import os
 from typing import Any
 
+from celeriac._core.model.context import Context, Run, enter_run, get_current_run, set_current_run
+from celeriac._core.runtime.signals import worker_init, worker_process_init
 from celeriac._state import (
     current_app,
     current_task,
@@ -15,8 +17,6 @@ from celeriac._state import register_app as _register_app  # noqa: F401 - the na
 from celeriac._state import register_app_callback as connect_on_app_finalize
 from celeriac._state import set_current as _set_current_app  # noqa: F401 - the name that programs use
 from celeriac._state import set_default as set_default_app
-from celeriac.model.context import Context, Run, enter_run, get_current_run, set_current_run
-from celeriac.runtime.signals import worker_init, worker_process_init
 
 __all__ = [
     "app_or_default",

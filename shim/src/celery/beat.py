@@ -12,12 +12,12 @@ from typing import Any
 
 from kombu.utils.functional import reprcall
 
+from celeriac._core.system.processes import FORK_IS_SAFE
 from celeriac.app.base import Celeriac
 from celeriac.beat import *  # noqa: F403
 from celeriac.beat import BeatLazyFunc, PersistentScheduler, Scheduler, Service
 from celeriac.beat.scheduler import logger
 from celeriac.schedules import crontab, maybe_schedule
-from celeriac.system.processes import FORK_IS_SAFE
 from celery.exceptions import reraise
 from celery.utils.imports import load_extension_class_names, symbol_by_name
 from celery.utils.nodenames import default_nodename, host_format

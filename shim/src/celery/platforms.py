@@ -18,11 +18,11 @@ from typing import Any
 from billiard.compat import close_open_fds, get_fdmax
 from billiard.util import set_pdeathsig as _set_pdeathsig
 
+from celeriac._core.system import daemons
+from celeriac._core.system.processes import is_running
 from celeriac.cli.failure import EXIT_CANNOT_CREATE as EX_CANTCREAT
 from celeriac.cli.failure import EXIT_FAILED as EX_FAILURE
 from celeriac.cli.failure import EXIT_UNAVAILABLE as EX_UNAVAILABLE
-from celeriac.system import daemons
-from celeriac.system.processes import is_running
 from celery.local import try_import
 
 EX_OK, EX_USAGE = 0, 64

@@ -12,6 +12,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote
 from weakref import WeakValueDictionary
 
+from celeriac._core.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
+from celeriac._core.model.extras import install_command
+from celeriac._core.model.ports import Backend, BlobStore, Broker, Clock, StateBackend
+from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.system.fork import around_fork
+from celeriac._core.system.interpreter import EXTRAS_WITHOUT_BUILD
 from celeriac.adapters.base.errors import MissingDriver
 from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.table import (
@@ -24,12 +30,6 @@ from celeriac.adapters.table import (
     broker_row,
     find_row,
 )
-from celeriac.model.errors import BackendMisconfigured, BrokerMisconfigured, ImproperlyConfigured
-from celeriac.model.extras import install_command
-from celeriac.model.ports import Backend, BlobStore, Broker, Clock, StateBackend
-from celeriac.model.urls import mask_url, parse_url
-from celeriac.system.fork import around_fork
-from celeriac.system.interpreter import EXTRAS_WITHOUT_BUILD
 
 if TYPE_CHECKING:
     from celeriac.adapters.base.scope import BrokerScope
@@ -211,7 +211,7 @@ def make_scope(
 def open_server(url: str, directory: Path, any_name: bool) -> Any:
     """Return the bound `StoreServer` of ``celeriac serve``. Raises BrokerMisconfigured or OSError."""
     row = broker_row(_scheme(url, BrokerMisconfigured))
-    if not row.path.startswith("remote."):
+    if not row.path.startswith("extra.remote."):
         raise BrokerMisconfigured(f"{mask_url(url)} is not a zeromq:// or pyro:// URL")
     listener = _load(row._replace(path=f"remote.{row.name}:{row.name.title()}Listener"), url, BrokerMisconfigured)
     server = _load(row._replace(path="remote.server:StoreServer"), url, BrokerMisconfigured)
@@ -253,7 +253,7 @@ def may_keep_failures(url: str, state_url: Any) -> bool:
     row = broker_row(url)
     if not row.name or row.path.startswith(("memory.", *stores)):
         return True
-    return not row.path.startswith("remote.") and backend_row(state_url).path.startswith(stores)
+    return not row.path.startswith("extra.remote.") and backend_row(state_url).path.startswith(stores)
 
 
 _importing = threading.RLock()

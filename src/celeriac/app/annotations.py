@@ -6,13 +6,13 @@ from collections.abc import Iterator, Mapping
 from types import FunctionType, MethodType
 from typing import Any
 
+from celeriac._client.protocols import TaskLike
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.options import TASK_OPTIONS
+from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.rules.options import advice_on_name, check_spelling
+from celeriac._settings.sources import resolve
 from celeriac.app.task_options import would_hide_method
-from celeriac.client.protocols import TaskLike
-from celeriac.core.options import advice_on_name, check_spelling
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.options import TASK_OPTIONS
-from celeriac.model.tolerance import warn_no_effect
-from celeriac.settings.sources import resolve
 
 ALL_TASKS = "*"
 """The mapping key whose annotations apply to every task."""

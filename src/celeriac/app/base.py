@@ -21,6 +21,28 @@ from typing import TYPE_CHECKING, Any, ClassVar, ParamSpec, TypeVar, cast
 from uuid import UUID
 from weakref import WeakSet
 
+from celeriac._client.blocking import LoopAwareBatchBlock, blocking_detector
+from celeriac._client.integration import Integration
+from celeriac._client.options import resolve_options_by_name
+from celeriac._client.unawaited import logged_unless_awaited
+from celeriac._core.model.call_options import CallOptions
+from celeriac._core.model.errors import AlwaysEagerIgnored, CeleriacWarning, ImproperlyConfigured
+from celeriac._core.model.ids import as_text
+from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.tolerance import convert_or_raise
+from celeriac._core.model.unsupported import MissingAttributeHints
+from celeriac._core.model.urls import mask_url
+from celeriac._core.runtime.alchemy import is_asynchronous
+from celeriac._core.runtime.dispatch import Signal, StartupSignal
+from celeriac._core.system.fork import after_fork_each
+from celeriac._features.batches.task import batch_decorator
+from celeriac._settings import Settings
+from celeriac._settings.adapters import (
+    broker_address,
+)
+from celeriac._settings.default_store import django_settings
+from celeriac._settings.django_changes import affects_connections, setting_names, watch_settings
+from celeriac._settings.sources import read_source, resolve
 from celeriac._state import (
     get_current_task,
     get_current_worker_task,
@@ -30,7 +52,6 @@ from celeriac._state import (
     set_default_app_factory,
     unset_current,
 )
-from celeriac.app.batches import batch_decorator
 from celeriac.app.connection import Connection, ConnectionPool
 from celeriac.app.decorators import (
     BatchTaskDecorator,
@@ -39,7 +60,6 @@ from celeriac.app.decorators import (
     task_factory,
     warn_if_duplicate,
 )
-from celeriac.app.integration import Integration
 from celeriac.app.internals import AppInternals
 from celeriac.app.loader import (
     AppLoader,
@@ -61,43 +81,23 @@ from celeriac.app.task_options import (
 )
 from celeriac.canvas.factories import signature
 from celeriac.canvas.signature import Signature
-from celeriac.client.blocking import LoopAwareBatchBlock, blocking_detector
-from celeriac.client.options import resolve_options_by_name
-from celeriac.client.unawaited import logged_unless_awaited
-from celeriac.model.call_options import CallOptions
-from celeriac.model.errors import AlwaysEagerIgnored, CeleriacWarning, ImproperlyConfigured
-from celeriac.model.ids import as_text
-from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.tolerance import convert_or_raise
-from celeriac.model.unsupported import MissingAttributeHints
-from celeriac.model.urls import mask_url
 from celeriac.result import AsyncResult as Result
 from celeriac.result import ResultBase
 from celeriac.result import ResultSet as Results
 from celeriac.result.backend import ResultStore, store_class
 from celeriac.result.groups import BoundGroupResult
-from celeriac.runtime.alchemy import is_asynchronous
-from celeriac.runtime.dispatch import Signal, StartupSignal
 from celeriac.security import enable_signing
-from celeriac.settings import Settings
-from celeriac.settings.adapters import (
-    broker_address,
-)
-from celeriac.settings.default_store import django_settings
-from celeriac.settings.django_changes import affects_connections, setting_names, watch_settings
-from celeriac.settings.sources import read_source, resolve
-from celeriac.system.fork import after_fork_each
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
+    from celeriac._core.monitoring.history import TaskHistory
     from celeriac.app.control import Control
     from celeriac.app.events import Events
     from celeriac.app.log import Logging
     from celeriac.app.worker import AppWorker
     from celeriac.beat import Schedules
     from celeriac.beat.program import Beat as BeatProgram
-    from celeriac.history import TaskHistory
     from celeriac.operations import Operations
 
 P = ParamSpec("P")
@@ -821,7 +821,7 @@ class Celeriac(MissingAttributeHints):
         ``apply_async(producer=...)`` accepts it but needs none, because all sends of a process share a connection. To
         send many tasks at once, use `Celeriac.batch`.
         """
-        from celeriac.client.messages import Producer  # imported lazily: rarely needed
+        from celeriac._client.messages import Producer  # imported lazily: rarely needed
 
         yield Producer(self.conf, self._celeriac.producer) if producer is None else producer
 

@@ -6,25 +6,25 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
+from celeriac._client.map_items import MAP_END_HEADER, forget_items
+from celeriac._client.maps import expands
+from celeriac._core.execution.chords import retry_backend_call
+from celeriac._core.model.chords import UNLOCK_TASK
+from celeriac._core.model.context import Run, get_current_run
+from celeriac._core.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
+from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, Replaced, TaskError
+from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.states import PROPAGATE_STATES, SUCCESS
+from celeriac._core.wire.arguments import restore_result
+from celeriac._core.wire.exceptions import caught_error_record
+from celeriac._core.wire.serialization.serializers import JSON
 from celeriac.app.task import Task
 from celeriac.canvas.chord_signature import chord
 from celeriac.canvas.expansion import expand_map
 from celeriac.canvas.factories import signature
 from celeriac.canvas.maps import chunks
 from celeriac.canvas.signature import Signature
-from celeriac.client.map_items import MAP_END_HEADER, forget_items
-from celeriac.client.maps import expands
-from celeriac.execution.chords import retry_backend_call
-from celeriac.model.chords import UNLOCK_TASK
-from celeriac.model.context import Run, get_current_run
-from celeriac.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, Replaced, TaskError
-from celeriac.model.hidden import hides_all
-from celeriac.model.states import PROPAGATE_STATES, SUCCESS
 from celeriac.result import AsyncResult, ResultBase, ResultSet, result_from_tuple
-from celeriac.wire.arguments import restore_result
-from celeriac.wire.exceptions import caught_error_record
-from celeriac.wire.serialization.serializers import JSON
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -71,7 +71,7 @@ def _starmap(self: Task[Any, Any], task: Mapping[str, Any], it: Iterable[Iterabl
 
 def _retry_if_paused(self: Task[Any, Any], name: str) -> None:
     """Put off a map of a paused task. The node cannot hold it, because only its arguments name that task."""
-    from celeriac.control.limit_table import known_pauses  # few programs need it
+    from celeriac._core.limits.table import known_pauses  # few programs need it
 
     request = self.request
     if not (request.called_directly or request.is_eager) and name in known_pauses(self.app._celeriac.state_store.open):
@@ -179,9 +179,9 @@ def _notify(
 
     A Celery worker reports a failure by the id of its task.
     """
-    from celeriac.client.journals.call_outcomes import deliver_outcome  # imported lazily: rarely needed
-    from celeriac.client.journals.events import deliver_event
-    from celeriac.client.journals.offers import accept_offer
+    from celeriac._features.durable.journals.call_outcomes import deliver_outcome  # imported lazily: rarely needed
+    from celeriac._features.durable.journals.events import deliver_event
+    from celeriac._features.durable.journals.offers import accept_offer
 
     if offer is not None:
         raise Replaced(accept_offer(self.app, offer))

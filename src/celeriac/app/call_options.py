@@ -1,6 +1,6 @@
 """Typed signatures that list the options of a call for type checkers and editors.
 
-At run time any option name is accepted, and `celeriac.core.options` validates it.
+At run time any option name is accepted, and `celeriac._core.rules.options` validates it.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 from uuid import UUID
 
-from celeriac.model.call_options import ApplyOptions
+from celeriac._core.model.call_options import ApplyOptions
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

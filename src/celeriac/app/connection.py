@@ -11,12 +11,12 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, ClassVar
 
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.unsupported import MissingAttributeHints
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.unsupported import MissingAttributeHints
 
 if TYPE_CHECKING:
-    from celeriac.model.ports import Broker
-    from celeriac.settings.adapters import BrokerAddress
+    from celeriac._core.model.ports import Broker
+    from celeriac._settings.adapters import BrokerAddress
 
 _RETRIES_MAX = 100
 """The default number of connection retries, so that no program waits forever."""

@@ -7,13 +7,13 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from celeriac._client.control import make_control_channel
+from celeriac._client.hidden import hide_in_answer
+from celeriac._client.other_brokers import producer_for
+from celeriac._core.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
+from celeriac._core.control.messages import Reply, Request
+from celeriac._core.control.revocation import warn_of_unstored_revocation
 from celeriac._state import get_current_app
-from celeriac.client.control import make_control_channel
-from celeriac.client.hidden import hide_in_answer
-from celeriac.client.other_brokers import producer_for
-from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel, ControlReplies, request_replies, send_request
-from celeriac.control.messages import Reply, Request
-from celeriac.control.revocation import warn_of_unstored_revocation
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

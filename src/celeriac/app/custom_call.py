@@ -21,12 +21,12 @@ from itertools import pairwise
 from types import CodeType, CoroutineType, FunctionType, MethodType
 from typing import Any
 
-from celeriac.client.protocols import TaskLike
-from celeriac.core.execute import run_body
-from celeriac.model.context import get_worker_run
-from celeriac.model.errors import CeleriacWarning, ImproperlyConfigured
-from celeriac.runtime.event_loop import process_loop, running_loop
-from celeriac.system.interpreter import is_compiled
+from celeriac._client.protocols import TaskLike
+from celeriac._core.execution.body import run_body
+from celeriac._core.model.context import get_worker_run
+from celeriac._core.model.errors import CeleriacWarning, ImproperlyConfigured
+from celeriac._core.runtime.event_loop import process_loop, running_loop
+from celeriac._core.system.interpreter import is_compiled
 
 log = logging.getLogger("celeriac.worker")
 

@@ -13,11 +13,11 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Protocol, TypeVar, overload
 
+from celeriac._core.model.errors import DuplicateTaskNameWarning
+from celeriac._features.batches.task import batch_decorator
 from celeriac._state import Proxy, get_current_app, register_app_callback
-from celeriac.app.batches import batch_decorator
 from celeriac.app.task import CoroutineTask, Task
 from celeriac.app.task_options import check_task_options, task_options_signature, would_hide_method
-from celeriac.model.errors import DuplicateTaskNameWarning
 from celeriac.result.backend import is_task_backend
 
 if TYPE_CHECKING:

@@ -20,15 +20,15 @@ from django.core import checks
 from django.core.cache import close_caches
 from django.db import Error, connections, reset_queries
 
+from celeriac._client.protocols import TaskLike
+from celeriac._core.model.context import get_current_run, is_batch_item
+from celeriac._core.runtime import signals
+from celeriac._core.runtime.django_tests import is_testing
+from celeriac._core.runtime.django_threads import close_broken_connections
+from celeriac._core.system.fork import WORKER_FORK_HOOKS
+from celeriac._core.system.processes import has_green_threads
+from celeriac._features.batches.buffer import BODY_SCOPES
 from celeriac.app import django_checks  # noqa: F401 - it registers itself  # pyright: ignore[reportUnusedImport]
-from celeriac.client.protocols import TaskLike
-from celeriac.execution.batches import BODY_SCOPES
-from celeriac.model.context import get_current_run, is_batch_item
-from celeriac.runtime import signals
-from celeriac.runtime.django_tests import is_testing
-from celeriac.runtime.django_threads import close_broken_connections
-from celeriac.system.fork import WORKER_FORK_HOOKS
-from celeriac.system.processes import has_green_threads
 
 log = logging.getLogger("celeriac.worker")
 

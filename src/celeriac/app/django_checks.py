@@ -6,8 +6,8 @@ from typing import Any
 
 from django.core import checks
 
+from celeriac._settings.default_store import MISSING_IMPORT, django_broker_setting
 from celeriac._state import get_current_app, has_current_app
-from celeriac.settings.default_store import MISSING_IMPORT, django_broker_setting
 
 
 def check_broker(**_: Any) -> list[Any]:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from asgiref.sync import AsyncToSync
 from django.db import transaction
 
-from celeriac.runtime.event_loop import running_loop
+from celeriac._core.runtime.event_loop import running_loop
 
 _WAITING_THREAD_TIMEOUT_S = 30.0
 

@@ -9,17 +9,17 @@ from contextlib import contextmanager
 from copy import copy
 from typing import TYPE_CHECKING, Any
 
-from celeriac.client.other_brokers import producer_for
-from celeriac.client.producer import MessageProducer
+from celeriac._client.other_brokers import producer_for
+from celeriac._client.producer import MessageProducer
+from celeriac._core.model.errors import OperationalError
+from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import Bus
+from celeriac._core.model.shield import shield
 from celeriac.events.dispatcher import BUFFER_LIMIT, Dispatcher
 from celeriac.events.messages import EVERYTHING, EXCHANGE
 from celeriac.events.receiver import Handler, Receiver
 from celeriac.events.state import State, Task, Worker
-from celeriac.model.errors import OperationalError
-from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.message import Message
-from celeriac.model.ports import Bus
-from celeriac.model.shield import shield
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -12,38 +12,27 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from celeriac.adapters.table import backend_row
-from celeriac.app.integration import Integration
-from celeriac.app.loader import (
-    TaskDiscovery,
-    make_router,
-    setup_django,
-)
-from celeriac.app.queue_selection import QueueSelection
-from celeriac.app.registry import TaskRegistry
-from celeriac.app.task import Task
-from celeriac.canvas.signature import Signature
-from celeriac.client.blobs import make_blobs, make_body_offloader
-from celeriac.client.blocking import LoopAwareBatchBlock
-from celeriac.client.map_items import revoke_maps
-from celeriac.client.options import check_shared_limits
-from celeriac.client.other_brokers import producer_for
-from celeriac.client.producer import MessageProducer
-from celeriac.client.resolved import ResolvedOptions
-from celeriac.client.results import ResultConsumer
-from celeriac.client.state import StateConnection
-from celeriac.core.route import Router
-from celeriac.model.blobs import BLOB
-from celeriac.model.canvas import Node
-from celeriac.model.clock import AppClock, SystemClock
-from celeriac.model.errors import BrokerMisconfigured, CeleriacError, CeleriacWarning
-from celeriac.model.message import PeekedMessage, Record
-from celeriac.model.ports import Backend, Broker, StateBackend
-from celeriac.model.tolerance import refuse_or_warn
-from celeriac.result.diagnosis import warn_if_stuck
-from celeriac.result.remote_tracebacks import attach_frames
-from celeriac.runtime.signals import import_modules
-from celeriac.settings.adapters import (
+from celeriac._client.blobs import make_blobs, make_body_offloader
+from celeriac._client.blocking import LoopAwareBatchBlock
+from celeriac._client.integration import Integration
+from celeriac._client.map_items import revoke_maps
+from celeriac._client.options import check_shared_limits
+from celeriac._client.other_brokers import producer_for
+from celeriac._client.producer import MessageProducer
+from celeriac._client.resolved import ResolvedOptions
+from celeriac._client.results import ResultConsumer
+from celeriac._client.state import StateConnection
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.canvas import Node
+from celeriac._core.model.clock import AppClock, SystemClock
+from celeriac._core.model.errors import BrokerMisconfigured, CeleriacError, CeleriacWarning
+from celeriac._core.model.message import PeekedMessage, Record
+from celeriac._core.model.ports import Backend, Broker, StateBackend
+from celeriac._core.model.tolerance import refuse_or_warn
+from celeriac._core.rules.route import Router
+from celeriac._core.runtime.signals import import_modules
+from celeriac._core.wire.records import ResultMeta, decode_record
+from celeriac._settings.adapters import (
     BrokerAddress,
     backend_url,
     broker_url,
@@ -56,21 +45,32 @@ from celeriac.settings.adapters import (
     make_state_store,
     result_formats,
 )
-from celeriac.settings.default_store import (
+from celeriac._settings.default_store import (
     Doubt,
     describe_doubt,
     django_settings,
     doubt_default_store,
     uses_default_store,
 )
-from celeriac.settings.near_misses import find_unread
-from celeriac.settings.sources import outside_namespace
-from celeriac.wire.records import ResultMeta, decode_record
+from celeriac._settings.near_misses import find_unread
+from celeriac._settings.sources import outside_namespace
+from celeriac.adapters.table import backend_row
+from celeriac.app.loader import (
+    TaskDiscovery,
+    make_router,
+    setup_django,
+)
+from celeriac.app.queue_selection import QueueSelection
+from celeriac.app.registry import TaskRegistry
+from celeriac.app.task import Task
+from celeriac.canvas.signature import Signature
+from celeriac.result.diagnosis import warn_if_stuck
+from celeriac.result.remote_tracebacks import attach_frames
 
 if TYPE_CHECKING:
+    from celeriac._core.monitoring.history import TaskHistory
     from celeriac.app.base import Celeriac
     from celeriac.beat import Schedules
-    from celeriac.history import TaskHistory
     from celeriac.operations import Operations
     from celeriac.worker.config import WorkerConfig
 
@@ -272,7 +272,7 @@ class AppInternals:
             BrokerUnavailable: The broker cannot be reached.
             BrokerRejected: The broker refuses the queue.
         """
-        from celeriac.client.messages import declare_queue  # imported lazily: rarely needed
+        from celeriac._client.messages import declare_queue  # imported lazily: rarely needed
 
         declare_queue(self.app.conf, broker or self.producer.broker(), queue)
 
@@ -311,7 +311,7 @@ class AppInternals:
 
     def without_spent_timers(self, views: Sequence[PeekedMessage]) -> Sequence[PeekedMessage]:
         """Leave out the timers of those waits of durable tasks that have ended early."""
-        from celeriac.client.journals.messages import without_spent_timers  # few programs need it
+        from celeriac._features.durable.journals.messages import without_spent_timers  # few programs need it
 
         return without_spent_timers(self.app, views)
 
@@ -382,7 +382,7 @@ class AppInternals:
     @property
     def history(self) -> TaskHistory:
         """See `Celeriac.history`."""
-        from celeriac.history import TaskHistory  # imported lazily: rarely needed
+        from celeriac._core.monitoring.history import TaskHistory  # imported lazily: rarely needed
 
         return TaskHistory(self.state_store.backend, self.load_tasks)
 

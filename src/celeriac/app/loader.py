@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Mapping
 from datetime import timezone, tzinfo
 from typing import Any
 
-from celeriac.core.route import Router
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.settings import Settings
-from celeriac.settings.adapters import broker_traits, make_entities
-from celeriac.settings.sources import read_source, resolve
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.rules.route import Router
+from celeriac._settings import Settings
+from celeriac._settings.adapters import broker_traits, make_entities
+from celeriac._settings.sources import read_source, resolve
 
 
 class TaskDiscovery:

@@ -7,8 +7,8 @@ import os
 import sys
 from typing import Any
 
-from celeriac.logs.format import FORMAT, ColorFormatter
-from celeriac.logs.setup import (
+from celeriac._core.logs.format import FORMAT, ColorFormatter
+from celeriac._core.logs.setup import (
     PACKAGE_LOGGER,
     LogOptions,
     is_set_up,
@@ -19,9 +19,9 @@ from celeriac.logs.setup import (
     setup_task_logger,
     wants_color,
 )
-from celeriac.runtime import logger_names
-from celeriac.settings import Settings
-from celeriac.settings.logs import log_options
+from celeriac._core.runtime import logger_names
+from celeriac._settings import Settings
+from celeriac._settings.logs import log_options
 
 
 class Logging:

@@ -18,17 +18,17 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from celeriac._core.model.entities import DIRECT
+from celeriac._core.model.errors import CeleriacError, DecodeError
+from celeriac._core.model.message import Ack, Message, PeekedMessage, Receipt, Release, Settlement, Verdict, confirmed
+from celeriac._core.model.ports import Broker
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.headers import decode_mapping
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._settings.serializers import accepted_content, key_ring_names
 from celeriac._state import get_current_app
 from celeriac.adapters.registry import find_kombu_tables
 from celeriac.app.connection import Connection
-from celeriac.model.entities import DIRECT
-from celeriac.model.errors import CeleriacError, DecodeError
-from celeriac.model.message import Ack, Message, PeekedMessage, Receipt, Release, Settlement, Verdict, confirmed
-from celeriac.model.ports import Broker
-from celeriac.runtime.batches import batched
-from celeriac.settings.serializers import accepted_content, key_ring_names
-from celeriac.wire.headers import decode_mapping
-from celeriac.wire.protocol2 import decode_request
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from celeriac.model.errors import NotRegistered
+from celeriac._core.model.errors import NotRegistered
 
 if TYPE_CHECKING:
     from celeriac.app.task import Task

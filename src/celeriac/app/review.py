@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
+from celeriac._client.protocols import AppInternalsLike, AppLike
+from celeriac._core.model.options import CALL_OPTIONS
+from celeriac._core.rules.options import advice_on_name, nearest
+from celeriac._core.runtime.dispatch import StartupSignal
+from celeriac._core.wire.serialization.registry import SERIALIZERS, find_serializer
+from celeriac._settings import Settings
+from celeriac._settings.default_store import Doubt
 from celeriac.app.annotations import ALL_TASKS
-from celeriac.client.protocols import AppInternalsLike, AppLike
-from celeriac.core.options import advice_on_name, nearest
-from celeriac.model.options import CALL_OPTIONS
-from celeriac.runtime.dispatch import StartupSignal
 from celeriac.schedules import crontab
-from celeriac.settings import Settings
-from celeriac.settings.default_store import Doubt
-from celeriac.wire.serialization.registry import SERIALIZERS, find_serializer
 
 _HOURS = 24
 _RETRY_OPTIONS = CALL_OPTIONS | {"args", "kwargs", "max_retries"}

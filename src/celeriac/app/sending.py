@@ -8,23 +8,23 @@ from copy import deepcopy
 from functools import partial
 from typing import Any
 
-from celeriac.client.calls import EncodedCall, make_call, record_child
-from celeriac.client.debounce import check_times, send_last
-from celeriac.client.other_brokers import check_chord, check_message, check_task, producer_for
-from celeriac.client.producer import MessageProducer
-from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.client.resolved import ResolvedOptions
-from celeriac.client.unique import call_key, send_once
-from celeriac.core.equal_calls import ComparedCall
-from celeriac.model.context import is_in_dry_run, peek_run
-from celeriac.model.durable import cancelled_id_error
-from celeriac.model.equal_calls import SendStamp
-from celeriac.model.errors import BackendError, ImproperlyConfigured, JournalLost
-from celeriac.model.ids import new_id
-from celeriac.model.policy import Uniqueness
-from celeriac.model.ticks import TICK_HEADER
+from celeriac._client.calls import EncodedCall, make_call, record_child
+from celeriac._client.other_brokers import check_chord, check_message, check_task, producer_for
+from celeriac._client.producer import MessageProducer
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._client.resolved import ResolvedOptions
+from celeriac._core.model.context import is_in_dry_run, peek_run
+from celeriac._core.model.durable import cancelled_id_error
+from celeriac._core.model.equal_calls import SendStamp
+from celeriac._core.model.errors import BackendError, ImproperlyConfigured, JournalLost
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.policy import Uniqueness
+from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.wire.serialization.models import holds_model
+from celeriac._features.equal_calls.debounce import check_times, send_last
+from celeriac._features.equal_calls.rules import ComparedCall
+from celeriac._features.equal_calls.unique import call_key, send_once
 from celeriac.result import AsyncResult
-from celeriac.wire.serialization.models import holds_model
 
 _NEEDS_OWN_MESSAGE = ("task_id", "link", "link_error", "chain", "chord", "group_id", "retries")
 """The options of a call that its sender must not drop or cancel, because something depends on it."""
@@ -92,7 +92,7 @@ def _refuse_if_futile(task: TaskLike, options: Mapping[str, Any]) -> None:
 
 def _refuse_cancelled_id(app: AppLike, name: str, task_id: str) -> None:
     """Raise TaskRevokedError if a durable task with this id was cancelled."""
-    from celeriac.client.journals.store import find_stored  # imported lazily: not every app needs it
+    from celeriac._features.durable.journals.store import find_stored  # imported lazily: not every app needs it
 
     with suppress(BackendError, ImproperlyConfigured, JournalLost):  # the worker checks it too
         if find_stored(app, task_id, name).journal.is_cancelled:

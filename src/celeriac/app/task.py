@@ -13,22 +13,16 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, TypeVar, overload
 from uuid import UUID
 
-from celeriac._state import task_named
-from celeriac.app.call_options import aapply_async_signature, apply_async_signature, on_commit_signature, typed_as
-from celeriac.app.retry import collect_retry, durable_run_of, retry_in_batch, retry_terms_of, shown_arguments
-from celeriac.app.sending import as_own_result, call_with_copies, publish_call
-from celeriac.app.task_internals import TaskInternals
-from celeriac.canvas.signature import Signature
-from celeriac.client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
-from celeriac.client.options import (
+from celeriac._client.blocking import blocking_detector, run_in_thread, warn_if_send_blocks
+from celeriac._client.options import (
     TaskOptions,
 )
-from celeriac.client.other_brokers import producer_for
-from celeriac.client.unawaited import logged_unless_awaited
-from celeriac.core.retry import Attempt, GiveUp, decide_retry
-from celeriac.model.call_options import RetryOptions
-from celeriac.model.canvas import Leaf
-from celeriac.model.context import (
+from celeriac._client.other_brokers import producer_for
+from celeriac._client.retry import collect_retry, durable_run_of, retry_in_batch, retry_terms_of, shown_arguments
+from celeriac._client.unawaited import logged_unless_awaited
+from celeriac._core.model.call_options import RetryOptions
+from celeriac._core.model.canvas import Leaf
+from celeriac._core.model.context import (
     Context,
     Run,
     context_for,
@@ -37,15 +31,21 @@ from celeriac.model.context import (
     is_in_dry_run,
     leave_run,
 )
-from celeriac.model.errors import Retry
-from celeriac.model.ids import as_text
-from celeriac.model.progress import Progress, is_amount
-from celeriac.model.tolerance import convert_or_raise, warn_no_effect
+from celeriac._core.model.errors import Retry
+from celeriac._core.model.ids import as_text
+from celeriac._core.model.progress import Progress, is_amount
+from celeriac._core.model.tolerance import convert_or_raise, warn_no_effect
+from celeriac._core.rules.retry import Attempt, GiveUp, decide_retry
+from celeriac._core.runtime.alchemy import is_asynchronous
+from celeriac._core.runtime.off_loop import call_with_queries
+from celeriac._state import task_named
+from celeriac.app.call_options import aapply_async_signature, apply_async_signature, on_commit_signature, typed_as
+from celeriac.app.sending import as_own_result, call_with_copies, publish_call
+from celeriac.app.task_internals import TaskInternals
+from celeriac.canvas.signature import Signature
 from celeriac.result import AsyncResult as Result
 from celeriac.result import EagerResult
 from celeriac.result.backend import is_task_backend
-from celeriac.runtime.alchemy import is_asynchronous
-from celeriac.runtime.off_loop import call_with_queries
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection
@@ -474,7 +474,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             raise RuntimeError(f"{self.name}: update_state() needs a task_id outside of a run and on other threads")
         if is_in_dry_run():
             return
-        from celeriac.app.output import states  # imported lazily: senders do not need it
+        from celeriac._features.output import states  # imported lazily: senders do not need it
 
         states.update_state(self, states.CustomState(target, state or "PROGRESS", meta, kwargs.get("traceback")))
 
@@ -539,7 +539,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
             return self.on_replace(sig)
         run = get_current_run()
         if run is not None and run.durable is None and (run.context.retries or run.context.attempt > 1):
-            from celeriac.app.output.run import output_of  # imported lazily: senders do not need it
+            from celeriac._features.output.run import output_of  # imported lazily: senders do not need it
 
             output_of(run).replaces_attempts = True
         return call_with_queries(partial(self.on_replace, sig))

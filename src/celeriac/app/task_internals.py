@@ -13,15 +13,12 @@ from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
-from celeriac.app.retry import raise_original
-from celeriac.canvas.shared_chords import share_chords
-from celeriac.client.blobs import make_blobs
-from celeriac.client.calls import make_follow_ups
-from celeriac.client.declaration import explicit_option
-from celeriac.client.errbacks import takes_errors
-from celeriac.client.named_limits import LimitedCall
-from celeriac.client.options import (
+from celeriac._client.blobs import make_blobs
+from celeriac._client.calls import make_follow_ups
+from celeriac._client.declaration import explicit_option
+from celeriac._client.errbacks import takes_errors
+from celeriac._client.named_limits import LimitedCall
+from celeriac._client.options import (
     FROM_SETTINGS,
     HOOKS,
     TaskOptions,
@@ -32,20 +29,18 @@ from celeriac.client.options import (
     resolve_options,
     usual_queue,
 )
-from celeriac.client.overrides import with_declared_options
-from celeriac.client.resolved import ResolvedOptions
-from celeriac.client.seeds import read_id_secret
-from celeriac.core.keys import argument_values, may_be_shifted
-from celeriac.core.limits import limit_costs
-from celeriac.core.prepare import ArgumentCheck
-from celeriac.core.retry import backoff_s, retries_automatically
-from celeriac.core.unfit import as_unfit
-from celeriac.model.atomic import AtomicCall
-from celeriac.model.blobs import BodyOffloader
-from celeriac.model.call import RequestFields
-from celeriac.model.canvas import Leaf
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.context import (
+from celeriac._client.overrides import with_declared_options
+from celeriac._client.resolved import ResolvedOptions
+from celeriac._client.retry import raise_original
+from celeriac._client.seeds import read_id_secret
+from celeriac._core.limits.definitions import limit_costs
+from celeriac._core.limits.keys import argument_values, may_be_shifted
+from celeriac._core.model.atomic import AtomicCall
+from celeriac._core.model.blobs import BodyOffloader
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.canvas import Leaf
+from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.context import (
     Run,
     awaited_in,
     context_of_call,
@@ -54,22 +49,27 @@ from celeriac.model.context import (
     get_worker_run,
     leave_run,
 )
-from celeriac.model.durable import Duplicate, DurableControl, DurableJob
-from celeriac.model.equal_calls import CallGate
-from celeriac.model.errors import Retry
-from celeriac.model.exception_groups import soft_limit_in
-from celeriac.model.ids import new_id
-from celeriac.model.introspection import passes_arguments_on, signature_of, wrapper_parameters
-from celeriac.model.message import Message, Record
-from celeriac.model.options import OPTIONS, TASK_OPTIONS
-from celeriac.model.policy import Batching, TaskLimits, TaskPolicy
-from celeriac.model.ports import AtomicKvStore
-from celeriac.model.run import JobResult
-from celeriac.model.states import PENDING
-from celeriac.model.tolerance import refuse_or_warn
+from celeriac._core.model.durable import Duplicate, DurableControl, DurableJob
+from celeriac._core.model.equal_calls import CallGate
+from celeriac._core.model.errors import Retry
+from celeriac._core.model.exception_groups import soft_limit_in
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.introspection import passes_arguments_on, signature_of, wrapper_parameters
+from celeriac._core.model.message import Message, Record
+from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
+from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.run import JobResult
+from celeriac._core.model.states import PENDING
+from celeriac._core.model.tolerance import refuse_or_warn
+from celeriac._core.rules.prepare import ArgumentCheck
+from celeriac._core.rules.retry import backoff_s, retries_automatically
+from celeriac._core.rules.unfit import as_unfit
+from celeriac._core.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
+from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
+from celeriac.canvas.shared_chords import share_chords
 from celeriac.result import AsyncResult as Result
 from celeriac.result.backend import is_task_backend
-from celeriac.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -347,7 +347,7 @@ class TaskInternals:
     def from_settings(self, name: str) -> Any:
         """Return an attribute that the task has not set. Raises AttributeError unless it has a default."""
         if name == "connection" and self.is_atomic:
-            from celeriac.app.atomic import connection_of  # imported lazily: rarely needed
+            from celeriac._features.atomic.transaction import connection_of  # imported lazily: rarely needed
 
             return connection_of(self.task)
         if name not in FROM_SETTINGS:
@@ -567,7 +567,7 @@ class TaskInternals:
             body = partial(self.task.app._celeriac.integration.perform, self.task, body)
         if not self.is_atomic:
             return body()
-        from celeriac.app.atomic import perform_atomic  # imported lazily: rarely needed
+        from celeriac._features.atomic.transaction import perform_atomic  # imported lazily: rarely needed
 
         return perform_atomic(self.task, body)
 
@@ -616,14 +616,14 @@ class TaskInternals:
     def ensure_preloaded(self) -> None:
         """Call the task's `preload` unless this process has done so, as every run does. Raises its exception."""
         if self.preload_function is not None:
-            import celeriac.execution.preloads as loading  # lazily, as clients need none; this form is faster
+            import celeriac._core.execution.preloads as loading  # lazily, as clients need none; this form is faster
 
             loading.preloads.load(self.preload_function)
 
     async def aensure_preloaded(self) -> None:
         """Like `ensure_preloaded`, without blocking the event loop."""
         if self.preload_function is not None:
-            import celeriac.execution.preloads as loading  # as above
+            import celeriac._core.execution.preloads as loading  # as above
 
             await loading.preloads.aload(self.preload_function)
 
@@ -659,25 +659,25 @@ class TaskInternals:
 
     def open_gate(self, fields: RequestFields) -> CallGate:
         """Return what decides whether a delivery of a unique or debounced task runs."""
-        from celeriac.client.call_gate import StoredGate  # imported lazily: only workers need it
+        from celeriac._features.equal_calls.gate import StoredGate  # imported lazily: only workers need it
 
         return StoredGate(self.task, fields)
 
     def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
         """Claim the journal of a durable task for the current run, or return how to settle its message instead."""
-        from celeriac.app.durable.admission import begin_run  # imported lazily: rarely needed
+        from celeriac._features.durable.admission import begin_run  # imported lazily: rarely needed
 
         return begin_run(self.task, fields, job)
 
     def open_eager_journal(self, run: Run, earlier: Run | None = None) -> DurableControl:
         """Return the journal of an eager run or a plain call. Raises RuntimeError inside a task of a worker."""
-        from celeriac.app.durable.admission import begin_eager_run  # imported lazily: rarely needed
+        from celeriac._features.durable.admission import begin_eager_run  # imported lazily: rarely needed
 
         return begin_eager_run(self.task, run, earlier)
 
     def revoke_journals(self, task_ids: Sequence[str], running: Mapping[str, str], *, terminate: bool) -> set[str]:
         """See `RunnableInternals.revoke_journals`."""
-        from celeriac.client.journals.store import (  # imported lazily: rarely needed
+        from celeriac._features.durable.journals.store import (  # imported lazily: rarely needed
             revoke_durable_tasks,
             revoke_running,
         )
@@ -688,7 +688,7 @@ class TaskInternals:
 
     def find_completion(self, call: AtomicCall) -> Record | None:
         """Return the record with which an atomic call has committed, or else keep its earlier runs from committing."""
-        from celeriac.app.atomic import find_completion  # imported lazily: rarely needed
+        from celeriac._features.atomic.transaction import find_completion  # imported lazily: rarely needed
 
         return find_completion(self.task.app, call)
 

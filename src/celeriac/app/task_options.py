@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, Literal
 
-from celeriac.client.named_limits import Limit
-from celeriac.core.guesses import meanings_of
-from celeriac.core.options import advice_on_name, check_spelling
-from celeriac.model.entities import Exchange, Queue
-from celeriac.model.message import Priority
-from celeriac.model.options import TASK_OPTIONS
-from celeriac.model.tolerance import warn_no_effect
+from celeriac._client.named_limits import Limit
+from celeriac._core.model.entities import Exchange, Queue
+from celeriac._core.model.message import Priority
+from celeriac._core.model.options import TASK_OPTIONS
+from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.rules.guesses import meanings_of
+from celeriac._core.rules.options import advice_on_name, check_spelling
 from celeriac.result.backend import is_task_backend
 
 _Errors = type[BaseException] | Sequence[type[BaseException]]

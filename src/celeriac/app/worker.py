@@ -13,16 +13,16 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from msgspec.structs import replace
 
+from celeriac._client.key_secret import copy_secret_to_new_keys
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.node_names import full_node_name
+from celeriac._core.model.tolerance import refuse_or_warn, warn_no_effect
+from celeriac._core.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
+from celeriac._core.system.processes import exit_now, send_signal
+from celeriac._core.system.signals import Signals
+from celeriac._settings.adapters import import_shared_adapters
 from celeriac.app.review import review_app
 from celeriac.app.worker_options import check_single_process_tasks
-from celeriac.client.key_secret import copy_secret_to_new_keys
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.node_names import full_node_name
-from celeriac.model.tolerance import refuse_or_warn, warn_no_effect
-from celeriac.runtime.signals import celeryd_after_setup, celeryd_init, worker_init
-from celeriac.settings.adapters import import_shared_adapters
-from celeriac.system.processes import exit_now, send_signal
-from celeriac.system.signals import Signals
 from celeriac.worker.agents import warn_of_unconnected_agents
 from celeriac.worker.bootsteps.controller import WorkController
 

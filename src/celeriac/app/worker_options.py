@@ -8,26 +8,32 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
+from celeriac._client.blobs import blob_bytes_min
+from celeriac._core.control.messages import CONTROL_NAME
+from celeriac._core.model.entities import DIRECT
+from celeriac._core.model.errors import CeleriacError, EncodeError, ImproperlyConfigured
+from celeriac._core.model.node_names import full_node_name
+from celeriac._core.model.policy import EnginePolicy
+from celeriac._core.model.run import ResultPolicy, Runnable
+from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.monitoring.warning_channels import warning_channels
+from celeriac._core.rules.route import Router
+from celeriac._core.runtime.mail import failure_mail_options
+from celeriac._core.system.processes import CAN_FORK, FORK_IS_SAFE
+from celeriac._core.wire.serialization.compression import get_compression
+from celeriac._settings import Settings
+from celeriac._settings.adapters import (
+    backend_url,
+    broker_url,
+    failure_limits,
+    find_ineffective_options,
+    worker_lease_s,
+)
+from celeriac._settings.logs import log_options
+from celeriac._settings.pools import PoolSelection, import_subclass
+from celeriac._settings.serializers import accepted_content, app_serializer, hidden_by_settings, result_serializer_name
+from celeriac._settings.validate import checked_value
 from celeriac.adapters.registry import DISABLED, may_keep_failures
-from celeriac.client.blobs import blob_bytes_min
-from celeriac.control.messages import CONTROL_NAME
-from celeriac.control.warning_channels import warning_channels
-from celeriac.core.route import Router
-from celeriac.model.entities import DIRECT
-from celeriac.model.errors import CeleriacError, EncodeError, ImproperlyConfigured
-from celeriac.model.node_names import full_node_name
-from celeriac.model.policy import EnginePolicy
-from celeriac.model.run import ResultPolicy, Runnable
-from celeriac.model.tolerance import warn_no_effect
-from celeriac.runtime.mail import failure_mail_options
-from celeriac.settings import Settings
-from celeriac.settings.adapters import backend_url, broker_url, failure_limits, find_ineffective_options, worker_lease_s
-from celeriac.settings.logs import log_options
-from celeriac.settings.pools import PoolSelection, import_subclass
-from celeriac.settings.serializers import accepted_content, app_serializer, hidden_by_settings, result_serializer_name
-from celeriac.settings.validate import checked_value
-from celeriac.system.processes import CAN_FORK, FORK_IS_SAFE
-from celeriac.wire.serialization.compression import get_compression
 from celeriac.worker.autoscale import Autoscaler
 from celeriac.worker.config import EventOptions, HistoryOptions, ProbeOptions, WorkerConfig
 

@@ -9,6 +9,10 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.model.errors import CeleriacError, CeleriacWarning, EncodeError, ImproperlyConfigured
+from celeriac._core.model.ids import new_id
+from celeriac._core.wire.serialization.signing import current_signer
 from celeriac.beat.renames import inherited_pauses, record_origin
 from celeriac.beat.scheduler import default_entries, send_entry
 from celeriac.beat.sharing import RunIndex
@@ -26,12 +30,8 @@ from celeriac.beat.store import (
     run_key,
 )
 from celeriac.beat.ticks import tick_options
-from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.model.errors import CeleriacError, CeleriacWarning, EncodeError, ImproperlyConfigured
-from celeriac.model.ids import new_id
 from celeriac.result import AsyncResult
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, coming_runs, fields_of_call, make_entry
-from celeriac.wire.serialization.signing import current_signer
 
 _TIMING_FIELDS = ("schedule", "relative", "timezone", "enabled", "task")
 """Changing one of these starts the entry anew, so that no earlier time counts as missed."""

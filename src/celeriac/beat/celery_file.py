@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
-from celeriac.runtime.shelves import read_files, read_pickle
+from celeriac._core.runtime.shelves import read_files, read_pickle
 
 log = logging.getLogger("celeriac.beat")
 

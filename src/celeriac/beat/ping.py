@@ -6,9 +6,7 @@ import threading
 import time
 from contextlib import closing, suppress
 
-from celeriac.beat.scheduler import logger
-from celeriac.beat.service import Service
-from celeriac.control.messages import (
+from celeriac._core.control.messages import (
     CONTROL_NAME,
     MalformedMessage,
     Reply,
@@ -16,9 +14,11 @@ from celeriac.control.messages import (
     decode_request,
     encode_reply,
 )
-from celeriac.model.ports import Bus
-from celeriac.runtime.throttle import LogOnce
-from celeriac.settings.serializers import accepted_content
+from celeriac._core.model.ports import Bus
+from celeriac._core.runtime.throttle import LogOnce
+from celeriac._settings.serializers import accepted_content
+from celeriac.beat.scheduler import logger
+from celeriac.beat.service import Service
 
 _RECEIVE_S = 1.0
 _TICK_AGE_MIN_S = 60.0

@@ -14,15 +14,11 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from celeriac.beat.scheduler import logger
-from celeriac.beat.service import Service, scheduler_class
-from celeriac.logs.setup import LogOptions, file_pattern_in, report_fatal_error, setup_logs
-from celeriac.model.urls import mask_url
-from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.restart import restart_process
-from celeriac.settings.adapters import broker_url
-from celeriac.settings.logs import log_options
-from celeriac.system.processes import (
+from celeriac._core.logs.setup import LogOptions, file_pattern_in, report_fatal_error, setup_logs
+from celeriac._core.model.urls import mask_url
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.runtime.restart import restart_process
+from celeriac._core.system.processes import (
     CAN_FORK,
     die_with_parent,
     exit_status,
@@ -35,7 +31,11 @@ from celeriac.system.processes import (
     send_signal,
     try_reap,
 )
-from celeriac.system.signals import Signals, set_alarm, set_handler, unblock
+from celeriac._core.system.signals import Signals, set_alarm, set_handler, unblock
+from celeriac._settings.adapters import broker_url
+from celeriac._settings.logs import log_options
+from celeriac.beat.scheduler import logger
+from celeriac.beat.service import Service, scheduler_class
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -12,9 +12,9 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import CeleriacError
 from celeriac._state import get_current_app
-from celeriac.client.protocols import AppLike
-from celeriac.model.errors import CeleriacError
 from celeriac.result import AsyncResult
 from celeriac.schedules import crontab, maybe_schedule
 

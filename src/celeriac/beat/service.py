@@ -8,13 +8,13 @@ from contextlib import closing, suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from celeriac._core.control.move_marks import refuse_marked
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.ports import Backend, Broker
+from celeriac._core.runtime.signals import beat_embedded_init, beat_init
+from celeriac._settings.sources import resolve
 from celeriac.beat.scheduler import PersistentScheduler, Scheduler, logger
 from celeriac.beat.store_scheduler import StoreScheduler
-from celeriac.control.move_marks import refuse_marked
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.ports import Backend, Broker
-from celeriac.runtime.signals import beat_embedded_init, beat_init
-from celeriac.settings.sources import resolve
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -16,19 +16,25 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._client.protocols import AppLike
+from celeriac._client.state import StateConnection, shared_seed
+from celeriac._core.model.errors import (
+    BackendRejected,
+    BackendUnavailable,
+    EncodeError,
+    ImproperlyConfigured,
+    SignatureError,
+)
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.ports import AtomicKvStore, StateBackend
+from celeriac._core.model.state_keys import schedule_prefix
+from celeriac._core.rules.schedule.cron import as_bits
+from celeriac._core.wire.serialization import json
+from celeriac._core.wire.serialization.signing import CertificateExpired, SignedSerializer, current_signer
 from celeriac.adapters.registry import open_backend_class
-from celeriac.client.protocols import AppLike
-from celeriac.client.state import StateConnection, shared_seed
-from celeriac.core.schedule.cron import as_bits
-from celeriac.model.errors import BackendRejected, BackendUnavailable, EncodeError, ImproperlyConfigured, SignatureError
-from celeriac.model.ids import new_id
-from celeriac.model.ports import AtomicKvStore, StateBackend
-from celeriac.model.state_keys import schedule_prefix
 from celeriac.schedules import clocked, crontab, schedule, solar
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry
 from celeriac.schedules.zones import get_zone
-from celeriac.wire.serialization import json
-from celeriac.wire.serialization.signing import CertificateExpired, SignedSerializer, current_signer
 
 _Row = TypeVar("_Row")
 

@@ -21,6 +21,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._client.protocols import TaskLike
+from celeriac._core.model.errors import (
+    BackendError,
+    BackendRejected,
+    BackendUnavailable,
+    BrokerRejected,
+    BrokerUnavailable,
+    ImproperlyConfigured,
+    OperationalError,
+    SchemaTooNew,
+)
+from celeriac._core.model.ids import random_id
+from celeriac._core.rules.schedule.ticks import plan_ticks
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.runtime.throttle import LogOnce
 from celeriac.beat.celery_file import CeleryScheduleFile
 from celeriac.beat.renames import carry_over_pauses
 from celeriac.beat.scheduler import (
@@ -45,22 +60,7 @@ from celeriac.beat.store import (
     fingerprint_of,
 )
 from celeriac.beat.ticks import overlap_key, tick_id, tick_options
-from celeriac.client.protocols import TaskLike
-from celeriac.core.schedule.ticks import plan_ticks
-from celeriac.model.errors import (
-    BackendError,
-    BackendRejected,
-    BackendUnavailable,
-    BrokerRejected,
-    BrokerUnavailable,
-    ImproperlyConfigured,
-    OperationalError,
-    SchemaTooNew,
-)
-from celeriac.model.ids import random_id
 from celeriac.result import AsyncResult
-from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.throttle import LogOnce
 from celeriac.schedules import BaseSchedule, clocked, crontab
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, make_entry
 

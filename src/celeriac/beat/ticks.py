@@ -6,10 +6,10 @@ from datetime import timedelta
 from hashlib import blake2b
 from typing import Any
 
+from celeriac._client.options import resolve_options_by_name
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.ticks import TICK_HEADER
 from celeriac.beat.store import ScheduleStore
-from celeriac.client.options import resolve_options_by_name
-from celeriac.model.ids import new_id
-from celeriac.model.ticks import TICK_HEADER
 from celeriac.schedules.entries import PeriodicEntry
 
 KEEP_MIN_S = 3600

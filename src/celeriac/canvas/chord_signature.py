@@ -9,19 +9,19 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
+from celeriac._client.other_brokers import broker_choice
+from celeriac._client.producer import current_batch
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.model.call_options import CallOptions
+from celeriac._core.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
+from celeriac._core.model.context import is_in_dry_run
+from celeriac._core.rules.workflow.changes import count_tasks
 from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.primitives import collect_parts, group
 from celeriac.canvas.shared_chords import shared_form
 from celeriac.canvas.signature import Signature, find_app
 from celeriac.canvas.sources import sources_of
 from celeriac.canvas.streaming import HeaderSource, stream_chord
-from celeriac.client.other_brokers import broker_choice
-from celeriac.client.producer import current_batch
-from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.core.workflow.changes import count_tasks
-from celeriac.model.call_options import CallOptions
-from celeriac.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
-from celeriac.model.context import is_in_dry_run
 from celeriac.result import AsyncResult
 
 if TYPE_CHECKING:

@@ -15,34 +15,34 @@ from typing import Any
 
 from msgspec import Struct, structs
 
-from celeriac.client.calls import prepare_eager_call
-from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.client.resolved import ResolvedOptions
-from celeriac.core.execute import execute, raised_outcome
-from celeriac.execution.coroutines import CoroutineRunner
-from celeriac.execution.failures import log_outcome
-from celeriac.execution.hooks import RunHooks
-from celeriac.execution.signals import RunSignals
-from celeriac.execution.workflow import Workflow, read_workflow
-from celeriac.model import states
-from celeriac.model.call import Call, RequestFields
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.clock import SystemClock
-from celeriac.model.context import LINKS, CallRefused, Run, RunEnvironment, amend_fields, context_of
-from celeriac.model.errors import EncodeError, Replaced, Retry
-from celeriac.model.hidden import hides_all
-from celeriac.model.message import Message
-from celeriac.model.ports import Serializer
-from celeriac.model.result_handle import tuple_if_handle
-from celeriac.model.run import Outcome, ResultPolicy
+from celeriac._client.calls import prepare_eager_call
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._client.resolved import ResolvedOptions
+from celeriac._core.execution.body import execute, raised_outcome
+from celeriac._core.execution.coroutines import CoroutineRunner
+from celeriac._core.execution.failures import log_outcome
+from celeriac._core.execution.hooks import RunHooks
+from celeriac._core.execution.signals import RunSignals
+from celeriac._core.execution.workflow import Workflow, read_workflow
+from celeriac._core.model import states
+from celeriac._core.model.call import Call, RequestFields
+from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.context import LINKS, CallRefused, Run, RunEnvironment, amend_fields, context_of
+from celeriac._core.model.errors import EncodeError, Replaced, Retry
+from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import Serializer
+from celeriac._core.model.result_handle import tuple_if_handle
+from celeriac._core.model.run import Outcome, ResultPolicy
+from celeriac._core.wire.arguments import restore_result
+from celeriac._core.wire.local import LocalMessage, local_message
+from celeriac._core.wire.protocol2 import decode_request, encode_call
+from celeriac._core.wire.records import RecordHead, ResultMeta, decode_record, encode_failure, encode_success
+from celeriac._core.wire.serialization.serializers import accepted_serializer
+from celeriac._settings.serializers import accepted_content, app_serializer, key_ring_names, result_serializer
 from celeriac.result import EagerResult
 from celeriac.result.eager import EagerOutcomes
-from celeriac.settings.serializers import accepted_content, app_serializer, key_ring_names, result_serializer
-from celeriac.wire.arguments import restore_result
-from celeriac.wire.local import LocalMessage, local_message
-from celeriac.wire.protocol2 import decode_request, encode_call
-from celeriac.wire.records import RecordHead, ResultMeta, decode_record, encode_failure, encode_success
-from celeriac.wire.serialization.serializers import accepted_serializer
 
 _CLOCK = SystemClock()
 _ENDS_CALLER = (MemoryError, SystemExit, KeyboardInterrupt, CallRefused)

@@ -8,18 +8,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.client.lanes import as_served
-from celeriac.client.map_items import MAP_END_HEADER, register_items
-from celeriac.client.maps import map_options, mapped_name
-from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.core.options import override_route
-from celeriac.core.prepare import prepare
-from celeriac.execution.chords import chord_life_s, retry_backend_call
-from celeriac.model.call import Call, RequestFields
-from celeriac.model.canvas import Chord, Group, Leaf, Node, apply_partial
-from celeriac.model.internal_tasks import ACCUMULATE_TASK
-from celeriac.model.message import strip_broker_headers
-from celeriac.wire.serialization.serializers import by_content_type
+from celeriac._client.lanes import as_served
+from celeriac._client.map_items import MAP_END_HEADER, register_items
+from celeriac._client.maps import map_options, mapped_name
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.execution.chords import chord_life_s, retry_backend_call
+from celeriac._core.model.call import Call, RequestFields
+from celeriac._core.model.canvas import Chord, Group, Leaf, Node, apply_partial
+from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.model.message import strip_broker_headers
+from celeriac._core.rules.options import override_route
+from celeriac._core.rules.prepare import prepare
+from celeriac._core.wire.serialization.serializers import by_content_type
 
 _OWN_HEADER_PREFIX = "celeriac_"
 """Such a header describes one message, as its lane or its periodic run."""

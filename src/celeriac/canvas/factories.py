@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, overload
 
+from celeriac._client.protocols import AppLike
 from celeriac.canvas.signature import Signature
-from celeriac.client.protocols import AppLike
 
 
 def signature(varies: Any, *args: Any, **kwargs: Any) -> Signature[Any]:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac.model.canvas import Chain, Chord, Leaf, Node, parts_of
+from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, parts_of
+from celeriac._core.wire.saferepr import saferepr
 from celeriac.utils.graph import Arrow, Drawing
-from celeriac.wire.saferepr import saferepr
 
 
 def draw_workflow(node: Node) -> Drawing:

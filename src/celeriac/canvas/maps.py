@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.canvas import Node
+from celeriac._core.wire.signatures import chunked, mapped
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.primitives import group
 from celeriac.canvas.signature import Signature, TypedTask, find_app
-from celeriac.client.protocols import AppLike
-from celeriac.model.canvas import Node
 from celeriac.result import GroupResult
-from celeriac.wire.signatures import chunked, mapped
 
 R = TypeVar("R")
 

@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._client.unawaited import logged_unless_awaited
+from celeriac._core.model.call_options import CallOptions
+from celeriac._core.model.canvas import Chain, Group, Node, apply_partial
+from celeriac._core.rules.workflow.build import new_chain
+from celeriac._core.rules.workflow.changes import count_tasks
 from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
 from celeriac.canvas.signature import Signature, find_app
 from celeriac.canvas.sources import LinkedSource, sources_of
-from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.client.unawaited import logged_unless_awaited
-from celeriac.core.workflow.build import new_chain
-from celeriac.core.workflow.changes import count_tasks
-from celeriac.model.call_options import CallOptions
-from celeriac.model.canvas import Chain, Group, Node, apply_partial
 from celeriac.result import AsyncResult, GroupResult
 
 if TYPE_CHECKING:

@@ -6,30 +6,30 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, NoReturn
 
+from celeriac._client.embedded_calls import dump_workflow
+from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
+from celeriac._client.lanes import as_served
+from celeriac._client.protocols import TaskLike
+from celeriac._client.seeds import read_id_secret
+from celeriac._core.execution.chords import chord_life_s, retry_backend_call
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.canvas import Node
+from celeriac._core.model.context import amend_fields, get_current_run
+from celeriac._core.model.derived_ids import DerivedIds
+from celeriac._core.model.durable import Replacing
+from celeriac._core.model.errors import ImproperlyConfigured, Replaced
+from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.rules.workflow.build import chain_of
+from celeriac._core.rules.workflow.replace import ReplacedTask, in_place_of, replacement
+from celeriac._core.rules.workflow.start import StartAction, as_part, freeze, options_of, part_ids, starts
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._core.wire.signatures import node_of
 from celeriac.canvas.mapping import as_node
 from celeriac.canvas.sending import split_start_actions
 from celeriac.canvas.shared_chords import share_chords
 from celeriac.canvas.signature import Signature
-from celeriac.client.embedded_calls import dump_workflow
-from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
-from celeriac.client.lanes import as_served
-from celeriac.client.protocols import TaskLike
-from celeriac.client.seeds import read_id_secret
-from celeriac.core.workflow.build import chain_of
-from celeriac.core.workflow.replace import ReplacedTask, in_place_of, replacement
-from celeriac.core.workflow.start import StartAction, as_part, freeze, options_of, part_ids, starts
-from celeriac.execution.chords import chord_life_s, retry_backend_call
-from celeriac.model.call import RequestFields
-from celeriac.model.canvas import Node
-from celeriac.model.context import amend_fields, get_current_run
-from celeriac.model.derived_ids import DerivedIds
-from celeriac.model.durable import Replacing
-from celeriac.model.errors import ImproperlyConfigured, Replaced
-from celeriac.model.internal_tasks import ACCUMULATE_TASK
-from celeriac.model.tolerance import follows_celery
 from celeriac.result import AsyncResult
-from celeriac.wire.serialization.encryption import ENCRYPTED
-from celeriac.wire.signatures import node_of
 
 
 def replace_task(task: TaskLike, sig: Mapping[str, Any]) -> Any:

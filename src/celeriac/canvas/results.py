@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from celeriac.client.maps import inherited_options
-from celeriac.client.options import MAP_TASKS
-from celeriac.client.protocols import AppLike
-from celeriac.model import states
-from celeriac.model.canvas import Chord, Group, Leaf, Node
+from celeriac._client.maps import inherited_options
+from celeriac._client.options import MAP_TASKS
+from celeriac._client.protocols import AppLike
+from celeriac._core.model import states
+from celeriac._core.model.canvas import Chord, Group, Leaf, Node
+from celeriac._core.wire.records import ResultMeta
 from celeriac.result import AsyncResult, EagerResult, GroupResult, ResultBase
-from celeriac.wire.records import ResultMeta
 
 
 def build_result(

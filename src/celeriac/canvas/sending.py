@@ -10,25 +10,19 @@ from typing import Any, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.canvas.results import build_result
-from celeriac.canvas.shared_chords import share_chords
-from celeriac.client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
-from celeriac.client.calls import make_message
-from celeriac.client.embedded_calls import dump_workflow
-from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
-from celeriac.client.errbacks import check_errbacks
-from celeriac.client.maps import check_maps
-from celeriac.client.options import MAP_TASKS, resolve_options_by_name
-from celeriac.client.other_brokers import BROKER_CHOICES, broker_choice, check_chord
-from celeriac.client.overrides import with_signatures
-from celeriac.client.producer import BatchBlock
-from celeriac.client.protocols import AppLike
-from celeriac.core.options import LINK_OPTIONS, check_lane_options
-from celeriac.core.prepare import check_deferred_options
-from celeriac.core.workflow.build import ends_in_group, with_final_group_options
-from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
-from celeriac.execution.chords import header_of
-from celeriac.model.canvas import (
+from celeriac._client.blocking import blocking_detector, count_internal_frames, run_in_thread, warn_if_send_blocks
+from celeriac._client.calls import make_message
+from celeriac._client.embedded_calls import dump_workflow
+from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
+from celeriac._client.errbacks import check_errbacks
+from celeriac._client.maps import check_maps
+from celeriac._client.options import MAP_TASKS, resolve_options_by_name
+from celeriac._client.other_brokers import BROKER_CHOICES, broker_choice, check_chord
+from celeriac._client.overrides import with_signatures
+from celeriac._client.producer import BatchBlock
+from celeriac._client.protocols import AppLike
+from celeriac._core.execution.chords import header_of
+from celeriac._core.model.canvas import (
     E_NESTED,
     Chain,
     Chord,
@@ -40,17 +34,23 @@ from celeriac.model.canvas import (
     merge_node_options,
     parts_of,
 )
-from celeriac.model.chords import UNLOCK_TASK, ChordHeader
-from celeriac.model.context import get_worker_run, is_in_dry_run
-from celeriac.model.derived_ids import SEED_PROPERTY, DerivedIds
-from celeriac.model.errors import CeleriacWarning, EncodeError
+from celeriac._core.model.chords import UNLOCK_TASK, ChordHeader
+from celeriac._core.model.context import get_worker_run, is_in_dry_run
+from celeriac._core.model.derived_ids import SEED_PROPERTY, DerivedIds
+from celeriac._core.model.errors import CeleriacWarning, EncodeError
+from celeriac._core.rules.options import LINK_OPTIONS, check_lane_options
+from celeriac._core.rules.prepare import check_deferred_options
+from celeriac._core.rules.workflow.build import ends_in_group, with_final_group_options
+from celeriac._core.rules.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
+from celeriac._core.wire.serialization.compression import get_compression
+from celeriac._core.wire.serialization.serializers import serializer_named
+from celeriac._core.wire.signatures import with_links
+from celeriac._settings import Settings
+from celeriac._settings.adapters import broker_url
+from celeriac._settings.serializers import result_serializer
+from celeriac.canvas.results import build_result
+from celeriac.canvas.shared_chords import share_chords
 from celeriac.result import AsyncResult, ResultBase
-from celeriac.settings import Settings
-from celeriac.settings.adapters import broker_url
-from celeriac.settings.serializers import result_serializer
-from celeriac.wire.serialization.compression import get_compression
-from celeriac.wire.serialization.serializers import serializer_named
-from celeriac.wire.signatures import with_links
 
 _LONG_CHAIN_STEPS = 200
 """Longer chains trigger a warning, because their cost grows with the square of their length."""

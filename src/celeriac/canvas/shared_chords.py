@@ -6,20 +6,20 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
+from celeriac._client.encrypted_calls import has_encrypted_task
+from celeriac._client.lanes import declared_fair_lane
+from celeriac._client.maps import ROUTE_OPTIONS, routed_as
+from celeriac._client.options import resolve_options_by_name
+from celeriac._client.protocols import AppLike
+from celeriac._core.execution.chords import tree_of
+from celeriac._core.model.canvas import Leaf, Node, parts_of
+from celeriac._core.model.chords import UNLOCK_TASK, SharedForm
+from celeriac._core.model.internal_tasks import ServedTask
+from celeriac._core.rules.workflow.start import BeginChord, SendCall, StartAction, counted_tasks, header_handle
+from celeriac._core.wire.signatures import plain
+from celeriac._settings import Settings
+from celeriac._settings.adapters import broker_url
 from celeriac.adapters.table import broker_row
-from celeriac.client.encrypted_calls import has_encrypted_task
-from celeriac.client.lanes import declared_fair_lane
-from celeriac.client.maps import ROUTE_OPTIONS, routed_as
-from celeriac.client.options import resolve_options_by_name
-from celeriac.client.protocols import AppLike
-from celeriac.core.workflow.start import BeginChord, SendCall, StartAction, counted_tasks, header_handle
-from celeriac.execution.chords import tree_of
-from celeriac.model.canvas import Leaf, Node, parts_of
-from celeriac.model.chords import UNLOCK_TASK, SharedForm
-from celeriac.model.internal_tasks import ServedTask
-from celeriac.settings import Settings
-from celeriac.settings.adapters import broker_url
-from celeriac.wire.signatures import plain
 
 _SHARED_BROKERS = ("redis", "amqp")
 

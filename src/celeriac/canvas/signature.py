@@ -14,18 +14,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar, cas
 
 from msgspec.structs import replace
 
-from celeriac._state import get_current_app
-from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
-from celeriac.canvas.results import build_result
-from celeriac.canvas.sending import aapply_node, apply_node, send_node
-from celeriac.canvas.sources import sources_of
-from celeriac.client.blocking import count_internal_frames
-from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.client.unawaited import logged_unless_awaited
-from celeriac.core.workflow.build import concatenate, keeps_own_id
-from celeriac.core.workflow.start import NewId, freeze
-from celeriac.model.call_options import CallOptions
-from celeriac.model.canvas import (
+from celeriac._client.blocking import count_internal_frames
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._client.unawaited import logged_unless_awaited
+from celeriac._core.model.call_options import CallOptions
+from celeriac._core.model.canvas import (
     Chain,
     Chord,
     Group,
@@ -39,11 +32,18 @@ from celeriac.model.canvas import (
     parts_of,
     set_immutable,
 )
-from celeriac.model.errors import NoEffectWarning
-from celeriac.model.ids import new_id
+from celeriac._core.model.errors import NoEffectWarning
+from celeriac._core.model.ids import new_id
+from celeriac._core.rules.workflow.build import concatenate, keeps_own_id
+from celeriac._core.rules.workflow.start import NewId, freeze
+from celeriac._core.wire.signatures import KEYS
+from celeriac._settings.adapters import broker_url
+from celeriac._state import get_current_app
+from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
+from celeriac.canvas.results import build_result
+from celeriac.canvas.sending import aapply_node, apply_node, send_node
+from celeriac.canvas.sources import sources_of
 from celeriac.result import AsyncResult
-from celeriac.settings.adapters import broker_url
-from celeriac.wire.signatures import KEYS
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

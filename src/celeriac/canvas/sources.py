@@ -14,8 +14,10 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.blocking import count_internal_frames
-from celeriac.core.workflow.changes import (
+from celeriac._client.blocking import count_internal_frames
+from celeriac._core.model.canvas import Chain, Chord, Group, Leaf, Node, parts_of, tasks_of, with_part
+from celeriac._core.model.errors import NoEffectWarning
+from celeriac._core.rules.workflow.changes import (
     TaskChanges,
     count_tasks,
     has_workflow_options,
@@ -24,8 +26,6 @@ from celeriac.core.workflow.changes import (
     with_changed_tasks,
     with_options_on_tasks,
 )
-from celeriac.model.canvas import Chain, Chord, Group, Leaf, Node, parts_of, tasks_of, with_part
-from celeriac.model.errors import NoEffectWarning
 
 
 class LinkedSource(Struct, frozen=True):

@@ -9,6 +9,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac._client.blocking import blocking_detector, warn_if_send_blocks
+from celeriac._client.embedded_calls import dump_workflow
+from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
+from celeriac._client.producer import Batch, current_batch
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.canvas import Chord, Leaf, Node, apply_partial
+from celeriac._core.model.chords import ChordHeader
+from celeriac._core.model.derived_ids import DerivedIds
+from celeriac._core.model.errors import EncodeError
+from celeriac._core.rules.workflow.build import flatten, split_chord
+from celeriac._core.rules.workflow.start import StartAction, freeze_members, streamed_starts
 from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import (
@@ -20,17 +31,6 @@ from celeriac.canvas.sending import (
     validate_and_freeze,
     without,
 )
-from celeriac.client.blocking import blocking_detector, warn_if_send_blocks
-from celeriac.client.embedded_calls import dump_workflow
-from celeriac.client.encrypted_calls import as_encrypted, has_encrypted_task
-from celeriac.client.producer import Batch, current_batch
-from celeriac.client.protocols import AppLike
-from celeriac.core.workflow.build import flatten, split_chord
-from celeriac.core.workflow.start import StartAction, freeze_members, streamed_starts
-from celeriac.model.canvas import Chord, Leaf, Node, apply_partial
-from celeriac.model.chords import ChordHeader
-from celeriac.model.derived_ids import DerivedIds
-from celeriac.model.errors import EncodeError
 from celeriac.result import ResultBase
 
 _FLUSH_S = 0.05

@@ -24,9 +24,9 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Ce
         prog_name: The program name shown in usage and error messages.
         app: An app to use instead of ``-A``, for programs that start their own worker.
     """
+    from celeriac._core.system.interpreter import freeze_objects
+    from celeriac._core.system.terminal import prepare_streams
     from celeriac.cli.streams import open_missing_streams
-    from celeriac.system.interpreter import freeze_objects
-    from celeriac.system.terminal import prepare_streams
 
     # This must come first: a file or socket opened earlier would get the descriptor of a missing stream.
     open_missing_streams()
@@ -44,8 +44,8 @@ def main(argv: Sequence[str] | None = None, *, prog_name: str = PROGRAM, app: Ce
 def _patch_for_pool(argv: Sequence[str]) -> None:
     """Patch for gevent or eventlet before anything else is imported. Parsing the options may already import the app."""
     if "worker" in argv:
-        from celeriac.model.errors import ImproperlyConfigured
-        from celeriac.runtime.patching import maybe_patch_concurrency
+        from celeriac._core.model.errors import ImproperlyConfigured
+        from celeriac._core.runtime.patching import maybe_patch_concurrency
 
         with suppress(ImproperlyConfigured):  # the worker command reports a missing library
             maybe_patch_concurrency(argv)

@@ -12,8 +12,8 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.params import SINCE
 
 if TYPE_CHECKING:
+    from celeriac._core.monitoring.history import RunPage
     from celeriac.app.base import Celeriac
-    from celeriac.history import RunPage
     from celeriac.operations import Operations, WorkflowPage
 
 P = TypeVar("P", bound="RunPage | WorkflowPage")

@@ -11,12 +11,12 @@ from typing import Any, TypeVar
 import click
 from msgspec import Struct
 
+from celeriac._core.system.signals import collect_stop_signals
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
 from celeriac.operations import BulkAction, BulkReport
-from celeriac.system.signals import collect_stop_signals
 
 F = TypeVar("F", bound=Struct)
 

@@ -10,11 +10,11 @@ from typing import Any, TypeVar
 import click
 from msgspec import Struct
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._settings.pools import UnknownPool
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, import_app, notice
 from celeriac.cli.user_options import load_options, loaded_options, take_values
-from celeriac.model.errors import CeleriacError
-from celeriac.settings.pools import UnknownPool
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 

@@ -11,6 +11,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from celeriac._core.logs.setup import file_name_of
+from celeriac._core.runtime.restart import was_restarted
+from celeriac._core.system import daemons
+from celeriac._core.system.files import open_for_appending
 from celeriac.cli.failure import (
     EXIT_CANNOT_CREATE,
     EXIT_NO_PERMISSION,
@@ -21,10 +25,6 @@ from celeriac.cli.failure import (
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.node_name import node_name
 from celeriac.cli.pidfile import create_pidfile
-from celeriac.logs.setup import file_name_of
-from celeriac.runtime.restart import was_restarted
-from celeriac.system import daemons
-from celeriac.system.files import open_for_appending
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from celeriac.model.urls import mask_url
-from celeriac.settings.validate import censor
+from celeriac._core.model.urls import mask_url
+from celeriac._settings.validate import censor
 
 _TYPED = re.compile(r"\((?P<type>[a-z]+)\)(?P<value>.*)", re.DOTALL)
 

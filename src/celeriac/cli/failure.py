@@ -6,7 +6,7 @@ import os
 
 import click
 
-from celeriac.model.errors import (
+from celeriac._core.model.errors import (
     AccessDenied,
     BackendMisconfigured,
     BackendRejected,
@@ -26,8 +26,8 @@ from celeriac.model.errors import (
     SchemaTooNew,
     UnknownOption,
 )
-from celeriac.system.machine import SYSTEM_NAME
-from celeriac.system.processes import CAN_FORK
+from celeriac._core.system.machine import SYSTEM_NAME
+from celeriac._core.system.processes import CAN_FORK
 
 # Exit codes above 2 follow sysexits.h, which init systems understand.
 EXIT_FAILED = 1

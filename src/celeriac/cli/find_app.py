@@ -18,8 +18,8 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
+from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac.app.base import Celeriac
-from celeriac.model.errors import ImproperlyConfigured
 
 _NAMES = ("app", "celery")
 _MISSING = object()

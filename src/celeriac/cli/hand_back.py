@@ -10,12 +10,12 @@ from typing import Any
 import click
 import msgspec
 
+from celeriac._core.monitoring.worker_registry import LOST_S
 from celeriac.cli.bulk import PROGRESS_S
 from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET, EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
-from celeriac.control.worker_registry import LOST_S
 from celeriac.operations import Operations
 from celeriac.operations.hand_back import HandBack, HandBackPreview, KeptTask, Obstacle, WorkersRunning
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import click
 from msgspec import Struct
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.shell import quote
 from celeriac.app.base import Celeriac
 from celeriac.cli import commands
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_SOFTWARE, EXIT_USAGE, CommandError
 from celeriac.cli.user_options import apply_user_options
-from celeriac.model.errors import CeleriacError
-from celeriac.model.shell import quote
 
 _USEFUL_WITHOUT_STORE = frozenset({"worker", "shell", "migrate", "graph", "report", "upgrade"})
 """Commands that may run with neither an app nor an existing store. A worker can get its tasks from ``--include``."""
@@ -80,8 +80,8 @@ def _import_app(invocation: Invocation) -> Celeriac:
 
 def _read_settings(app: Celeriac, config: str = "") -> None:
     """Load the app's configuration now, so that errors are reported before the command does anything."""
+    from celeriac._settings.sources import read_source, resolve
     from celeriac.cli.find_app import cwd_in_path, user_traceback
-    from celeriac.settings.sources import read_source, resolve
 
     try:
         with cwd_in_path():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from celeriac.model.node_names import WORKER_NAME, full_node_name
+from celeriac._core.model.node_names import WORKER_NAME, full_node_name
 
 
 def node_name(template: str | None, host: str, default_name: str = WORKER_NAME) -> str:

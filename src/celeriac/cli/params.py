@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac._core.model.errors import ImproperlyConfigured, InvalidArgument
+from celeriac._core.model.message import PRIORITY_MAX
+from celeriac._core.rules.durations import seconds_of, since_at
+from celeriac._settings.pools import parse_pool_names
+from celeriac._settings.validate import is_auto
 from celeriac.cli.command import DID_YOU_MEAN_CUTOFF
-from celeriac.core.durations import seconds_of, since_at
-from celeriac.model.errors import ImproperlyConfigured, InvalidArgument
-from celeriac.model.message import PRIORITY_MAX
-from celeriac.settings.pools import parse_pool_names
-from celeriac.settings.validate import is_auto
 
 if TYPE_CHECKING:
     _ParamType = click.ParamType[Any]

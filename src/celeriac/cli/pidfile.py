@@ -14,12 +14,12 @@ from pathlib import Path
 
 import click
 
+from celeriac._core.runtime.restart import is_restarting
+from celeriac._core.system.files import TRY_EXCLUSIVE, TRY_SHARED, lock_file, open_or_create
+from celeriac._core.system.fork import after_fork
+from celeriac._core.system.processes import is_running
+from celeriac._core.system.readings import started_at
 from celeriac.cli.failure import EXIT_CANNOT_CREATE, CommandError
-from celeriac.runtime.restart import is_restarting
-from celeriac.system.files import TRY_EXCLUSIVE, TRY_SHARED, lock_file, open_or_create
-from celeriac.system.fork import after_fork
-from celeriac.system.processes import is_running
-from celeriac.system.readings import started_at
 from celeriac.worker.launcher import public_pid
 
 _PID_DIGITS_MAX = 9

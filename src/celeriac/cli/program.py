@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING, Any, TextIO
 import click
 
 from celeriac import __version__
+from celeriac._core.model.errors import CeleriacError, CeleriacWarning, MissingDependency, NoEffectWarning
+from celeriac._core.model.extras import pip_command
+from celeriac._core.runtime.restart import remember_launch
+from celeriac._core.system.terminal import is_output_closed
 from celeriac.cli.command import DeferredRun, GlobalOptionHint, check_command
 from celeriac.cli.command_table import COMMANDS, CONFORMANCE_COMMANDS, HELP_GROUPS, UNSUPPORTED, CommandTable, module_of
 from celeriac.cli.extensions import StandaloneCommand, extension_context
 from celeriac.cli.failure import EXIT_FAILED, EXIT_INTERRUPTED, EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
-from celeriac.model.errors import CeleriacError, CeleriacWarning, MissingDependency, NoEffectWarning
-from celeriac.model.extras import pip_command
-from celeriac.runtime.restart import remember_launch
-from celeriac.system.terminal import is_output_closed
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -1,4 +1,4 @@
-"""Remote control subcommands, generated from their declarations in `celeriac.control.commands`."""
+"""Remote control subcommands, generated from their declarations in `celeriac._core.control.commands`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,16 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import Struct
 
+from celeriac._core.control.client import ControlReplies
+from celeriac._core.control.commands import (
+    Argument,
+    BadArguments,
+    Command,
+    Kind,
+    check_argument,
+    commands_of,
+    find_command,
+)
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import check_shared
 from celeriac.cli.command import CliCommand, GlobalOptionHint, check_command
@@ -26,8 +36,6 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, import_app, notice, suggest_command
 from celeriac.cli.output.as_data import dump
 from celeriac.cli.output.text import counted
-from celeriac.control.client import ControlReplies
-from celeriac.control.commands import Argument, BadArguments, Command, Kind, check_argument, commands_of, find_command
 from celeriac.worker.control.custom import CUSTOM_COMMANDS, CustomCommand
 
 if TYPE_CHECKING:

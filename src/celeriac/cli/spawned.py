@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
+from celeriac._core.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
+from celeriac._core.pools.hosts import Sockets
+from celeriac._core.runtime.known_servers import map_known_servers
+from celeriac._core.runtime.patching import suspend_patch
+from celeriac._core.system.channels import open_socket
+from celeriac._core.system.processes import ignore_signal, kill_group_with_writer, parent_descriptor, run_and_exit
+from celeriac._core.system.signals import Signals, set_handler
+from celeriac._core.system.sockets import wait_readable
+from celeriac._core.system.terminal import prepare_streams
+from celeriac._settings.serializers import key_ring_names
 from celeriac.app.worker import AppWorker
 from celeriac.cli.failure import CommandError, to_command_error
 from celeriac.cli.invocation import Invocation, import_app, load_tasks
-from celeriac.model.errors import CeleriacError, CeleriacWarning, NoEffectWarning
-from celeriac.pools.hosts import Sockets
-from celeriac.runtime.known_servers import map_known_servers
-from celeriac.runtime.patching import suspend_patch
-from celeriac.settings.serializers import key_ring_names
-from celeriac.system.channels import open_socket
-from celeriac.system.processes import ignore_signal, kill_group_with_writer, parent_descriptor, run_and_exit
-from celeriac.system.signals import Signals, set_handler
-from celeriac.system.sockets import wait_readable
-from celeriac.system.terminal import prepare_streams
 from celeriac.worker.autoreload import Reloader, import_requested_modules
 from celeriac.worker.child.main import map_slot_table, run_child
 from celeriac.worker.ipc import ProcessChannel, StartProcess

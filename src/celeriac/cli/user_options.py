@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac._core.runtime.signals import user_preload_options
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
-from celeriac.runtime.signals import user_preload_options
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -10,7 +10,7 @@ from typing import Any, Literal, TypeAlias, TypeVar, get_args
 
 from starlette.concurrency import run_in_threadpool
 
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac.web.security import (
     READING_METHODS,
     AsgiApp,

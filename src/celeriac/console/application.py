@@ -27,16 +27,16 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from celeriac import __version__
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
+from celeriac._core.model.extras import install_command
+from celeriac._core.model.urls import mask_url
+from celeriac._core.monitoring.warning_channels import warning_channels
 from celeriac.app.base import Celeriac
 from celeriac.beat import EntryNotFound, InvalidEntry
 from celeriac.console import endpoints
 from celeriac.console.access import Authorize, Grant, GrantMiddleware, validate_authorize
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import ApiEndpoint
-from celeriac.control.warning_channels import warning_channels
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured, OperationalError
-from celeriac.model.extras import install_command
-from celeriac.model.urls import mask_url
 from celeriac.operations import InvalidArgument, NotFound
 from celeriac.operations.unfinished import note_step
 from celeriac.web.asgi import json_response

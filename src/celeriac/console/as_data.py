@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from celeriac.model.progress import Progress
+from celeriac._core.model.progress import Progress
 from celeriac.operations import DeadTask, TaskMessage
 
 LISTED_CHARS_MAX = 300

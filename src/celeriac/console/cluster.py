@@ -10,8 +10,8 @@ from functools import partial
 from itertools import product
 from typing import Generic, TypeVar, get_args
 
+from celeriac._core.model.errors import CeleriacError
 from celeriac.app.base import Celeriac
-from celeriac.model.errors import CeleriacError
 from celeriac.operations import Operations, Outlier
 from celeriac.operations.activity import Period
 from celeriac.operations.stats import RunStats, SortOrder

@@ -19,11 +19,11 @@ from django.urls import NoReverseMatch, re_path, reverse
 from django.utils.cache import add_never_cache_headers
 from django.views.decorators.csrf import csrf_protect
 
+from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.console.access import Authorize, Grant, Role, check_request, validate_authorize
 from celeriac.console.application import BODY_BYTES_MAX, action_names, console_app
-from celeriac.model.errors import ImproperlyConfigured
 from celeriac.web.security import Access, AsgiApp, RequestError
 
 __all__ = ["console_urls"]

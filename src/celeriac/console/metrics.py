@@ -14,13 +14,13 @@ from typing import get_args
 
 from prometheus_client.core import CounterMetricFamily, Metric
 
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.monitoring.counts import QueueCounts
+from celeriac._core.monitoring.metrics import CONTENT_TYPE, gauge, queue_families, render
+from celeriac._core.runtime.background import run_within
+from celeriac._core.runtime.throttle import LogThrottle
 from celeriac.console.cluster import Cluster
-from celeriac.control.counts import QueueCounts
-from celeriac.control.metrics import CONTENT_TYPE, gauge, queue_families, render
-from celeriac.model.errors import ImproperlyConfigured
 from celeriac.operations.health import WarningKind
-from celeriac.runtime.background import run_within
-from celeriac.runtime.throttle import LogThrottle
 
 log = logging.getLogger("celeriac.console")
 

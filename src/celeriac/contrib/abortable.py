@@ -19,8 +19,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
+from celeriac._core.model.states import READY_STATES
 from celeriac.app.task import Task
-from celeriac.model.states import READY_STATES
 from celeriac.result.async_result import AsyncResult
 
 if TYPE_CHECKING:

@@ -11,12 +11,12 @@ from weakref import WeakSet
 
 from flask import Flask, has_app_context
 
+from celeriac._client.integration import Integration
+from celeriac._core.model.context import Context
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.system.fork import WORKER_FORK_HOOKS
+from celeriac._settings.sources import read_source
 from celeriac.app.base import Celeriac
-from celeriac.app.integration import Integration
-from celeriac.model.context import Context
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.settings.sources import read_source
-from celeriac.system.fork import WORKER_FORK_HOOKS
 
 __all__ = ["init_app"]
 

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from datetime import timedelta
 from typing import Any
 
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._settings.defaults import OLD_NAMES, SETTINGS
+from celeriac._settings.sources import parse_text
 from celeriac.schedules import crontab
-from celeriac.settings.defaults import OLD_NAMES, SETTINGS
-from celeriac.settings.sources import parse_text
 
 _SECRET_SUFFIXES = ("password", "username")
 _CONSTANTS = {"true": True, "false": False, "none": None}

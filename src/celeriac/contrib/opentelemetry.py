@@ -8,9 +8,9 @@ from typing import Any
 from opentelemetry import context, propagate, trace  # pyright: ignore[reportMissingImports]
 
 from celeriac import __version__, signals, states
+from celeriac._core.model.context import queue_of_request
+from celeriac._core.wire.exceptions import shown_error
 from celeriac.app.task import Task
-from celeriac.model.context import queue_of_request
-from celeriac.wire.exceptions import shown_error
 
 __all__ = ["instrument"]
 

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import quote
 
+from celeriac._settings.defaults import OLD_NAMES, SETTINGS
 from celeriac.app.base import Celeriac
 from celeriac.contrib.ini import parse_setting
-from celeriac.settings.defaults import OLD_NAMES, SETTINGS
 
 __all__ = ["init_app"]
 

@@ -21,14 +21,14 @@ from pyramid.request import Request, apply_request_extensions
 from pyramid.scripting import prepare
 from pyramid.threadlocal import get_current_request
 
+from celeriac._client.integration import Integration
+from celeriac._core.model.context import Context
+from celeriac._core.model.errors import ImproperlyConfigured, Replaced
+from celeriac._core.runtime.signals import import_modules, setup_logging
+from celeriac._settings.sources import parse_text
 from celeriac._state import Proxy
 from celeriac.app.base import Celeriac
-from celeriac.app.integration import Integration
 from celeriac.contrib.ini import read_sections
-from celeriac.model.context import Context
-from celeriac.model.errors import ImproperlyConfigured, Replaced
-from celeriac.runtime.signals import import_modules, setup_logging
-from celeriac.settings.sources import parse_text
 
 __all__ = ["celery_app", "configure_celery", "includeme"]
 

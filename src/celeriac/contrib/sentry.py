@@ -10,8 +10,8 @@ from typing import Any
 import sentry_sdk  # pyright: ignore[reportMissingImports]
 
 from celeriac import signals
+from celeriac._core.model.hidden import ENCRYPTED_TEXT, hides_all
 from celeriac.app.task import Task
-from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
 
 __all__ = ["instrument"]
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 
+from celeriac._core.model import errors
 from celeriac._state import use_as_current
 from celeriac.app.base import Celeriac
-from celeriac.model import errors
 
 if TYPE_CHECKING:
     from starlette.applications import Starlette

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from tornado.web import Finish, HTTPError, RequestHandler
 
-from celeriac.model import errors
+from celeriac._core.model import errors
 from celeriac.result import AsyncResult
 
 __all__ = ["TaskHandler"]

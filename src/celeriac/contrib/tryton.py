@@ -15,12 +15,12 @@ from typing import Any
 from trytond import config
 from trytond.transaction import Transaction, TransactionError
 
+from celeriac._client.integration import Integration
+from celeriac._core.model.context import Context
+from celeriac._core.model.errors import ImproperlyConfigured, Replaced
+from celeriac._core.runtime.signals import before_task_publish
 from celeriac._state import get_current_worker_task
 from celeriac.app.base import Celeriac
-from celeriac.app.integration import Integration
-from celeriac.model.context import Context
-from celeriac.model.errors import ImproperlyConfigured, Replaced
-from celeriac.runtime.signals import before_task_publish
 
 # Tryton's other modules are imported inside functions, because they read its configuration file on import.
 

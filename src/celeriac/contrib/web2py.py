@@ -15,10 +15,10 @@ from gluon.settings import global_settings
 from gluon.shell import env
 from pydal.base import BaseAdapter
 
+from celeriac._client.integration import Integration
+from celeriac._core.model.context import Context
+from celeriac._core.model.errors import Replaced
 from celeriac.app.base import Celeriac
-from celeriac.app.integration import Integration
-from celeriac.model.context import Context
-from celeriac.model.errors import Replaced
 
 __all__ = ["init_app"]
 

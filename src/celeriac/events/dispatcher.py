@@ -9,10 +9,10 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
+from celeriac._core.model.errors import OperationalError
+from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.ports import Bus
 from celeriac.events.messages import Event, encode_events, origin_of
-from celeriac.model.errors import OperationalError
-from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.ports import Bus
 
 log = logging.getLogger("celeriac.events")
 

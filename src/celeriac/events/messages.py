@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from celeriac.model.errors import DecodeError
-from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac.wire.serialization.serializers import ACCEPT_DEFAULT, JSON
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
+from celeriac._core.wire.serialization.serializers import ACCEPT_DEFAULT, JSON
 
 EXCHANGE = "celeryev"
 EVERYTHING = "#"

@@ -9,13 +9,13 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Protocol
 
+from celeriac._core.model.errors import CeleriacError, DecodeError
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.ports import Bus, Subscription
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.wire.bindings import matches_topic
 from celeriac.events.messages import EVERYTHING, Event, decode_events, routing_key_of, topics_for
-from celeriac.model.errors import CeleriacError, DecodeError
-from celeriac.model.ids import random_id
-from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.ports import Bus, Subscription
-from celeriac.runtime.backoff import Backoff
-from celeriac.wire.bindings import matches_topic
 
 log = logging.getLogger("celeriac.events")
 

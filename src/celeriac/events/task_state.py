@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from celeriac.model.states import (
+from celeriac._core.model.states import (
     FAILURE,
     PENDING,
     READY_STATES,

@@ -8,15 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cached_property
 
-from celeriac.client.journals.views import JournalEntry, JournalEvent, JournalView
-from celeriac.client.protocols import AppLike
-from celeriac.control.counts import QueueCounts, ReadyAge
-from celeriac.control.worker_registry import WorkerRecord
-from celeriac.model.errors import InvalidArgument, NotFound
-from celeriac.model.failures import FailureGroup
-from celeriac.model.inspection import LogLine, Stack, StackFrame, TaskStack
-from celeriac.model.ports import Broker
-from celeriac.model.requirements import Requirements, Resource
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import InvalidArgument, NotFound
+from celeriac._core.model.failures import FailureGroup
+from celeriac._core.model.inspection import LogLine, Stack, StackFrame, TaskStack
+from celeriac._core.model.ports import Broker
+from celeriac._core.model.requirements import Requirements, Resource
+from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
+from celeriac._core.monitoring.worker_registry import WorkerRecord
+from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
 from celeriac.operations.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
 from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections

@@ -11,10 +11,10 @@ from typing import Literal
 
 from msgspec import Struct
 
-from celeriac.control.counts import QueueCounts
-from celeriac.history import Activity
-from celeriac.history.writer import HistoryWriter
-from celeriac.model.errors import CeleriacError, InvalidArgument
+from celeriac._core.model.errors import CeleriacError, InvalidArgument
+from celeriac._core.monitoring.counts import QueueCounts
+from celeriac._core.monitoring.history import Activity
+from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac.operations.connections import Connections
 
 Period = Literal["5m", "1h", "24h", "7d"]

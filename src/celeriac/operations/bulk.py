@@ -11,7 +11,7 @@ from typing import TypeVar
 import msgspec
 from msgspec import Struct, field
 
-from celeriac.model.errors import InvalidArgument
+from celeriac._core.model.errors import InvalidArgument
 
 T = TypeVar("T")
 

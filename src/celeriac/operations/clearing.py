@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack, closing
 
-from celeriac.client.protocols import AppLike
-from celeriac.control.worker_registry import RENEW_S, WorkerRegistry
-from celeriac.model.ports import Backend, Broker, StateBackend
-from celeriac.model.ports.transfer import Inventory, Role
-from celeriac.operations.move.stores import answering_workers, app_stores, has_scheduler, name_of
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.ports import Backend, Broker, StateBackend
+from celeriac._core.model.ports.transfer import Inventory, Role
+from celeriac._core.monitoring.worker_registry import RENEW_S, WorkerRegistry
+from celeriac.operations.migrate.stores import answering_workers, app_stores, has_scheduler, name_of
 
 _LATE_S = 2.0
 """How late a process may be with a renewal."""

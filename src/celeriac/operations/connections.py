@@ -10,33 +10,33 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from celeriac.client.blobs import make_blobs
-from celeriac.client.hidden import hidden_of, hides_any
-from celeriac.client.producer import MessageProducer
-from celeriac.client.protocols import AppLike
-from celeriac.client.results import ResultConsumer
-from celeriac.control.counts import QueueCounts
-from celeriac.control.depths import DepthCache
-from celeriac.control.messages import queue_of_task
-from celeriac.control.worker_registry import Holding, WorkerRecord, WorkerRegistry
-from celeriac.core.search import Search
-from celeriac.history import TaskHistory, TaskRun
-from celeriac.model.blobs import BLOB
-from celeriac.model.errors import BackendError, CeleriacError, ImproperlyConfigured
-from celeriac.model.hidden import ENCRYPTED_TEXT
-from celeriac.model.message import DeadLetter, Depth, Record
-from celeriac.model.ports import Backend, Backlog, Broker, BrokerAdmin
-from celeriac.model.progress import Progress, progress_of
-from celeriac.model.states import READY_STATES
+from celeriac._client.blobs import make_blobs
+from celeriac._client.hidden import hidden_of, hides_any
+from celeriac._client.producer import MessageProducer
+from celeriac._client.protocols import AppLike
+from celeriac._client.results import ResultConsumer
+from celeriac._core.control.messages import queue_of_task
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.errors import BackendError, CeleriacError, ImproperlyConfigured
+from celeriac._core.model.hidden import ENCRYPTED_TEXT
+from celeriac._core.model.message import DeadLetter, Depth, Record
+from celeriac._core.model.ports import Backend, Backlog, Broker, BrokerAdmin
+from celeriac._core.model.progress import Progress, progress_of
+from celeriac._core.model.states import READY_STATES
+from celeriac._core.monitoring.counts import QueueCounts
+from celeriac._core.monitoring.depths import DepthCache
+from celeriac._core.monitoring.history import TaskHistory, TaskRun
+from celeriac._core.monitoring.search import Search
+from celeriac._core.monitoring.worker_registry import Holding, WorkerRecord, WorkerRegistry
+from celeriac._core.wire.encrypted_results import token_of
+from celeriac._core.wire.exception_classes import placeholder_class
+from celeriac._core.wire.records import ResultMeta, decode_record
+from celeriac._core.wire.result_formats import ResultFormats
+from celeriac._core.wire.serialization.serializers import RUNS_CODE
+from celeriac._settings.adapters import make_backend, result_formats
+from celeriac._settings.serializers import accepted_content
 from celeriac.result.counters import make_counter
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers, data_formats
-from celeriac.settings.adapters import make_backend, result_formats
-from celeriac.settings.serializers import accepted_content
-from celeriac.wire.encrypted_results import token_of
-from celeriac.wire.exception_classes import placeholder_class
-from celeriac.wire.records import ResultMeta, decode_record
-from celeriac.wire.result_formats import ResultFormats
-from celeriac.wire.serialization.serializers import RUNS_CODE
 
 _SCANNED_MAX = 200
 _BUILT_IN = ("celery.", "celeriac.")

@@ -7,11 +7,11 @@ from typing import Literal
 
 from msgspec import Struct
 
-from celeriac.client.journals.index import INDEX_PREFIX, index_key, read_journals, scan_index
-from celeriac.client.journals.store import StoredJournal, journals_of
-from celeriac.core import durable as rules
-from celeriac.core.durable import Journal, Wait, WaitKind
-from celeriac.model.errors import InvalidArgument
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.index import INDEX_PREFIX, index_key, read_journals, scan_index
+from celeriac._features.durable.journals.store import StoredJournal, journals_of
+from celeriac._features.durable.rules import Journal, Wait, WaitKind
 from celeriac.operations.bulk import STEP_SIZE, BulkAction, BulkReport
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import listing_limit

@@ -5,16 +5,16 @@ from __future__ import annotations
 import time
 from functools import partial
 
-from celeriac.client.journals.call_outcomes import deliver_outcome
-from celeriac.client.journals.index import remove_from_index, scan_index
-from celeriac.client.journals.store import StoredJournal
-from celeriac.client.protocols import AppLike
-from celeriac.core import durable as rules
-from celeriac.model.durable import Caller
-from celeriac.model.errors import CeleriacError, TaskRevokedError
-from celeriac.model.states import REVOKED
-from celeriac.wire.exceptions import caught_error_record
-from celeriac.wire.serialization.serializers import JSON
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.durable import Caller
+from celeriac._core.model.errors import CeleriacError, TaskRevokedError
+from celeriac._core.model.states import REVOKED
+from celeriac._core.wire.exceptions import caught_error_record
+from celeriac._core.wire.serialization.serializers import JSON
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.call_outcomes import deliver_outcome
+from celeriac._features.durable.journals.index import remove_from_index, scan_index
+from celeriac._features.durable.journals.store import StoredJournal
 
 
 def may_have_waiting_tasks(app: AppLike) -> bool:

@@ -8,25 +8,25 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from celeriac.client.blobs import make_blobs
-from celeriac.client.journals.messages import DurableMessages, is_durable
-from celeriac.client.unique import forget_calls
-from celeriac.core.durable import called_task_ids
-from celeriac.history.steps import Successors, successors_of
-from celeriac.model.blobs import BLOB
-from celeriac.model.context import Context
-from celeriac.model.durable import NOTIFY_TASK
-from celeriac.model.errors import ContentDisallowed, DecodeError, SecurityError, TaskRevokedError
-from celeriac.model.ids import is_derived
-from celeriac.model.message import Message
-from celeriac.model.states import READY_STATES, REVOKED
+from celeriac._client.blobs import make_blobs
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.context import Context
+from celeriac._core.model.durable import NOTIFY_TASK
+from celeriac._core.model.errors import ContentDisallowed, DecodeError, SecurityError, TaskRevokedError
+from celeriac._core.model.ids import is_derived
+from celeriac._core.model.message import Message
+from celeriac._core.model.states import READY_STATES, REVOKED
+from celeriac._core.monitoring.history.steps import Successors, successors_of
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.records import encode_failure
+from celeriac._features.durable.journals.messages import DurableMessages, is_durable
+from celeriac._features.durable.rules import called_task_ids
+from celeriac._features.equal_calls.unique import forget_calls
 from celeriac.operations.connections import Connections
 from celeriac.operations.durable_messages import end_task, fail_call, stop_task
 from celeriac.operations.messages import head_of
 from celeriac.operations.tasks import TaskOperations
 from celeriac.result.backend import make_record_head
-from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.records import encode_failure
 
 log = logging.getLogger("celeriac.operations")
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from hashlib import blake2s
 
-from celeriac.client.protocols import AppLike
-from celeriac.model.errors import BackendError, ImproperlyConfigured
-from celeriac.model.ids import new_id
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import BackendError, ImproperlyConfigured
+from celeriac._core.model.ids import new_id
 
 _KEY = "exposed:"
 _RESULTS_KEPT_S = 30 * 86400.0

@@ -8,13 +8,13 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from celeriac.history.steps import following_steps, place_of
-from celeriac.model.derived_ids import block_of, in_same_block, is_derived
-from celeriac.model.errors import DecodeError
-from celeriac.model.failures import PAGE_MAX
-from celeriac.model.ids import created_at
-from celeriac.model.message import DeadLetter, Message
-from celeriac.model.states import FAILURE
+from celeriac._core.model.derived_ids import block_of, in_same_block, is_derived
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.failures import PAGE_MAX
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.message import DeadLetter, Message
+from celeriac._core.model.states import FAILURE
+from celeriac._core.monitoring.history.steps import following_steps, place_of
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of, request_of
 from celeriac.operations.uncommitted import await_commits

@@ -10,9 +10,9 @@ from operator import attrgetter
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.model.failures import PAGE_MAX, FailureGroup, FailureTotals
-from celeriac.model.ports import FailureStore
-from celeriac.model.ports.broker import why_no_failures
+from celeriac._core.model.failures import PAGE_MAX, FailureGroup, FailureTotals
+from celeriac._core.model.ports import FailureStore
+from celeriac._core.model.ports.broker import why_no_failures
 from celeriac.operations.bulk import BulkAction, BulkReport
 from celeriac.operations.connections import Connections
 from celeriac.operations.letter_actions import DeleteLetters, RetryLetters, Selection

@@ -14,28 +14,28 @@ from typing import Literal
 
 from msgspec import Struct, field
 
-from celeriac.client.control import make_control_channel
-from celeriac.client.debounce import is_repeat_superseded
-from celeriac.client.journals.messages import DurableMessages, is_durable
-from celeriac.client.unique import SKIPPED_KEY
-from celeriac.control.client import send_request
-from celeriac.control.limit_table import LimitTable
-from celeriac.control.messages import Request
-from celeriac.control.revocation import REVOKED_MAX
-from celeriac.control.worker_registry import LOST_S, WorkerRegistry
-from celeriac.model.blobs import BLOB
-from celeriac.model.durable import NOTIFY_TASK
-from celeriac.model.equal_calls import read_stamp
-from celeriac.model.errors import CeleriacError, NotFound
-from celeriac.model.message import Message
-from celeriac.model.ports.backlog import Change, ScannedMessage
-from celeriac.model.ports.transfer import SharedBrokerTransfer
+from celeriac._client.control import make_control_channel
+from celeriac._core.control.client import send_request
+from celeriac._core.control.messages import Request
+from celeriac._core.control.revocation import REVOKED_MAX
+from celeriac._core.limits.table import LimitTable
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.durable import NOTIFY_TASK
+from celeriac._core.model.equal_calls import read_stamp
+from celeriac._core.model.errors import CeleriacError, NotFound
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports.backlog import Change, ScannedMessage
+from celeriac._core.model.ports.transfer import SharedBrokerTransfer
+from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRegistry
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._features.durable.journals.messages import DurableMessages, is_durable
+from celeriac._features.equal_calls.debounce import is_repeat_superseded
+from celeriac._features.equal_calls.unique import SKIPPED_KEY
 from celeriac.operations.bulk import STEP_SIZE
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import LISTED_MAX, request_of
 from celeriac.operations.tasks import TaskOperations
 from celeriac.operations.waiting import DELETING_QUEUE, DeleteMatching, without_lane
-from celeriac.wire.serialization.encryption import ENCRYPTED
 
 Obstacle = Literal[
     "unknown", "durable", "atomic", "coroutine", "encrypted", "offloaded", "ordered", "paused", "parked", "shared"

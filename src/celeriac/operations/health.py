@@ -14,14 +14,14 @@ from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
+from celeriac._core.model.errors import ImproperlyConfigured, RightMissing
+from celeriac._core.model.ports.adapter import Shortage, StoreAdapter
+from celeriac._core.model.ports.failures import FailureStore
+from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
+from celeriac._core.monitoring.counts import QueueCounts
+from celeriac._core.monitoring.recent_runs import RECENT_S, RunCounts, runs_since
+from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord, mixed_queues
 from celeriac.beat import EntryInfo, Schedules
-from celeriac.control.counts import QueueCounts
-from celeriac.control.worker_registry import LOST_S, WorkerRecord, mixed_queues
-from celeriac.core.recent_runs import RECENT_S, RunCounts, runs_since
-from celeriac.model.errors import ImproperlyConfigured, RightMissing
-from celeriac.model.ports.adapter import Shortage, StoreAdapter
-from celeriac.model.ports.failures import FailureStore
-from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 from celeriac.operations.connections import Connections
 from celeriac.operations.lateness import Lateness, LongRun
 from celeriac.operations.queues import QueueOperations

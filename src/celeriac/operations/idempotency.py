@@ -14,12 +14,12 @@ from typing import Any, Literal
 
 import msgspec
 
-from celeriac.client.key_secret import key_secret
-from celeriac.client.protocols import TaskLike
-from celeriac.model.errors import BackendError
-from celeriac.model.ids import new_id
-from celeriac.model.ports import AtomicKvStore
-from celeriac.model.ticks import TICK_HEADER, TickMark
+from celeriac._client.key_secret import key_secret
+from celeriac._client.protocols import TaskLike
+from celeriac._core.model.errors import BackendError
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.ticks import TICK_HEADER, TickMark
 from celeriac.operations.exposure import new_marked_id
 
 log = logging.getLogger("celeriac.client")

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from functools import partial
 
-from celeriac.client.key_secret import has_key_secret, key_secret
-from celeriac.core.lanes import FAIR, LIMIT, ORDER, is_lane_of, keyed_lane, lane_within, limit_lane, pause_lane
-from celeriac.core.limits import joint_digest, limit_keys
-from celeriac.core.search import Search
-from celeriac.model.errors import InvalidArgument
-from celeriac.model.hidden import HiddenArguments
-from celeriac.model.message import LANE_CHARS_MAX, Message
-from celeriac.model.policy import TaskPolicy
-from celeriac.model.ports import Lanes
+from celeriac._client.key_secret import has_key_secret, key_secret
+from celeriac._core.limits.definitions import joint_digest, limit_keys
+from celeriac._core.limits.lanes import FAIR, LIMIT, ORDER, is_lane_of, keyed_lane, lane_within, limit_lane, pause_lane
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.hidden import HiddenArguments
+from celeriac._core.model.message import LANE_CHARS_MAX, Message
+from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.ports import Lanes
+from celeriac._core.monitoring.search import Search
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 

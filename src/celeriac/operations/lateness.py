@@ -9,12 +9,12 @@ from fnmatch import fnmatchcase
 from functools import cache
 from typing import NamedTuple
 
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._settings.defaults import SETTINGS
 from celeriac.operations.connections import Connections
 from celeriac.operations.queues import QueueOperations
 from celeriac.operations.stats import StatsOperations
 from celeriac.operations.workers import ActiveTask
-from celeriac.settings.defaults import SETTINGS
 
 Threshold = float | timedelta | None
 """None switches a warning off."""

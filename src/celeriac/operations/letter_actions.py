@@ -14,13 +14,15 @@ from typing import Union
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.debounce import REPEAT_KEEP_S, superseded_among
-from celeriac.client.journals.store import journals_of
-from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
-from celeriac.model.ids import random_id
-from celeriac.model.message import DeadLetter
-from celeriac.model.ports import AtomicKvStore
-from celeriac.model.ticks import read_tick_headers
+from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.message import DeadLetter
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.ticks import read_tick_headers
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.runtime.batches import batched
+from celeriac._features.durable.journals.store import journals_of
+from celeriac._features.equal_calls.debounce import REPEAT_KEEP_S, superseded_among
 from celeriac.operations.bulk import (
     STEP_SIZE,
     BulkAction,
@@ -39,8 +41,6 @@ from celeriac.operations.not_kept import why_not_kept
 from celeriac.operations.resume import Resumption, prepare_resume, preview_resume
 from celeriac.operations.tasks import TaskOperations
 from celeriac.operations.uncommitted import await_commits, await_results
-from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.batches import batched
 
 Selection = Union[str, Iterable[str], DeadLetterFilter]
 """A task id, several ids, or a filter."""

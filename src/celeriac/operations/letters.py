@@ -10,12 +10,12 @@ from collections.abc import Iterator, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.protocols import AppLike
-from celeriac.core.durations import Since, since_at
-from celeriac.model.errors import InvalidArgument
-from celeriac.model.failures import PAGE_MAX, FailureGroup
-from celeriac.model.message import DeadLetter, ErrorSummary
-from celeriac.model.ports import FailureStore
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.failures import PAGE_MAX, FailureGroup
+from celeriac._core.model.message import DeadLetter, ErrorSummary
+from celeriac._core.model.ports import FailureStore
+from celeriac._core.rules.durations import Since, since_at
 from celeriac.operations.bulk import digest_of
 from celeriac.operations.connections import Connections
 from celeriac.operations.lanes import CallMatcher

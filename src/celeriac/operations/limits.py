@@ -10,13 +10,13 @@ from typing import Final, Literal, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.key_secret import key_secret
-from celeriac.control.limit_table import LimitTable, Override, StoredBucket, shown_key
-from celeriac.core.buckets import is_used_up, reopened, starts_in_last_minute
-from celeriac.core.keys import Key, key_of
-from celeriac.core.limits import NO_KEY, check_rate, rate_text
-from celeriac.model.errors import InvalidArgument, NotFound
-from celeriac.model.policy import SharedLimit, key_label
+from celeriac._client.key_secret import key_secret
+from celeriac._core.limits.buckets import is_used_up, reopened, starts_in_last_minute
+from celeriac._core.limits.definitions import NO_KEY, check_rate, rate_text
+from celeriac._core.limits.keys import Key, key_of
+from celeriac._core.limits.table import LimitTable, Override, StoredBucket, shown_key
+from celeriac._core.model.errors import InvalidArgument, NotFound
+from celeriac._core.model.policy import SharedLimit, key_label
 from celeriac.operations.connections import Connections
 
 UNLIMITED: Final = "unlimited"

@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 from msgspec import Struct
 
-from celeriac.client.hidden import hidden_of
-from celeriac.client.protocols import AppLike
-from celeriac.model.call import RequestFields
-from celeriac.model.errors import CeleriacError, InvalidArgument
-from celeriac.model.message import Head, Message, Priority
+from celeriac._client.hidden import hidden_of
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.errors import CeleriacError, InvalidArgument
+from celeriac._core.model.message import Head, Message, Priority
+from celeriac._core.wire.protocol2 import decode_head, decode_request
 from celeriac.result.diagnosis import DATA_FORMATS
-from celeriac.wire.protocol2 import decode_head, decode_request
 
 LISTED_MAX = 1_000_000
 """The most messages or dead letters that are read at once, which bounds the memory of a listing."""

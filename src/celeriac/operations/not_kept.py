@@ -8,18 +8,18 @@ from contextlib import suppress
 
 from msgspec import Struct
 
-from celeriac.history import TaskRun
-from celeriac.model.errors import CeleriacError
-from celeriac.model.ids import created_at
-from celeriac.model.iso import parse_iso
-from celeriac.model.message import Record
-from celeriac.model.ports.broker import why_no_failures
-from celeriac.model.states import FAILURE, REVOKED, SUCCESS
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.iso import parse_iso
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports.broker import why_no_failures
+from celeriac._core.model.states import FAILURE, REVOKED, SUCCESS
+from celeriac._core.monitoring.history import TaskRun
+from celeriac._core.wire.headers import aware
+from celeriac._settings.adapters import failure_limits
 from celeriac.operations.connections import Connections
 from celeriac.operations.tasks import TaskOperations, recorded_state
 from celeriac.result.diagnosis import Reason
-from celeriac.settings.adapters import failure_limits
-from celeriac.wire.headers import aware
 
 _SEARCHED_MAX = 3
 """With more ids than this, only their results are read. Each search asks the workers and reads the queues."""

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from itertools import takewhile
 from typing import NamedTuple
 
-from celeriac.control.depths import DepthCache, reuse_until
-from celeriac.model.message import Depth, PeekedMessage, WaitingState
-from celeriac.model.ports import Backlog
-from celeriac.model.ports.backlog import QueueMeasure
+from celeriac._core.model.message import Depth, PeekedMessage, WaitingState
+from celeriac._core.model.ports import Backlog
+from celeriac._core.model.ports.backlog import QueueMeasure
+from celeriac._core.monitoring.depths import DepthCache, reuse_until
 
 _INTERVAL_MIN_S = 0.5
 _WINDOW_S = 30.0

@@ -14,12 +14,8 @@ from typing import Literal, get_args
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.journals.messages import without_spent_timers
-from celeriac.client.unique import record_purge
-from celeriac.control.counts import QueueCounts, ReadyAge
-from celeriac.control.limit_table import LimitTable, known_pauses
-from celeriac.control.queue_age import sent_at
-from celeriac.model.errors import (
+from celeriac._core.limits.table import LimitTable, known_pauses
+from celeriac._core.model.errors import (
     BackendError,
     BrokerRejected,
     CeleriacError,
@@ -27,11 +23,17 @@ from celeriac.model.errors import (
     InvalidArgument,
     NotFound,
 )
-from celeriac.model.ids import one_or_many
-from celeriac.model.message import CountLimits, Depth, MessageState, PeekedMessage, WaitingState
-from celeriac.model.ports import Lanes
-from celeriac.model.ports.backlog import ScanStep
-from celeriac.model.states import REVOKED
+from celeriac._core.model.ids import one_or_many
+from celeriac._core.model.message import CountLimits, Depth, MessageState, PeekedMessage, WaitingState
+from celeriac._core.model.ports import Lanes
+from celeriac._core.model.ports.backlog import ScanStep
+from celeriac._core.model.states import REVOKED
+from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
+from celeriac._core.monitoring.queue_age import sent_at
+from celeriac._core.runtime.batches import batched
+from celeriac._features.durable.journals.messages import without_spent_timers
+from celeriac._features.equal_calls.unique import record_purge
+from celeriac._settings.adapters import make_entities
 from celeriac.operations.bulk import STEP_SIZE, BulkAction
 from celeriac.operations.connections import Connections
 from celeriac.operations.durable_messages import may_have_waiting_tasks
@@ -42,8 +44,6 @@ from celeriac.operations.queue_counts import RateMeter, Rates, SampleCache
 from celeriac.operations.tasks import TaskOperations
 from celeriac.operations.waiting import DELETING_QUEUE, Delete, Flatten, Matcher, Move, Purge, RunNow, WaitingFilter
 from celeriac.result.diagnosis import REPLY_TIMEOUT_S, ask_workers
-from celeriac.runtime.batches import batched
-from celeriac.settings.adapters import make_entities
 
 log = logging.getLogger("celeriac.operations")
 

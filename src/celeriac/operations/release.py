@@ -10,36 +10,42 @@ from typing import Literal, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._client.blobs import make_blobs
+from celeriac._client.maps import calls_of_map
+from celeriac._client.options import MAP_TASKS
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.execution.chords import (
+    ChordPosition,
+    chord_position,
+    entry_formats,
+    resolve_next_step,
+    skipped_positions,
+)
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, apply_partial, parts_of
+from celeriac._core.model.chords import HeaderResult
+from celeriac._core.model.errors import CeleriacError, DecodeError, ImproperlyConfigured, SecurityError
+from celeriac._core.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac._core.model.message import Depth, Message, WaitingState
+from celeriac._core.model.ports.transfer import StoredChord
+from celeriac._core.model.states import REVOKED
+from celeriac._core.rules.prepare import ArgumentCheck
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.chords import OFFLOADED, decode_part, verify_part
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.result_formats import ResultFormats
+from celeriac._core.wire.serialization.encryption import WITHOUT_KEYS
+from celeriac._core.wire.serialization.serializers import RUNS_CODE, PickleSerializer
+from celeriac._core.wire.signatures import node_of
+from celeriac._features.durable.journals.index import scan_index, unfinished_journals
+from celeriac._features.durable.journals.messages import without_spent_timers
+from celeriac._features.durable.journals.store import StoredJournal
+from celeriac._settings.adapters import result_formats
 from celeriac.beat import Schedules
-from celeriac.client.blobs import make_blobs
-from celeriac.client.journals.index import scan_index, unfinished_journals
-from celeriac.client.journals.messages import without_spent_timers
-from celeriac.client.journals.store import StoredJournal
-from celeriac.client.maps import calls_of_map
-from celeriac.client.options import MAP_TASKS
-from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.core.prepare import ArgumentCheck
-from celeriac.execution.chords import ChordPosition, chord_position, entry_formats, resolve_next_step, skipped_positions
-from celeriac.model.blobs import BLOB
-from celeriac.model.call import RequestFields
-from celeriac.model.canvas import Chain, Chord, Leaf, Node, apply_partial, parts_of
-from celeriac.model.chords import HeaderResult
-from celeriac.model.errors import CeleriacError, DecodeError, ImproperlyConfigured, SecurityError
-from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
-from celeriac.model.message import Depth, Message, WaitingState
-from celeriac.model.ports.transfer import StoredChord
-from celeriac.model.states import REVOKED
 from celeriac.operations.bulk import STEP_SIZE
 from celeriac.operations.connections import Connections
 from celeriac.operations.waiting import DELETING_QUEUE
-from celeriac.runtime.batches import batched
-from celeriac.settings.adapters import result_formats
-from celeriac.wire.chords import OFFLOADED, decode_part, verify_part
-from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.result_formats import ResultFormats
-from celeriac.wire.serialization.encryption import WITHOUT_KEYS
-from celeriac.wire.serialization.serializers import RUNS_CODE, PickleSerializer
-from celeriac.wire.signatures import node_of
 
 CallState = Literal["waiting", "delayed", "parked", "scheduled", "in workflows", "in chords", "failed"]
 

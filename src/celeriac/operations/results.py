@@ -7,15 +7,15 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.client.streams import StoredPages
-from celeriac.model import states
-from celeriac.model.errors import BackendRejected, DecodeError, InvalidArgument, SecurityError
-from celeriac.model.message import Record
-from celeriac.model.progress import Progress, progress_of
+from celeriac._core.model import states
+from celeriac._core.model.errors import BackendRejected, DecodeError, InvalidArgument, SecurityError
+from celeriac._core.model.message import Record
+from celeriac._core.model.progress import Progress, progress_of
+from celeriac._core.wire.records import SAVED_GROUP
+from celeriac._features.output.pages import StoredPages
+from celeriac._features.output.reader import StreamReader
 from celeriac.operations.connections import Connections
 from celeriac.result.base import rebuild_result
-from celeriac.result.streams import StreamReader
-from celeriac.wire.records import SAVED_GROUP
 
 
 class GroupCounts(Struct, frozen=True):
@@ -82,7 +82,7 @@ class ResultOperations:
         """Wait until a task has finished or `timeout_s` seconds have passed, and return its `status`."""
         import asyncio  # imported lazily: slow, and only coroutines need it
 
-        from celeriac.client.async_results import wait_for_record
+        from celeriac._client.async_results import wait_for_record
 
         record, _ = await wait_for_record(self._connections.results().listener, task_id, timeout_s)
         if record is None:

@@ -13,26 +13,26 @@ from typing import TypeVar
 
 from msgspec import Struct, field
 
-from celeriac.client.blobs import make_blobs
-from celeriac.client.journals.call_outcomes import resume_member
-from celeriac.core.workflow.chords import first_tasks
-from celeriac.execution.chords import ChordPosition, chord_position, resolve_next_step, skipped_positions
-from celeriac.model.blobs import BLOB
-from celeriac.model.canvas import FollowingSteps
-from celeriac.model.chords import ChordFailures
-from celeriac.model.durable import NOTIFY_TASK, Caller, caller_of
-from celeriac.model.errors import ContentDisallowed, DecodeError, ImproperlyConfigured, SecurityError
-from celeriac.model.failures import UNSENT_REASON
-from celeriac.model.message import DeadLetter
-from celeriac.model.ports import ChordStore
-from celeriac.model.states import FAILURE, PENDING
+from celeriac._client.blobs import make_blobs
+from celeriac._core.execution.chords import ChordPosition, chord_position, resolve_next_step, skipped_positions
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.canvas import FollowingSteps
+from celeriac._core.model.chords import ChordFailures
+from celeriac._core.model.durable import NOTIFY_TASK, Caller, caller_of
+from celeriac._core.model.errors import ContentDisallowed, DecodeError, ImproperlyConfigured, SecurityError
+from celeriac._core.model.failures import UNSENT_REASON
+from celeriac._core.model.message import DeadLetter
+from celeriac._core.model.ports import ChordStore
+from celeriac._core.model.states import FAILURE, PENDING
+from celeriac._core.rules.workflow.chords import first_tasks
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.protocol2 import decode_head, decode_request
+from celeriac._core.wire.records import RecordHead, encode_state
+from celeriac._core.wire.signatures import iter_task_ids, plain
+from celeriac._features.durable.journals.call_outcomes import resume_member
+from celeriac._settings.serializers import result_serializer
 from celeriac.operations.connections import Connections
 from celeriac.operations.workflows import record_retries
-from celeriac.runtime.batches import batched
-from celeriac.settings.serializers import result_serializer
-from celeriac.wire.protocol2 import decode_head, decode_request
-from celeriac.wire.records import RecordHead, encode_state
-from celeriac.wire.signatures import iter_task_ids, plain
 
 T = TypeVar("T")
 

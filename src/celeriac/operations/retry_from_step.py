@@ -7,13 +7,13 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.journals.store import StoredJournal, find_stored
-from celeriac.core import durable as rules
-from celeriac.core.durable import Journal, OpenStep, RecordedStep
-from celeriac.model.errors import InvalidArgument, NotFound
-from celeriac.model.ids import new_id
-from celeriac.model.message import DeadLetter
-from celeriac.model.states import REVOKED, SUCCESS
+from celeriac._core.model.errors import InvalidArgument, NotFound
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.message import DeadLetter
+from celeriac._core.model.states import REVOKED, SUCCESS
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.store import StoredJournal, find_stored
+from celeriac._features.durable.rules import Journal, OpenStep, RecordedStep
 from celeriac.operations.bulk import BulkReport
 from celeriac.operations.connections import Connections
 from celeriac.operations.letter_actions import RetryLetters

@@ -10,8 +10,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from celeriac.model.errors import NotFound, OperationalError
-from celeriac.model.inspection import LogLine, TaskStack
+from celeriac._core.model.errors import NotFound, OperationalError
+from celeriac._core.model.inspection import LogLine, TaskStack
 from celeriac.operations.connections import Connections
 from celeriac.operations.workers import ActiveTask, WorkerOperations
 from celeriac.result.diagnosis import ask_workers

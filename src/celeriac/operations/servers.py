@@ -9,18 +9,18 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from celeriac.control.messages import CONTROL_NAME, control_topic
-from celeriac.control.move_marks import refuse_marked
-from celeriac.core.options import ADDRESS
-from celeriac.core.route import Destination
-from celeriac.model.errors import ImproperlyConfigured, QueueNotFound
-from celeriac.model.facts import BackendFacts, BrokerFacts
-from celeriac.model.ports import Backend, Broker
-from celeriac.model.ports.broker import why_no_failures
-from celeriac.model.ports.markers import ForeignState
-from celeriac.model.requirements import BrokerUsage, Requirements
+from celeriac._core.control.messages import CONTROL_NAME, control_topic
+from celeriac._core.control.move_marks import refuse_marked
+from celeriac._core.model.errors import ImproperlyConfigured, QueueNotFound
+from celeriac._core.model.facts import BackendFacts, BrokerFacts
+from celeriac._core.model.ports import Backend, Broker
+from celeriac._core.model.ports.broker import why_no_failures
+from celeriac._core.model.ports.markers import ForeignState
+from celeriac._core.model.requirements import BrokerUsage, Requirements
+from celeriac._core.rules.options import ADDRESS
+from celeriac._core.rules.route import Destination
+from celeriac._settings.adapters import broker_url, database_file
 from celeriac.operations.connections import Connections
-from celeriac.settings.adapters import broker_url, database_file
 
 
 class SchemaChange(Struct, frozen=True):

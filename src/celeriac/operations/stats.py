@@ -8,9 +8,9 @@ from typing import Literal, get_args
 
 from msgspec import Struct
 
-from celeriac.core.stats import Summary, SummaryTable, percentile_s, total_of
-from celeriac.history.stats import read_tables
-from celeriac.model.errors import InvalidArgument
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.monitoring.history.stats import read_tables
+from celeriac._core.monitoring.stats import Summary, SummaryTable, percentile_s, total_of
 from celeriac.operations.activity import Period
 from celeriac.operations.connections import Connections
 

@@ -12,27 +12,20 @@ from traceback import format_exception_only
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.call_gate import forget_waiting_calls
-from celeriac.client.control import make_control_channel
-from celeriac.client.debounce import successor_of
-from celeriac.client.hidden import hidden_of
-from celeriac.client.journals.events import Recipient, notify
-from celeriac.client.journals.store import revoke_durable_tasks
-from celeriac.client.journals.views import JournalView, find_journal
-from celeriac.client.map_items import revoke_maps
-from celeriac.client.producer import MessageProducer
-from celeriac.control.client import NO_REPLY_TTL_S, request_replies, send_request
-from celeriac.control.messages import Request
-from celeriac.control.revocation import (
+from celeriac._client.control import make_control_channel
+from celeriac._client.hidden import hidden_of
+from celeriac._client.map_items import revoke_maps
+from celeriac._client.producer import MessageProducer
+from celeriac._core.control.client import NO_REPLY_TTL_S, request_replies, send_request
+from celeriac._core.control.messages import Request
+from celeriac._core.control.revocation import (
     can_revoke_waiting,
     make_revoked_due,
     unclaimed_unfinished_ids,
     warn_of_unstored_revocation,
 )
-from celeriac.history import TaskRun
-from celeriac.history.runs import CAUSE_TEXTS
-from celeriac.model.attempts import attempt_of, cause_of
-from celeriac.model.errors import (
+from celeriac._core.model.attempts import attempt_of, cause_of
+from celeriac._core.model.errors import (
     BrokerUnavailable,
     CeleriacError,
     DecodeError,
@@ -41,13 +34,24 @@ from celeriac.model.errors import (
     SecurityError,
     TaskRevokedError,
 )
-from celeriac.model.hidden import HiddenArguments
-from celeriac.model.ids import created_at, is_cut_off, is_derived, one_or_many
-from celeriac.model.inspection import TaskStack
-from celeriac.model.message import Message, Record
-from celeriac.model.ports import Broker, BrokerAdmin
-from celeriac.model.progress import Progress
-from celeriac.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, SUSPENDED
+from celeriac._core.model.hidden import HiddenArguments
+from celeriac._core.model.ids import created_at, is_cut_off, is_derived, one_or_many
+from celeriac._core.model.inspection import TaskStack
+from celeriac._core.model.message import Message, Record
+from celeriac._core.model.ports import Broker, BrokerAdmin
+from celeriac._core.model.progress import Progress
+from celeriac._core.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, SUSPENDED
+from celeriac._core.monitoring.history import TaskRun
+from celeriac._core.monitoring.history.runs import CAUSE_TEXTS
+from celeriac._core.system.signals import signal_number
+from celeriac._core.wire.records import encode_failure
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.serializers import RUNS_CODE
+from celeriac._features.durable.journals.events import Recipient, notify
+from celeriac._features.durable.journals.store import revoke_durable_tasks
+from celeriac._features.durable.journals.views import JournalView, find_journal
+from celeriac._features.equal_calls.debounce import successor_of
+from celeriac._features.equal_calls.gate import forget_waiting_calls
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message
 from celeriac.operations.running import (
@@ -63,10 +67,6 @@ from celeriac.operations.workers import ActiveTask
 from celeriac.operations.workflows import WorkflowOperations
 from celeriac.result.backend import make_record_head
 from celeriac.result.diagnosis import Explainer, Reason, steps_after
-from celeriac.system.signals import signal_number
-from celeriac.wire.records import encode_failure
-from celeriac.wire.saferepr import saferepr
-from celeriac.wire.serialization.serializers import RUNS_CODE
 
 log = logging.getLogger("celeriac.operations")
 

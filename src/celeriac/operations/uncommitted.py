@@ -12,14 +12,14 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 
-from celeriac.execution.chords import ChordPosition, chord_position, skipped_positions
-from celeriac.model.errors import BackendError, DecodeError, ImproperlyConfigured
-from celeriac.model.message import CountLimits, DeadLetter, Message
-from celeriac.model.states import FAILURE, READY_STATES
+from celeriac._core.execution.chords import ChordPosition, chord_position, skipped_positions
+from celeriac._core.model.errors import BackendError, DecodeError, ImproperlyConfigured
+from celeriac._core.model.message import CountLimits, DeadLetter, Message
+from celeriac._core.model.states import FAILURE, READY_STATES
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.runtime.batches import batched
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of, request_of
-from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.batches import batched
 
 COMMIT_WAIT_S = 2.0
 """The longest wait for a worker's commit. A live worker needs milliseconds, and a lost one never commits."""

@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from celeriac.client.protocols import AppLike
-from celeriac.model.errors import BackendUnavailable, CeleriacError, ImproperlyConfigured
-from celeriac.model.ports import AtomicKvStore
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import BackendUnavailable, CeleriacError, ImproperlyConfigured
+from celeriac._core.model.ports import AtomicKvStore
 from celeriac.operations.bulk import digest_of
 
 log = logging.getLogger("celeriac.operations")

@@ -12,13 +12,14 @@ from typing import Literal, get_args
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from celeriac.client.journals.messages import is_continuation, without_spent_timers
-from celeriac.client.unique import move_calls
-from celeriac.model.durable import NOTIFY_TASK
-from celeriac.model.errors import InvalidArgument
-from celeriac.model.ids import created_at
-from celeriac.model.message import CountLimits, Message, WaitingState
-from celeriac.model.ports.backlog import Change, ScannedMessage
+from celeriac._core.model.durable import NOTIFY_TASK
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.message import CountLimits, Message, WaitingState
+from celeriac._core.model.ports.backlog import Change, ScannedMessage
+from celeriac._core.wire.protocol2 import without_eta
+from celeriac._features.durable.journals.messages import is_continuation, without_spent_timers
+from celeriac._features.equal_calls.unique import move_calls
 from celeriac.operations.bulk import (
     STEP_SIZE,
     BulkAction,
@@ -32,7 +33,6 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.ending import PICKLED, CallEnder, links_key
 from celeriac.operations.lanes import UNREADABLE, CallMatcher
 from celeriac.operations.tasks import TaskOperations
-from celeriac.wire.protocol2 import without_eta
 
 DELETING_QUEUE = "celeriac.deleting"
 """Holds deleted tasks until their states are stored."""

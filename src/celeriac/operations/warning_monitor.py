@@ -18,16 +18,16 @@ from typing import Literal, NamedTuple
 import msgspec
 from msgspec import Struct
 
-from celeriac.client.protocols import AppLike
-from celeriac.client.state import StateConnection
-from celeriac.control.warning_channels import Announcement, WarningChannel, warning_channels
-from celeriac.model.errors import BackendUnavailable, CeleriacError
-from celeriac.model.ids import new_seed
-from celeriac.model.ports import Broker
+from celeriac._client.protocols import AppLike
+from celeriac._client.state import StateConnection
+from celeriac._core.model.errors import BackendUnavailable, CeleriacError
+from celeriac._core.model.ids import new_seed
+from celeriac._core.model.ports import Broker
+from celeriac._core.monitoring.warning_channels import Announcement, WarningChannel, warning_channels
+from celeriac._core.runtime.background import run_within
+from celeriac._core.runtime.throttle import LogOnce
 from celeriac.operations import Operations
 from celeriac.operations.health import HealthWarning, WarningKind
-from celeriac.runtime.background import run_within
-from celeriac.runtime.throttle import LogOnce
 
 log = logging.getLogger("celeriac.warnings")
 

@@ -9,13 +9,13 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.control.messages import queue_of_task
-from celeriac.control.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
-from celeriac.model.errors import ImproperlyConfigured, InvalidArgument, NotFound
-from celeriac.model.progress import Progress
+from celeriac._core.control.messages import queue_of_task
+from celeriac._core.model.errors import ImproperlyConfigured, InvalidArgument, NotFound
+from celeriac._core.model.progress import Progress
+from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
+from celeriac._core.wire.saferepr import saferepr
 from celeriac.operations.connections import Connections
 from celeriac.result import diagnosis
-from celeriac.wire.saferepr import saferepr
 
 REPLY_TIMEOUT_S = 1.0
 """The default wait for the workers' answers. Where the broker can count the workers, the wait ends with the last."""

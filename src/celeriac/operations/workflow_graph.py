@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from celeriac.history import TaskRun, WorkflowStep
-from celeriac.history.workflows import FAILED_STATES, STEPS_MAX
-from celeriac.model.message import CountLimits, DeadLetter, Head, Message
-from celeriac.model.states import FAILURE, PENDING, SUCCESS
+from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message
+from celeriac._core.model.states import FAILURE, PENDING, SUCCESS
+from celeriac._core.monitoring.history import TaskRun, WorkflowStep
+from celeriac._core.monitoring.history.workflows import FAILED_STATES, STEPS_MAX
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 from celeriac.operations.workers import WorkerOperations

@@ -9,20 +9,26 @@ from typing import get_args
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.history import WorkflowStep
-from celeriac.history.steps import place_of
-from celeriac.history.workflows import FAILED_STATES, StepEvent, WorkflowPlace, WorkflowRecord, WorkflowState
-from celeriac.model.derived_ids import ids_before, is_derived
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured, InvalidArgument, NotFound
-from celeriac.model.message import Message, Record
-from celeriac.model.states import FAILURE, PENDING, RECEIVED, REVOKED, SUCCESS
+from celeriac._core.model.derived_ids import ids_before, is_derived
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, InvalidArgument, NotFound
+from celeriac._core.model.message import Message, Record
+from celeriac._core.model.states import FAILURE, PENDING, RECEIVED, REVOKED, SUCCESS
+from celeriac._core.monitoring.history import WorkflowStep
+from celeriac._core.monitoring.history.steps import place_of
+from celeriac._core.monitoring.history.workflows import (
+    FAILED_STATES,
+    StepEvent,
+    WorkflowPlace,
+    WorkflowRecord,
+    WorkflowState,
+)
+from celeriac._core.runtime.batches import batched
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed_steps import FailedMessage, find_failed_messages
 from celeriac.operations.messages import head_of, request_of
 from celeriac.operations.workers import WorkerOperations
 from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph, count_states
 from celeriac.result.diagnosis import Reason, data_formats, steps_after
-from celeriac.runtime.batches import batched
 
 _UNRECORDED = "this task or an earlier one has failed or was revoked, but no worker has recorded that"
 _LISTED_MAX = 1000

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from celeriac.client.protocols import AppLike
-from celeriac.model.streams import StreamEvent
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.streams import StreamEvent
 from celeriac.result.async_result import AsyncResult
 from celeriac.result.base import ResultBase, register_rebuilder
 from celeriac.result.eager import EagerResult

@@ -13,16 +13,19 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 from uuid import UUID
 from weakref import ref
 
+from celeriac._client.producer import current_batch
+from celeriac._client.protocols import AppLike
+from celeriac._client.unawaited import logged_unless_awaited
+from celeriac._core.model import states
+from celeriac._core.model.context import peek_run
+from celeriac._core.model.errors import ChordError, IncompleteStream, TimeoutError  # noqa: A004 - Celery's public name
+from celeriac._core.model.streams import StreamEvent
+from celeriac._core.rules.options import require_text
+from celeriac._core.wire.headers import aware, parse_header_datetime
+from celeriac._core.wire.records import ResultMeta
+from celeriac._features.equal_calls.unique import forget_calls, update_state
+from celeriac._settings.adapters import result_formats
 from celeriac._state import get_current_app
-from celeriac.client.producer import current_batch
-from celeriac.client.protocols import AppLike
-from celeriac.client.unawaited import logged_unless_awaited
-from celeriac.client.unique import forget_calls, update_state
-from celeriac.core.options import require_text
-from celeriac.model import states
-from celeriac.model.context import peek_run
-from celeriac.model.errors import ChordError, IncompleteStream, TimeoutError  # noqa: A004 - Celery's public name
-from celeriac.model.streams import StreamEvent
 from celeriac.result.base import ResultBase, rebuild_result
 from celeriac.result.callbacks import ResultCallbacks, call_when_ended
 from celeriac.result.chord_errors import watch_header
@@ -31,15 +34,12 @@ from celeriac.result.graph import ResultGraph
 from celeriac.result.in_tasks import assert_will_not_block
 from celeriac.result.outcomes import as_annotated, as_dict, throw
 from celeriac.result.sync_wait import wait_for_end
-from celeriac.settings.adapters import result_formats
-from celeriac.wire.headers import aware, parse_header_datetime
-from celeriac.wire.records import ResultMeta
 
 if TYPE_CHECKING:
+    from celeriac._features.output.reader import StreamReader
     from celeriac.app.base import Celeriac
     from celeriac.result.async_wait import StateChange
     from celeriac.result.backend import ResultStore
-    from celeriac.result.streams import StreamReader
 
 R_co = TypeVar("R_co", covariant=True)
 
@@ -316,8 +316,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
                 raise self._timeout_error(timeout, reader.state)
 
     def _stream_reader(self, after: int) -> StreamReader:
-        from celeriac.client.streams import Pages, StoredPages  # imported lazily: most programs read no stream
-        from celeriac.result.streams import StreamReader
+        from celeriac._features.output.pages import Pages, StoredPages  # imported lazily: most programs read no stream
+        from celeriac._features.output.reader import StreamReader
 
         if self._ignored:
             raise ValueError(
@@ -540,7 +540,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             BackendUnavailable: The state store cannot be reached.
             BrokerUnavailable: The event is kept, but the task could not be woken.
         """
-        from celeriac.client.journals.events import Recipient, notify  # imported lazily: rarely needed
+        from celeriac._features.durable.journals.events import Recipient, notify  # imported lazily: rarely needed
 
         target = self._durable_target()
         queue, _ = target.destination
@@ -580,7 +580,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     def forget(self) -> None:
         """Delete the results and streams of this task and its parents. Their state becomes PENDING again."""
-        from celeriac.client.streams import forget_streams  # imported lazily: rarely needed
+        from celeriac._features.output.pages import forget_streams  # imported lazily: rarely needed
 
         lineage: list[AsyncResult[Any]] = [self]
         for parent in self.parents():

@@ -7,11 +7,11 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celeriac.client.async_results import RecordStream, wait_for_record
-from celeriac.client.protocols import AppLike
-from celeriac.model import states
-from celeriac.model.context import get_worker_run
-from celeriac.model.message import Record
+from celeriac._client.async_results import RecordStream, wait_for_record
+from celeriac._client.protocols import AppLike
+from celeriac._core.model import states
+from celeriac._core.model.context import get_worker_run
+from celeriac._core.model.message import Record
 from celeriac.result.in_tasks import waiting
 from celeriac.result.sync_wait import (
     OnMessage,
@@ -23,7 +23,7 @@ from celeriac.result.sync_wait import (
 )
 
 if TYPE_CHECKING:
-    from celeriac.wire.records import ResultMeta
+    from celeriac._core.wire.records import ResultMeta
 
 _QUICK_WAIT_S = 0.005
 """How long a task waits for a result before it reports to its pool that it is waiting."""

@@ -1,6 +1,6 @@
 """The object behind `app.backend`: reading and writing results by task id, with Celery's method names.
 
-Backend adapters only write, read and delete records (`celeriac.model.ports.Backend`). The rest of Celery's backend API
+Backend adapters only write, read and delete records (`celeriac._core.model.ports.Backend`). The rest of Celery's backend API
 is implemented here, once for all of them. `Task.update_state` stores its states through this module too.
 """
 
@@ -11,25 +11,25 @@ import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from celeriac._client.encrypted_calls import is_encrypted_run
+from celeriac._client.protocols import AppLike
+from celeriac._core.model import states
+from celeriac._core.model.context import Context, Run, get_current_run, queue_of_request
+from celeriac._core.model.errors import DecodeError, NoEffectWarning, TaskRevokedError
+from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Backend
+from celeriac._core.model.shield import shielded
+from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.model.unsupported import MissingAttributeHints
+from celeriac._core.model.urls import mask_url
+from celeriac._core.wire.records import ExtendedFields, RecordHead, ResultMeta, encode_failure, encode_state
+from celeriac._settings.adapters import backend_url
+from celeriac._settings.serializers import result_serializer
 from celeriac.adapters.table import backend_row
-from celeriac.client.encrypted_calls import is_encrypted_run
-from celeriac.client.protocols import AppLike
-from celeriac.model import states
-from celeriac.model.context import Context, Run, get_current_run, queue_of_request
-from celeriac.model.errors import DecodeError, NoEffectWarning, TaskRevokedError
-from celeriac.model.hidden import hides_all
-from celeriac.model.message import Record
-from celeriac.model.ports import Backend
-from celeriac.model.shield import shielded
-from celeriac.model.tolerance import follows_celery
-from celeriac.model.unsupported import MissingAttributeHints
-from celeriac.model.urls import mask_url
 from celeriac.result.async_result import AsyncResult
 from celeriac.result.groups import GroupResult
 from celeriac.result.outcomes import as_dict
-from celeriac.settings.adapters import backend_url
-from celeriac.settings.serializers import result_serializer
-from celeriac.wire.records import ExtendedFields, RecordHead, ResultMeta, encode_failure, encode_state
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -7,18 +7,18 @@ from collections.abc import Callable, Sequence
 from types import MethodType
 from typing import TYPE_CHECKING, Any, Protocol
 
-from celeriac.client.listener import ResultSubscription
-from celeriac.client.loops import dispatch_calls
-from celeriac.client.protocols import AppLike
-from celeriac.model.errors import CeleriacError
-from celeriac.model.result_handle import ResultHandle
-from celeriac.model.states import PROPAGATE_STATES
+from celeriac._client.listener import ResultSubscription
+from celeriac._client.loops import dispatch_calls
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.result_handle import ResultHandle
+from celeriac._core.model.states import PROPAGATE_STATES
+from celeriac._core.runtime.event_loop import running_loop
 from celeriac.result.outcomes import rebuild_error
-from celeriac.runtime.event_loop import running_loop
 
 if TYPE_CHECKING:
-    from celeriac.model.message import Record
-    from celeriac.wire.records import ResultMeta
+    from celeriac._core.model.message import Record
+    from celeriac._core.wire.records import ResultMeta
 
 
 class SingleResult(Protocol):

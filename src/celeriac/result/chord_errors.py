@@ -12,12 +12,12 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import closing
 from typing import Any, TypeVar
 
-from celeriac.model import states
-from celeriac.model.errors import BackendUnavailable, ChordError, TimeoutError  # noqa: A004 - Celery's public name
-from celeriac.model.message import Record
+from celeriac._core.model import states
+from celeriac._core.model.errors import BackendUnavailable, ChordError, TimeoutError  # noqa: A004 - Celery's public name
+from celeriac._core.model.message import Record
+from celeriac._core.wire.records import ResultMeta
 from celeriac.result.base import ResultBase
 from celeriac.result.outcomes import throw
-from celeriac.wire.records import ResultMeta
 
 T = TypeVar("T")
 

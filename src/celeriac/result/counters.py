@@ -6,11 +6,11 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 
-from celeriac.client.journals.messages import without_spent_timers
-from celeriac.client.protocols import AppLike
-from celeriac.control.counts import QueueCounter
-from celeriac.model.policy import TaskPolicy
-from celeriac.model.ports import Broker
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.ports import Broker
+from celeriac._core.monitoring.counts import QueueCounter
+from celeriac._features.durable.journals.messages import without_spent_timers
 
 
 def make_counter(

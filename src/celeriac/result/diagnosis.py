@@ -17,26 +17,34 @@ from weakref import WeakKeyDictionary
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.client.debounce import successor_of
-from celeriac.client.hidden import hide_in_answer
-from celeriac.client.protocols import AppLike
-from celeriac.model.durable import COPY_BYTES
-from celeriac.model.equal_calls import STAMP_PROPERTY, WAITING_BYTES
-from celeriac.model.errors import CeleriacError
-from celeriac.model.iso import moment_at
-from celeriac.model.message import CountLimits, DeadLetter, Depth, Message, MessageState, PeekedMessage, WaitingState
-from celeriac.model.ports import Backlog, Broker
-from celeriac.model.ports.lanes import Lane
-from celeriac.model.unfit import UNFIT_BYTES
-from celeriac.model.urls import mask_url
-from celeriac.settings.serializers import key_ring_names
-from celeriac.wire.protocol2 import decode_head, decode_request
-from celeriac.wire.serialization.serializers import RUNS_CODE
+from celeriac._client.hidden import hide_in_answer
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.durable import COPY_BYTES
+from celeriac._core.model.equal_calls import STAMP_PROPERTY, WAITING_BYTES
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.iso import moment_at
+from celeriac._core.model.message import (
+    CountLimits,
+    DeadLetter,
+    Depth,
+    Message,
+    MessageState,
+    PeekedMessage,
+    WaitingState,
+)
+from celeriac._core.model.ports import Backlog, Broker
+from celeriac._core.model.ports.lanes import Lane
+from celeriac._core.model.unfit import UNFIT_BYTES
+from celeriac._core.model.urls import mask_url
+from celeriac._core.wire.protocol2 import decode_head, decode_request
+from celeriac._core.wire.serialization.serializers import RUNS_CODE
+from celeriac._features.equal_calls.debounce import successor_of
+from celeriac._settings.serializers import key_ring_names
 
 if TYPE_CHECKING:
-    from celeriac.client.journals.views import JournalView
-    from celeriac.control.counts import QueueCounts
-    from celeriac.history import WorkflowStep
+    from celeriac._core.monitoring.counts import QueueCounts
+    from celeriac._core.monitoring.history import WorkflowStep
+    from celeriac._features.durable.journals.views import JournalView
 
 WAIT_S = 1.0
 """Longest time that reading the message of an error waits for the lookup."""
@@ -111,9 +119,9 @@ def ask_workers(
     destination: tuple[str, ...] | None = None,
 ) -> tuple[dict[str, Any], bool]:
     """Return the workers' answers by node name, and whether all have answered. Pickled replies are not read."""
-    from celeriac.client.control import make_control_channel
-    from celeriac.control.client import ControlChannel, request_replies  # few programs use remote control
-    from celeriac.control.messages import Request
+    from celeriac._client.control import make_control_channel
+    from celeriac._core.control.client import ControlChannel, request_replies  # few programs use remote control
+    from celeriac._core.control.messages import Request
 
     if broker.bus is None or not app.conf["worker_enable_remote_control"]:
         return {}, False
@@ -156,7 +164,7 @@ def data_formats(app: AppLike) -> frozenset[str]:
 
 def steps_after(app: AppLike, message: Message) -> Sequence[WorkflowStep]:
     """Return the tasks that follow a message, or none if the message cannot be read safely."""
-    from celeriac.history.steps import following_steps  # few programs need it
+    from celeriac._core.monitoring.history.steps import following_steps  # few programs need it
 
     try:
         if not decode_head(message, DATA_FORMATS).linked:
@@ -333,7 +341,7 @@ class Explainer:
         return reason
 
     def _paused_tasks(self) -> frozenset[str]:
-        from celeriac.control.limit_table import known_pauses  # few programs need it
+        from celeriac._core.limits.table import known_pauses  # few programs need it
 
         return known_pauses(self._app._celeriac.state_store.open)
 
@@ -441,7 +449,7 @@ class Explainer:
         return replace(reason, text=f"{subject} {reason.text}", message=message)
 
     def _journal(self, task_id: str) -> JournalView | None:
-        from celeriac.client.journals.views import find_journal  # few programs need it
+        from celeriac._features.durable.journals.views import find_journal  # few programs need it
 
         return find_journal(self._app, task_id)
 

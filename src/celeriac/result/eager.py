@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from celeriac.client.protocols import AppLike
-from celeriac.model import states
-from celeriac.model.ids import new_id
+from celeriac._client.protocols import AppLike
+from celeriac._core.model import states
+from celeriac._core.model.ids import new_id
+from celeriac._core.wire.records import ResultMeta
 from celeriac.result.async_result import AsyncResult, R_co
 from celeriac.result.base import ResultBase
 from celeriac.result.groups import GroupResult
-from celeriac.wire.records import ResultMeta
 
 
 class EagerOutcomes(dict[str, ResultMeta]):

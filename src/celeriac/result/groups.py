@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, cast
 
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.ports import Backend
+from celeriac._core.wire.records import SAVED_GROUP, RecordHead, encode_group
+from celeriac._settings.serializers import result_serializer
 from celeriac._state import get_current_app
-from celeriac.client.protocols import AppLike
-from celeriac.model.ports import Backend
 from celeriac.result.async_result import R_co
 from celeriac.result.base import ResultBase, rebuild_result
 from celeriac.result.sets import ResultSet
-from celeriac.settings.serializers import result_serializer
-from celeriac.wire.records import SAVED_GROUP, RecordHead, encode_group
 
 if TYPE_CHECKING:
     from celeriac.result.backend import ResultStore

@@ -7,8 +7,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import cast
 
-from celeriac.client.protocols import TaskLike
-from celeriac.model.context import TASK_SCOPED, Run, get_worker_run
+from celeriac._client.protocols import TaskLike
+from celeriac._core.model.context import TASK_SCOPED, Run, get_worker_run
 
 _may_join: ContextVar[bool | None] = ContextVar("celeriac_may_join", default=None)
 TASK_SCOPED.append(_may_join)

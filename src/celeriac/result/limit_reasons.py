@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import suppress
 
-from celeriac.client.protocols import AppLike
-from celeriac.control.limit_table import LimitTable, keys_of_message, shown_key
-from celeriac.core.buckets import is_used_up
-from celeriac.core.keys import Key
-from celeriac.core.limits import NO_KEY, describe_amounts
-from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Message
-from celeriac.model.policy import SharedLimit, TaskLimits, key_label
+from celeriac._client.protocols import AppLike
+from celeriac._core.limits.buckets import is_used_up
+from celeriac._core.limits.definitions import NO_KEY, describe_amounts
+from celeriac._core.limits.keys import Key
+from celeriac._core.limits.table import LimitTable, keys_of_message, shown_key
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.message import Message
+from celeriac._core.model.policy import SharedLimit, TaskLimits, key_label
 
 
 def describe_holding_limits(app: AppLike, message: Message, limits: TaskLimits, accept: Collection[str]) -> str:

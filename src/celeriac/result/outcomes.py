@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from celeriac.client.protocols import AppLike
-from celeriac.model import states
-from celeriac.model.errors import TaskError, TaskRevokedError
-from celeriac.wire.exceptions import format_exception
-from celeriac.wire.records import ResultMeta
-from celeriac.wire.serialization.serializers import is_pickle, serializer_named
+from celeriac._client.protocols import AppLike
+from celeriac._core.model import states
+from celeriac._core.model.errors import TaskError, TaskRevokedError
+from celeriac._core.wire.exceptions import format_exception
+from celeriac._core.wire.records import ResultMeta
+from celeriac._core.wire.serialization.serializers import is_pickle, serializer_named
 
 
 class RemoteTraceback(Exception):

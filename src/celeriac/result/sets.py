@@ -7,12 +7,13 @@ from contextlib import aclosing, closing, suppress
 from typing import TYPE_CHECKING, Any, Generic, cast
 from weakref import ref
 
+from celeriac._client.protocols import AppLike
+from celeriac._core.model import states
+from celeriac._core.model.context import get_current_run
+from celeriac._core.model.errors import ChordError, TimeoutError  # noqa: A004 - Celery's public name
+from celeriac._core.model.message import Record
+from celeriac._core.wire.records import ResultMeta
 from celeriac._state import get_current_app
-from celeriac.client.protocols import AppLike
-from celeriac.model import states
-from celeriac.model.context import get_current_run
-from celeriac.model.errors import ChordError, TimeoutError  # noqa: A004 - Celery's public name
-from celeriac.model.message import Record
 from celeriac.result.async_result import AsyncResult, R_co
 from celeriac.result.base import ResultBase
 from celeriac.result.callbacks import ResultCallbacks, call_when_ended
@@ -20,7 +21,6 @@ from celeriac.result.chord_errors import watch_header
 from celeriac.result.in_tasks import assert_will_not_block
 from celeriac.result.outcomes import as_dict
 from celeriac.result.sync_wait import PendingResults, wait_for_ends
-from celeriac.wire.records import ResultMeta
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -6,17 +6,17 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from celeriac.client.protocols import AppLike
-from celeriac.model import states
-from celeriac.model.context import get_current_run
-from celeriac.model.errors import TimeoutError  # noqa: A004 - Celery's public name
-from celeriac.model.message import Record
+from celeriac._client.protocols import AppLike
+from celeriac._core.model import states
+from celeriac._core.model.context import get_current_run
+from celeriac._core.model.errors import TimeoutError  # noqa: A004 - Celery's public name
+from celeriac._core.model.message import Record
 from celeriac.result.diagnosis import Diagnosis
 from celeriac.result.in_tasks import waiting
 from celeriac.result.outcomes import as_dict, throw
 
 if TYPE_CHECKING:
-    from celeriac.wire.records import ResultMeta
+    from celeriac._core.wire.records import ResultMeta
 
 OnMessage = Callable[[Any], object]
 OnInterval = Callable[[], object]

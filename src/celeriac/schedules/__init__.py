@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterable
 from datetime import datetime, timedelta, timezone, tzinfo
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, Union, cast
 
+from celeriac._client.protocols import AppLike
+from celeriac._core.rules.schedule import cron
+from celeriac._core.rules.schedule.cron import CronSpec, ParseException
+from celeriac._core.rules.schedule.interval import next_multiple, next_rounded
 from celeriac._state import get_current_app
-from celeriac.client.protocols import AppLike
-from celeriac.core.schedule import cron
-from celeriac.core.schedule.cron import CronSpec, ParseException
-from celeriac.core.schedule.interval import next_multiple, next_rounded
 from celeriac.schedules.sun import SOLAR_EVENTS, load_ephem, next_solar_event
 from celeriac.schedules.zones import get_zone, local_zone
 

@@ -10,13 +10,13 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.client.declaration import explicit_option
-from celeriac.client.protocols import AppLike, TaskLike
-from celeriac.core.options import merge_options, nearest
-from celeriac.core.schedule.ticks import Missed
-from celeriac.model.errors import CeleriacError
-from celeriac.model.iso import moment_at
-from celeriac.model.tolerance import warn_no_effect
+from celeriac._client.declaration import explicit_option
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.iso import moment_at
+from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.rules.options import merge_options, nearest
+from celeriac._core.rules.schedule.ticks import Missed
 from celeriac.schedules import BaseSchedule, clocked, crontab, maybe_schedule, schedule
 from celeriac.schedules.zones import get_zone
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from celeriac.core.durations import UNITS_S
+from celeriac._core.rules.durations import UNITS_S
 from celeriac.schedules import clocked, crontab, schedule, solar
 
 

@@ -16,10 +16,10 @@ from sqlalchemy import event
 from sqlalchemy.engine import Connection, Transaction
 from sqlalchemy.orm import Session
 
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.message import Message
+from celeriac._core.runtime.alchemy import is_autocommit, unscoped
 from celeriac.adapters.sql.transactions import connection_of
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Message
-from celeriac.runtime.alchemy import is_autocommit, unscoped
 
 
 class _Send(Struct, eq=False):

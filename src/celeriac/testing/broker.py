@@ -7,11 +7,11 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import NamedTuple
 
+from celeriac._client.producer import MessageProducer
+from celeriac._core.model.message import Claim, Message, Priority, Settlement, SettleResult
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.bus import SqliteBus
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.client.producer import MessageProducer
-from celeriac.model.message import Claim, Message, Priority, Settlement, SettleResult
 
 LEASE_S = 1e12
 """Effectively infinite, so that advancing the clock never expires a lease."""

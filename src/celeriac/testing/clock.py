@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from datetime import datetime, timezone
 from typing import Any
 
-from celeriac.wire.headers import aware
+from celeriac._core.wire.headers import aware
 
 _RESOLUTION_S = 0.01
 """Offsets to a future datetime are rounded up to a multiple of this, to cancel the time since it was computed."""

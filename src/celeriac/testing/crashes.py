@@ -9,8 +9,8 @@ from typing import Any, Literal, get_args
 
 from msgspec import Struct
 
-from celeriac.model.durable import RecordPoint
-from celeriac.model.message import Message
+from celeriac._core.model.durable import RecordPoint
+from celeriac._core.model.message import Message
 
 Point = Literal[
     "before_body", "in_body", "after_body", "before_commit", "after_commit", "before_record", "after_record"

@@ -18,7 +18,7 @@ from asgiref.sync import sync_to_async
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.transaction import Atomic
 
-from celeriac.model.message import Message
+from celeriac._core.model.message import Message
 
 T = TypeVar("T")
 

@@ -14,10 +14,10 @@ from unittest import mock
 from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db import connections, transaction
 
+from celeriac._core.execution.coroutines import CoroutineRunner
+from celeriac._core.runtime.event_loop import running_loop
 from celeriac.app import django_commit
 from celeriac.app.django import with_connections
-from celeriac.execution.coroutines import CoroutineRunner
-from celeriac.runtime.event_loop import running_loop
 
 _ORM_THREAD_WAIT_S = 60.0
 _SAVEPOINT_STATEMENTS = ("SAVEPOINT", "RELEASE", "ROLLBACK")

@@ -9,11 +9,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.app.base import Celeriac
-from celeriac.app.worker import AppWorker
-from celeriac.runtime.signals import worker_ready
-from celeriac.system.channels import socket_pair
-from celeriac.system.processes import (
+from celeriac._core.runtime.signals import worker_ready
+from celeriac._core.system.channels import socket_pair
+from celeriac._core.system.processes import (
     FORK_IS_SAFE,
     die_with_parent,
     exit_status,
@@ -23,8 +21,10 @@ from celeriac.system.processes import (
     send_signal,
     try_reap,
 )
-from celeriac.system.signals import Signals
-from celeriac.system.sockets import wait_readable
+from celeriac._core.system.signals import Signals
+from celeriac._core.system.sockets import wait_readable
+from celeriac.app.base import Celeriac
+from celeriac.app.worker import AppWorker
 
 _START_TIMEOUT_S = 60.0
 _RELOAD_TIMEOUT_S = 10.0

@@ -16,7 +16,7 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
-from celeriac.runtime.event_loop import borrowed_loop, running_loop
+from celeriac._core.runtime.event_loop import borrowed_loop, running_loop
 
 R = TypeVar("R")
 

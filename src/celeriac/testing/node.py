@@ -1,6 +1,6 @@
 """The sandbox's worker: a node and its children on one thread, advanced one step at a time.
 
-Messages go through the production code for taking, deciding (`celeriac.core.engine`), executing
+Messages go through the production code for taking, deciding (`celeriac._core.engine`), executing
 (`celeriac.worker.child.execute`) and committing. Only processes, sockets and waiting are simulated: a child is a slot on the
 caller's thread, and its death is an exception.
 """
@@ -18,12 +18,27 @@ from typing import Any, NamedTuple, cast
 from msgspec import Struct, field
 from msgspec.structs import astuple, replace
 
-from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.control.limit_table import LimitTable
-from celeriac.core.engine import effects as fx
-from celeriac.core.engine import events as ev
-from celeriac.core.engine.step import new_state, start, step
-from celeriac.execution.batches import (
+from celeriac._core.engine import effects as fx
+from celeriac._core.engine import events as ev
+from celeriac._core.engine.step import new_state, start, step
+from celeriac._core.execution.coroutines import CoroutineRunner
+from celeriac._core.execution.failures import final_record
+from celeriac._core.execution.step_limits import StepLimits
+from celeriac._core.limits.table import LimitTable
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.context import Run, under_limits
+from celeriac._core.model.errors import SoftTimeLimitExceeded
+from celeriac._core.model.message import Delivery, Message, Receipt, Settlement
+from celeriac._core.model.policy import BATCH_POOL, Batching
+from celeriac._core.model.ports import Clock, StateBackend
+from celeriac._core.model.run import JobResult, Runnable
+from celeriac._core.model.states import SKIPPED
+from celeriac._core.model.task_exit import reported_error
+from celeriac._core.runtime.django_threads import lent_connections
+from celeriac._core.runtime.event_loop import borrowed_loop
+from celeriac._core.wire.ipc import JobFrame
+from celeriac._core.wire.protocol2 import decode_head
+from celeriac._features.batches.buffer import (
     BatchItems,
     Raised,
     await_batch,
@@ -32,23 +47,8 @@ from celeriac.execution.batches import (
     outcomes_of,
     value_of,
 )
-from celeriac.execution.coroutines import CoroutineRunner
-from celeriac.execution.failures import final_record
-from celeriac.execution.step_limits import StepLimits
-from celeriac.logs.errors import log_server_error
-from celeriac.model.context import Run, under_limits
-from celeriac.model.errors import SoftTimeLimitExceeded
-from celeriac.model.message import Delivery, Message, Receipt, Settlement
-from celeriac.model.policy import BATCH_POOL, Batching
-from celeriac.model.ports import Clock, StateBackend
-from celeriac.model.run import JobResult, Runnable
-from celeriac.model.states import SKIPPED
-from celeriac.model.task_exit import reported_error
-from celeriac.runtime.django_threads import lent_connections
-from celeriac.runtime.event_loop import borrowed_loop
+from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
-from celeriac.wire.ipc import JobFrame
-from celeriac.wire.protocol2 import decode_head
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerConfig

@@ -18,32 +18,32 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from celeriac._client.control import make_control_channel
+from celeriac._client.producer import transaction_refused
+from celeriac._client.state import StateConnection
+from celeriac._core.control.messages import control_topic, decode_request
+from celeriac._core.execution.coroutines import CoroutineRunner
+from celeriac._core.execution.preloads import preloads
+from celeriac._core.model import ports
+from celeriac._core.model.context import get_worker_run
+from celeriac._core.model.message import DeadLetter, Message
+from celeriac._core.model.run import Runnable
+from celeriac._core.model.states import FAILURE
+from celeriac._core.rules.durations import Duration, seconds_of
+from celeriac._core.runtime.django_tests import is_testing
+from celeriac._core.runtime.event_loop import borrowed_loop, loop_of_tasks, running_loop
+from celeriac._core.runtime.signals import task_failure
+from celeriac._features.durable.journals.messages import is_continuation
+from celeriac._features.durable.journals.views import read_journal
+from celeriac._settings.adapters import broker_url
+from celeriac._settings.serializers import accepted_content
 from celeriac._state import use_as_current
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
 from celeriac.adapters.registry import BROKER_HOOKS, CLIENT_BROKERS
 from celeriac.adapters.table import broker_row
 from celeriac.beat.store_scheduler import StoreScheduler
-from celeriac.client.control import make_control_channel
-from celeriac.client.journals.messages import is_continuation
-from celeriac.client.journals.views import read_journal
-from celeriac.client.producer import transaction_refused
-from celeriac.client.state import StateConnection
-from celeriac.control.messages import control_topic, decode_request
-from celeriac.core.durations import Duration, seconds_of
-from celeriac.execution.coroutines import CoroutineRunner
-from celeriac.execution.preloads import preloads
-from celeriac.model import ports
-from celeriac.model.context import get_worker_run
-from celeriac.model.message import DeadLetter, Message
-from celeriac.model.run import Runnable
-from celeriac.model.states import FAILURE
 from celeriac.operations import Operations
 from celeriac.result import AsyncResult
-from celeriac.runtime.django_tests import is_testing
-from celeriac.runtime.event_loop import borrowed_loop, loop_of_tasks, running_loop
-from celeriac.runtime.signals import task_failure
-from celeriac.settings.adapters import broker_url
-from celeriac.settings.serializers import accepted_content
 from celeriac.testing.broker import LEASE_S, BrokerHooks, SandboxBroker, SandboxProducer
 from celeriac.testing.clock import SandboxClock
 from celeriac.testing.crashes import CrashInjector, Point, SandboxKill

@@ -12,17 +12,17 @@ from functools import cached_property
 from inspect import Parameter, Signature
 from typing import Any
 
-from celeriac.model.call import RequestFields
-from celeriac.model.errors import EncodeError
-from celeriac.model.introspection import signature_of
-from celeriac.model.message import Message
-from celeriac.model.options import HEADER_OPTIONS
-from celeriac.model.ports import Serializer
-from celeriac.wire.headers import aware
-from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serialization.encryption import ENCRYPTED
-from celeriac.wire.serialization.serializers import JSON, by_content_type
-from celeriac.wire.serialization.unset import without_marks
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.errors import EncodeError
+from celeriac._core.model.introspection import signature_of
+from celeriac._core.model.message import Message
+from celeriac._core.model.options import HEADER_OPTIONS
+from celeriac._core.model.ports import Serializer
+from celeriac._core.wire.headers import aware
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._core.wire.serialization.serializers import JSON, by_content_type
+from celeriac._core.wire.serialization.unset import without_marks
 
 _SHOWN_MAX = 20
 """Maximum number of messages listed in a failed assertion."""

@@ -13,16 +13,16 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
+from celeriac._client.blocking import run_in_thread
+from celeriac._client.listener import ResultListener
+from celeriac._client.results import ResultConsumer
+from celeriac._core.model.context import get_worker_run
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Backend, Clock, ResultWatch
+from celeriac._core.runtime.event_loop import running_loop
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite.backend import SqliteWaits
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.client.blocking import run_in_thread
-from celeriac.client.listener import ResultListener
-from celeriac.client.results import ResultConsumer
-from celeriac.model.context import get_worker_run
-from celeriac.model.message import Record
-from celeriac.model.ports import Backend, Clock, ResultWatch
-from celeriac.runtime.event_loop import running_loop
 from celeriac.testing.loops import waiting_thread
 
 if TYPE_CHECKING:

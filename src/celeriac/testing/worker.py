@@ -8,14 +8,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.runtime import logger_names
+from celeriac._core.runtime.dispatch import Signal
+from celeriac._core.runtime.signals import worker_init, worker_process_init
 from celeriac._state import use_as_current
 from celeriac.app.base import Celeriac
 from celeriac.app.worker import AppWorker
-from celeriac.model.tolerance import warn_no_effect
 from celeriac.result.in_tasks import allow_join_result
-from celeriac.runtime import logger_names
-from celeriac.runtime.dispatch import Signal
-from celeriac.runtime.signals import worker_init, worker_process_init
 from celeriac.testing.forked_worker import ForkedWorker, reason_against_fork
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.embedded import EmbeddedWorker

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import logging
 
-from celeriac.logs.format import ColorFormatter, TaskFormatter
-from celeriac.logs.setup import PACKAGE_LOGGER, level_of
-from celeriac.runtime import logger_names
+from celeriac._core.logs.format import ColorFormatter, TaskFormatter
+from celeriac._core.logs.setup import PACKAGE_LOGGER, level_of
+from celeriac._core.runtime import logger_names
 
 __all__ = ["ColorFormatter", "TaskFormatter", "get_logger", "get_task_logger", "mlevel"]
 

@@ -8,17 +8,17 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.model.introspection import resolved_hints, signature_of
+from celeriac._core.wire.arguments import pydantic_validators, transmit_with
+from celeriac._core.wire.codec.annotations import models_in
+from celeriac._core.wire.codec.codec import Codec, codec_of
+from celeriac._core.wire.codec.forms import form_of
+from celeriac._core.wire.codec.libraries import Converter, import_pydantic
+from celeriac._core.wire.serialization.models import is_pydantic
+from celeriac._core.wire.serialization.serializers import JSON, serializer_named
 from celeriac.app.task import Task
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.introspection import resolved_hints, signature_of
 from celeriac.web.security import RequestError
-from celeriac.wire.arguments import pydantic_validators, transmit_with
-from celeriac.wire.codec.annotations import models_in
-from celeriac.wire.codec.codec import Codec, codec_of
-from celeriac.wire.codec.forms import form_of
-from celeriac.wire.codec.libraries import Converter, import_pydantic
-from celeriac.wire.serialization.models import is_pydantic
-from celeriac.wire.serialization.serializers import JSON, serializer_named
 
 _THROUGH_JSON = transmit_with(JSON)
 _COMPONENTS = "#/components/schemas/"

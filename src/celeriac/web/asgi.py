@@ -14,9 +14,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route, Router
 
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.extras import install_command
 from celeriac.app.base import Celeriac
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.extras import install_command
 from celeriac.web.security import RequestError
 from celeriac.web.status import RESPONSE_HEADERS, check_id, status_response
 

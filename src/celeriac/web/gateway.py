@@ -18,15 +18,15 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from celeriac._core.model.errors import AccessDenied, BrokerRejected, EncodeError, ImproperlyConfigured
+from celeriac._core.model.states import PENDING
+from celeriac._core.system.interpreter import HAS_JSON_SCHEMAS
 from celeriac.app.base import Celeriac
 from celeriac.app.task import Task
-from celeriac.model.errors import AccessDenied, BrokerRejected, EncodeError, ImproperlyConfigured
-from celeriac.model.states import PENDING
 from celeriac.operations import TaskStatus
 from celeriac.operations.exposure import Exposure, is_marked, new_marked_id
 from celeriac.operations.idempotency import KeyedCall
 from celeriac.result import AsyncResult, EagerResult
-from celeriac.system.interpreter import HAS_JSON_SCHEMAS
 from celeriac.web.arguments import TaskParameters
 from celeriac.web.asgi import json_response
 from celeriac.web.idempotency import default_caller, read_key, send_once

@@ -10,8 +10,8 @@ from typing import Any
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
 
+from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac.app.task import Task
-from celeriac.model.errors import ImproperlyConfigured
 from celeriac.operations.idempotency import KeyedCall
 from celeriac.result import AsyncResult
 from celeriac.web.openapi import KEY_CHARS_MAX, KEY_HEADER

@@ -12,8 +12,8 @@ import msgspec
 from msgspec import Meta, Struct
 
 from celeriac import __version__
+from celeriac._core.model.message import PRIORITY_MAX
 from celeriac.app.task import Task
-from celeriac.model.message import PRIORITY_MAX
 from celeriac.web.arguments import TaskParameters, annotation_schemas
 
 WAIT_MAX_S = 300

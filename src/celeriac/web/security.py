@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlsplit
 
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]

@@ -9,19 +9,19 @@ from typing import Any
 
 import msgspec
 
-from celeriac.app.base import Celeriac
-from celeriac.model import states
-from celeriac.model.errors import (
+from celeriac._core.model import states
+from celeriac._core.model.errors import (
     BrokerUnavailable,
     ImproperlyConfigured,
     OperationalError,
 )
+from celeriac._core.wire.exception_classes import origin_of
+from celeriac._core.wire.records import SAVED_GROUP
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.serializers import RUNS_CODE
+from celeriac.app.base import Celeriac
 from celeriac.operations import InvalidArgument, TaskStatus
 from celeriac.web.security import RequestError
-from celeriac.wire.exception_classes import origin_of
-from celeriac.wire.records import SAVED_GROUP
-from celeriac.wire.saferepr import saferepr
-from celeriac.wire.serialization.serializers import RUNS_CODE
 
 log = logging.getLogger("celeriac.web")
 

@@ -12,10 +12,10 @@ from sse_starlette import EventSourceResponse, ServerSentEvent
 from starlette.requests import Request
 from starlette.responses import Response
 
+from celeriac._core.model.errors import OperationalError
+from celeriac._features.output.reader import StreamReader
 from celeriac.app.base import Celeriac
-from celeriac.model.errors import OperationalError
 from celeriac.result import StreamEvent
-from celeriac.result.streams import StreamReader
 from celeriac.web.security import RequestError
 from celeriac.web.status import RESPONSE_HEADERS, as_json_value, server_errors
 

@@ -21,15 +21,15 @@ from typing import Any, cast
 import httpx
 
 from celeriac import __version__
+from celeriac._core.model.errors import CeleriacError, SecurityError
+from celeriac._core.runtime.background import run_within
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._settings.defaults import SETTINGS
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
 from celeriac.app.decorators import shared_task
 from celeriac.app.task import Task
-from celeriac.model.errors import CeleriacError, SecurityError
 from celeriac.result import AsyncResult
-from celeriac.runtime.background import run_within
-from celeriac.settings.defaults import SETTINGS
-from celeriac.wire.saferepr import saferepr
 
 __all__ = [
     "URL",

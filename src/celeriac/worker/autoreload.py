@@ -15,11 +15,11 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from celeriac.model.errors import ImproperlyConfigured, MissingDependency
-from celeriac.model.extras import install_command
-from celeriac.runtime.restart import request_restart
-from celeriac.system.files import anonymous_file, read_at
-from celeriac.system.processes import CAN_FORK
+from celeriac._core.model.errors import ImproperlyConfigured, MissingDependency
+from celeriac._core.model.extras import install_command
+from celeriac._core.runtime.restart import request_restart
+from celeriac._core.system.files import anonymous_file, read_at
+from celeriac._core.system.processes import CAN_FORK
 
 log = logging.getLogger("celeriac.worker")
 

@@ -14,14 +14,14 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from celeriac.control.counts import QueueCounter
-from celeriac.control.worker_registry import WorkerRecord
-from celeriac.core.engine.events import ResizeRequested
-from celeriac.core.engine.state import PoolState
-from celeriac.model.errors import CeleriacError
-from celeriac.model.policy import PoolPolicy
-from celeriac.model.ports import Broker
-from celeriac.runtime.throttle import LogThrottle
+from celeriac._core.engine.events import ResizeRequested
+from celeriac._core.engine.state import PoolState
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.policy import PoolPolicy
+from celeriac._core.model.ports import Broker
+from celeriac._core.monitoring.counts import QueueCounter
+from celeriac._core.monitoring.worker_registry import WorkerRecord
+from celeriac._core.runtime.throttle import LogThrottle
 
 log = logging.getLogger("celeriac.worker")
 

@@ -20,19 +20,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.execution.preloads import preloads
-from celeriac.execution.thread_interrupts import ThreadGuard
-from celeriac.logs.capture import capture_logs
-from celeriac.model.policy import PoolPolicy, TaskPolicy
-from celeriac.model.run import Runnable
-from celeriac.model.shield import shield
-from celeriac.pools.hosts import ChildLimits, Sockets
-from celeriac.pools.pool import HostedPool, records_needed
-from celeriac.pools.prefork import PreforkHost, SlotRef
-from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
-from celeriac.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
-from celeriac.runtime.signals import task_received
-from celeriac.system.channels import socket_pair
+from celeriac._core.execution.preloads import preloads
+from celeriac._core.execution.thread_interrupts import ThreadGuard
+from celeriac._core.logs.capture import capture_logs
+from celeriac._core.model.policy import PoolPolicy, TaskPolicy
+from celeriac._core.model.run import Runnable
+from celeriac._core.model.shield import shield
+from celeriac._core.pools.hosts import ChildLimits, Sockets
+from celeriac._core.pools.pool import HostedPool, records_needed
+from celeriac._core.pools.prefork import PreforkHost, SlotRef
+from celeriac._core.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac._core.pools.spawner import ABANDON, Exited, Signalled, Spawned, SpawnerEvent
+from celeriac._core.runtime.signals import task_received
+from celeriac._core.system.channels import socket_pair
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.bootsteps.hub import Hub
 from celeriac.worker.child.execute import JobSlot

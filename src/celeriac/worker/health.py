@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from celeriac.core.engine.state import EngineState, PoolState
-from celeriac.model.message import Depth
+from celeriac._core.engine.state import EngineState, PoolState
+from celeriac._core.model.message import Depth
 
 
 class ConsumerStatus(NamedTuple):

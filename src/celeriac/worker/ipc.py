@@ -14,8 +14,8 @@ from typing import Any, Generic, NamedTuple, TypeVar, Union
 import msgspec
 from msgspec import Struct
 
-from celeriac.pools.spawner import Exited, Signalled, Spawned, SpawnerEvent
-from celeriac.system.channels import receive_message, send_message
+from celeriac._core.pools.spawner import Exited, Signalled, Spawned, SpawnerEvent
+from celeriac._core.system.channels import receive_message, send_message
 
 _Incoming = TypeVar("_Incoming")
 
@@ -103,7 +103,7 @@ class StartProcess(_Message, frozen=True):
 
     That to a child has its data, control and slot table descriptors and, on a system with fork, that of the lifeline.
     That to a node has the file of its `Reloader`, if restarts may be requested.
-    The last descriptor, also for the node, is that of `celeriac.runtime.known_servers`.
+    The last descriptor, also for the node, is that of `celeriac._core.runtime.known_servers`.
     """
 
     launch: bytes
@@ -237,7 +237,7 @@ class ProcessChannel(Generic[_Incoming]):
 
 
 class SupervisorSpawner:
-    """The node's end of its connection: a `celeriac.pools.spawner.Spawner` that delegates to the supervisor.
+    """The node's end of its connection: a `celeriac._core.pools.spawner.Spawner` that delegates to the supervisor.
 
     Args:
         on_call: Called with the descriptor of each `NodeCall`. It must not block.

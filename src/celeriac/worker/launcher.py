@@ -13,11 +13,11 @@ from typing import NoReturn
 import msgspec
 from msgspec import Struct
 
-from celeriac.runtime.patching import patch_suspended
-from celeriac.runtime.restart import export_to_restart, restart_process
-from celeriac.system.channels import descriptor_pair
-from celeriac.system.daemons import reap_exited, start_session, take_ids, unpatched_fork
-from celeriac.system.processes import (
+from celeriac._core.runtime.patching import patch_suspended
+from celeriac._core.runtime.restart import export_to_restart, restart_process
+from celeriac._core.system.channels import descriptor_pair
+from celeriac._core.system.daemons import reap_exited, start_session, take_ids, unpatched_fork
+from celeriac._core.system.processes import (
     adopt_orphans,
     die_with_parent,
     exit_code,
@@ -29,8 +29,8 @@ from celeriac.system.processes import (
     name_process,
     send_signal,
 )
-from celeriac.system.signals import Signals, block, set_handler, unblock
-from celeriac.system.sockets import Wakeup, wait_readable
+from celeriac._core.system.signals import Signals, block, set_handler, unblock
+from celeriac._core.system.sockets import Wakeup, wait_readable
 from celeriac.worker.ipc import (
     ForwardedSignal,
     MainExited,

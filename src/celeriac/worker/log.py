@@ -8,13 +8,13 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import Any
 
-from celeriac.core.engine.effects import LogMessage
-from celeriac.logs.format import on_one_line
-from celeriac.model.extras import pip_command
-from celeriac.model.message import Head
-from celeriac.model.policy import EnginePolicy, TaskPolicy
-from celeriac.pools.pool import HostedPool
-from celeriac.wire.ipc import OverMemoryFrame
+from celeriac._core.engine.effects import LogMessage
+from celeriac._core.logs.format import on_one_line
+from celeriac._core.model.extras import pip_command
+from celeriac._core.model.message import Head
+from celeriac._core.model.policy import EnginePolicy, TaskPolicy
+from celeriac._core.pools.pool import HostedPool
+from celeriac._core.wire.ipc import OverMemoryFrame
 from celeriac.worker.config import WorkerConfig
 
 log = logging.getLogger("celeriac.worker")

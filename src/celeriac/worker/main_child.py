@@ -12,14 +12,14 @@ from contextlib import suppress
 from math import inf
 from typing import Protocol
 
-from celeriac.pools.hosts import SOFT_SIGNAL
-from celeriac.pools.slot_table import SlotTable
-from celeriac.pools.spawner import ABANDON
-from celeriac.system.channels import descriptor_pair
-from celeriac.system.daemons import own_groups, own_ids
-from celeriac.system.processes import is_running, send_signal
-from celeriac.system.signals import Signals
-from celeriac.system.sockets import wait_readable
+from celeriac._core.pools.hosts import SOFT_SIGNAL
+from celeriac._core.pools.slot_table import SlotTable
+from celeriac._core.pools.spawner import ABANDON
+from celeriac._core.system.channels import descriptor_pair
+from celeriac._core.system.daemons import own_groups, own_ids
+from celeriac._core.system.processes import is_running, send_signal
+from celeriac._core.system.signals import Signals
+from celeriac._core.system.sockets import wait_readable
 from celeriac.worker.ipc import (
     AttachMain,
     ChildExited,

@@ -19,15 +19,15 @@ from typing import NoReturn, cast
 
 from msgspec.structs import replace
 
-from celeriac.model.run import Runnable
-from celeriac.pools.hosts import Sockets
-from celeriac.pools.prefork import SlotRef
-from celeriac.runtime.patching import patch_suspended
-from celeriac.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process
-from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
-from celeriac.system.channels import descriptor_pair
-from celeriac.system.daemons import start_session
-from celeriac.system.processes import (
+from celeriac._core.model.run import Runnable
+from celeriac._core.pools.hosts import Sockets
+from celeriac._core.pools.prefork import SlotRef
+from celeriac._core.runtime.patching import patch_suspended
+from celeriac._core.runtime.restart import begin_restart, can_restart, export_to_restart, restart_process
+from celeriac._core.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
+from celeriac._core.system.channels import descriptor_pair
+from celeriac._core.system.daemons import start_session
+from celeriac._core.system.processes import (
     adopts_orphans,
     die_with_parent,
     exit_now,
@@ -40,7 +40,7 @@ from celeriac.system.processes import (
     reap_orphans,
     run_and_exit,
 )
-from celeriac.system.signals import Signals, set_handler
+from celeriac._core.system.signals import Signals, set_handler
 from celeriac.worker.bootsteps.controller import NodeAccess, WorkController
 from celeriac.worker.bootsteps.remote import RemoteNode
 from celeriac.worker.child.main import map_slot_table, serve_in_main

@@ -9,10 +9,10 @@ from collections import Counter, defaultdict
 from contextlib import suppress
 from enum import Enum, auto
 
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.runtime.restart import can_restart
-from celeriac.system.processes import CAN_FORK, has_terminal, send_signal
-from celeriac.system.signals import Signals, block, set_handler, unblock
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.runtime.restart import can_restart
+from celeriac._core.system.processes import CAN_FORK, has_terminal, send_signal
+from celeriac._core.system.signals import Signals, block, set_handler, unblock
 from celeriac.worker.process import STOP_SIGNALS
 
 log = logging.getLogger("celeriac.worker")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from celeriac.system.processes import resident_bytes
+from celeriac._core.system.processes import resident_bytes
 
 _SAMPLES_MAX = 1000
 """Number of recent memory samples to keep."""

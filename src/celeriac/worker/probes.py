@@ -16,14 +16,14 @@ from collections.abc import Callable, Collection, Sequence
 from http.server import BaseHTTPRequestHandler
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from celeriac.control.counts import QueueCounter, QueueCounts, ReadyAge
-from celeriac.control.depths import DepthCache
-from celeriac.logs.errors import log_server_error
-from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured
-from celeriac.model.extras import install_command
-from celeriac.model.message import CountLimits, Depth
-from celeriac.model.ports import Broker
-from celeriac.runtime.throttle import LogOnce
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.errors import BrokerUnavailable, ImproperlyConfigured
+from celeriac._core.model.extras import install_command
+from celeriac._core.model.message import CountLimits, Depth
+from celeriac._core.model.ports import Broker
+from celeriac._core.monitoring.counts import QueueCounter, QueueCounts, ReadyAge
+from celeriac._core.monitoring.depths import DepthCache
+from celeriac._core.runtime.throttle import LogOnce
 from celeriac.worker.config import ProbeOptions
 from celeriac.worker.health import ConsumerStatus, NodeStatus, StallDetector, pools_without_child
 

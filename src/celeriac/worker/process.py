@@ -10,10 +10,10 @@ from collections.abc import Collection
 from functools import cache
 from typing import Any
 
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.system.processes import descriptor_shortage
-from celeriac.system.readings import thread_count
-from celeriac.system.signals import Signals, reset_in_forks, set_handler
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.system.processes import descriptor_shortage
+from celeriac._core.system.readings import thread_count
+from celeriac._core.system.signals import Signals, reset_in_forks, set_handler
 
 STOP_SIGNALS = (Signals.SIGTERM, Signals.SIGINT, Signals.SIGQUIT)
 

@@ -7,13 +7,13 @@ from datetime import datetime, timezone
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, cast
 
-from celeriac.model.call import RequestFields
-from celeriac.model.context import Context, RunEnvironment, context_of
-from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Delivery, Head, history_of
-from celeriac.model.run import ExceptionInfo, Runnable
-from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serialization.serializers import RUNS_CODE
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.context import Context, RunEnvironment, context_of
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.message import Delivery, Head, history_of
+from celeriac._core.model.run import ExceptionInfo, Runnable
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.bootsteps.messages import ReceivedMessage
 from celeriac.worker.config import WorkerConfig
 

@@ -15,8 +15,8 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from celeriac.system.fork import after_fork
-from celeriac.system.processes import ignore_signal
+from celeriac._core.system.fork import after_fork
+from celeriac._core.system.processes import ignore_signal
 
 _native: Any = sys.modules["_signal"]
 

@@ -14,16 +14,16 @@ from concurrent.futures import Future
 from contextlib import ExitStack
 from functools import partial
 
-from celeriac.model.errors import ImproperlyConfigured, OperationalError
-from celeriac.model.run import Runnable
-from celeriac.pools.hosts import SOFT_SIGNAL, Sockets
-from celeriac.pools.inline import InlineSelector
-from celeriac.pools.prefork import SlotRef
-from celeriac.pools.spawner import ABANDON, Exited, Spawned
-from celeriac.runtime.signals import worker_shutdown, worker_shutting_down
-from celeriac.system.channels import socket_pair
-from celeriac.system.processes import exit_now, log_fatal_error, raise_descriptor_limit
-from celeriac.system.signals import Signals, set_handler, signal_main_thread
+from celeriac._core.model.errors import ImproperlyConfigured, OperationalError
+from celeriac._core.model.run import Runnable
+from celeriac._core.pools.hosts import SOFT_SIGNAL, Sockets
+from celeriac._core.pools.inline import InlineSelector
+from celeriac._core.pools.prefork import SlotRef
+from celeriac._core.pools.spawner import ABANDON, Exited, Spawned
+from celeriac._core.runtime.signals import worker_shutdown, worker_shutting_down
+from celeriac._core.system.channels import socket_pair
+from celeriac._core.system.processes import exit_now, log_fatal_error, raise_descriptor_limit
+from celeriac._core.system.signals import Signals, set_handler, signal_main_thread
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.child.main import map_slot_table, serve_in_main
 from celeriac.worker.embedded import ThreadSpawner

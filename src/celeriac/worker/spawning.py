@@ -18,9 +18,9 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.pools.hosts import Sockets
-from celeriac.system.processes import CAN_FORK, FORK_IS_SAFE, spawn
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.pools.hosts import Sockets
+from celeriac._core.system.processes import CAN_FORK, FORK_IS_SAFE, spawn
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.child.main import ChildPosition, connect_child
 from celeriac.worker.config import WorkerConfig
@@ -30,7 +30,7 @@ _PROGRAM = (
     "import sys; "
     "title, pool, *sys.path[:] = sys.argv[1:]; "
     # A green pool must patch the standard library before anything else is imported.
-    "from celeriac.runtime.patching import maybe_patch_concurrency; "
+    "from celeriac._core.runtime.patching import maybe_patch_concurrency; "
     "maybe_patch_concurrency(['--pool', pool]); "
     "from celeriac.cli.spawned import main; "
     "main()"
@@ -56,7 +56,7 @@ class ProcessStarter:
     """The supervisor's way to start processes as new interpreters. It may be created before the supervisor is forked.
 
     Args:
-        known_servers_fd: The descriptor from `celeriac.runtime.known_servers.create_known_servers`.
+        known_servers_fd: The descriptor from `celeriac._core.runtime.known_servers.create_known_servers`.
 
     Raises:
         ImproperlyConfigured: Another process could not import the app.

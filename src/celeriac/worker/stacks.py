@@ -15,9 +15,9 @@ from types import FrameType
 
 from msgspec.structs import replace
 
-from celeriac.model.inspection import PACKAGE_DIR, Stack, StackFrame, TaskStack
-from celeriac.pools.inspection import InspectedChild
-from celeriac.system.signals import Signals
+from celeriac._core.model.inspection import PACKAGE_DIR, Stack, StackFrame, TaskStack
+from celeriac._core.pools.inspection import InspectedChild
+from celeriac._core.system.signals import Signals
 
 log = logging.getLogger("celeriac.worker")
 
@@ -27,7 +27,7 @@ STACKS_MAX = 10
 _FRAMES_MAX = 100
 _SOURCE_CHARS_MAX = 200
 _DUMPED_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
-_RUN_FILES = tuple(f"{PACKAGE_DIR}{name}" for name in ("core/execute.py", "execution/coroutines.py"))
+_RUN_FILES = tuple(f"{PACKAGE_DIR}{name}" for name in ("_core/execution/body.py", "_core/execution/coroutines.py"))
 
 
 def format_stacks() -> str:

@@ -9,17 +9,17 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
-from celeriac.logs.setup import report_fatal_error, setup_logs
-from celeriac.model.errors import MissingDependency
-from celeriac.model.extras import pip_command
-from celeriac.model.run import Runnable
-from celeriac.runtime.known_servers import create_known_servers
-from celeriac.runtime.patching import patch_late, patch_suspended
-from celeriac.runtime.restart import export_to_restart, remember_launch, restart_process
-from celeriac.runtime.signals import worker_process_init
-from celeriac.system.processes import listening_descriptors, name_process, raise_descriptor_limit, resident_bytes
-from celeriac.system.readings import load_psutil
-from celeriac.system.signals import set_handler
+from celeriac._core.logs.setup import report_fatal_error, setup_logs
+from celeriac._core.model.errors import MissingDependency
+from celeriac._core.model.extras import pip_command
+from celeriac._core.model.run import Runnable
+from celeriac._core.runtime.known_servers import create_known_servers
+from celeriac._core.runtime.patching import patch_late, patch_suspended
+from celeriac._core.runtime.restart import export_to_restart, remember_launch, restart_process
+from celeriac._core.runtime.signals import worker_process_init
+from celeriac._core.system.processes import listening_descriptors, name_process, raise_descriptor_limit, resident_bytes
+from celeriac._core.system.readings import load_psutil
+from celeriac._core.system.signals import set_handler
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.config import WorkerConfig, with_pools_of

@@ -21,19 +21,19 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING, NoReturn
 
-from celeriac.model.policy import GREEN_POOLS
-from celeriac.model.run import Runnable
-from celeriac.pools.hosts import Sockets
-from celeriac.pools.slot_table import SlotTable
-from celeriac.pools.spawner import ABANDON
-from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.patching import fork_patched
-from celeriac.runtime.signals import worker_before_create_process
-from celeriac.system.channels import descriptor_pair
-from celeriac.system.daemons import start_session
-from celeriac.system.fork import before_worker_fork
-from celeriac.system.interpreter import freeze_objects
-from celeriac.system.processes import (
+from celeriac._core.model.policy import GREEN_POOLS
+from celeriac._core.model.run import Runnable
+from celeriac._core.pools.hosts import Sockets
+from celeriac._core.pools.slot_table import SlotTable
+from celeriac._core.pools.spawner import ABANDON
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.runtime.patching import fork_patched
+from celeriac._core.runtime.signals import worker_before_create_process
+from celeriac._core.system.channels import descriptor_pair
+from celeriac._core.system.daemons import start_session
+from celeriac._core.system.fork import before_worker_fork
+from celeriac._core.system.interpreter import freeze_objects
+from celeriac._core.system.processes import (
     EXIT_OS_ERROR,
     EXIT_UNAVAILABLE,
     adopts_orphans,
@@ -51,7 +51,7 @@ from celeriac.system.processes import (
     send_signal,
     try_reap,
 )
-from celeriac.system.signals import Signals, report_signals, set_handler
+from celeriac._core.system.signals import Signals, report_signals, set_handler
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.child.main import ChildPosition, connect_child, map_slot_table, run_child
 from celeriac.worker.config import WorkerConfig

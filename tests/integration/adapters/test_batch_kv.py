@@ -9,9 +9,9 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac import Celeriac
+from celeriac._core.model.errors import BackendRejected
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.model.errors import BackendRejected
 from support.databases import new_url
 from support.waiting import eventually
 

@@ -9,13 +9,13 @@ from contextlib import ExitStack, closing
 import pytest
 import sqlalchemy as sa
 
+from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.errors import CeleriacError, SchemaTooNew
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.message import Ack, Bury, Message, Settlement
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.model.clock import SystemClock
-from celeriac.model.errors import CeleriacError, SchemaTooNew
-from celeriac.model.ids import random_id
-from celeriac.model.message import Ack, Bury, Message, Settlement
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
 from support.clock import ManualClock

@@ -6,11 +6,11 @@ from contextlib import ExitStack, closing
 import pytest
 import sqlalchemy as sa
 
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.message import Ack, Claim, Message, Settlement
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.ids import random_id
-from celeriac.model.message import Ack, Claim, Message, Settlement
 
 QUEUES = tuple(f"q{number:03}" for number in range(1000))
 on_redis = pytest.mark.parametrize("open_broker", ["redis"], indirect=True)

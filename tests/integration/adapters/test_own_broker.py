@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac
-from celeriac.model.errors import BrokerMisconfigured
+from celeriac._core.model.errors import BrokerMisconfigured
 from support.paths import APPS
 from support.waiting import WAIT_S
 from support.workers import Site

@@ -6,8 +6,8 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac
-from celeriac.model.errors import BrokerMisconfigured
-from celeriac.settings.adapters import find_ineffective_options
+from celeriac._core.model.errors import BrokerMisconfigured
+from celeriac._settings.adapters import find_ineffective_options
 from support.waiting import eventually
 from support.workers import Site
 

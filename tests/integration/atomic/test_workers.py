@@ -9,10 +9,10 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac import Celeriac, chord, xstarmap
+from celeriac._core.model.atomic import AtomicCall
+from celeriac._core.model.message import Receipt, Record
 from celeriac.adapters.sql import atomic
 from celeriac.exceptions import BrokerUnavailable
-from celeriac.model.atomic import AtomicCall
-from celeriac.model.message import Receipt, Record
 from integration.atomic.bank import Bank, signal_all
 from support.databases import variants
 from support.reruns import never_rerun

@@ -11,15 +11,15 @@ from itertools import count
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.limits.table import LimitTable, Override
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.state_keys import KEY_FAMILIES
+from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.monitoring.worker_registry import WorkerRecord, WorkerRegistry
+from celeriac._features.equal_calls.debounce import successor_of
 from celeriac.adapters.base import scope
 from celeriac.beat import StoreScheduler
 from celeriac.cli import main
-from celeriac.client.debounce import successor_of
-from celeriac.control.limit_table import LimitTable, Override
-from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
-from celeriac.model.errors import BackendUnavailable
-from celeriac.model.state_keys import KEY_FAMILIES
-from celeriac.model.ticks import TICK_HEADER
 from celeriac.operations.idempotency import KeyedCall
 from celeriac.signals import after_task_publish
 from support.clock import ManualClock

@@ -9,12 +9,12 @@ from contextlib import closing
 
 import pytest
 
+from celeriac._core.execution.chords import DeferredParts
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.chords import ChordHeader, HeaderResult
+from celeriac._core.model.message import Ack, Receipt, Release, Settlement
 from celeriac.canvas import chord
 from celeriac.exceptions import BackendRejected, ChordError
-from celeriac.execution.chords import DeferredParts
-from celeriac.model.attempts import Cause
-from celeriac.model.chords import ChordHeader, HeaderResult
-from celeriac.model.message import Ack, Receipt, Release, Settlement
 from celeriac.worker.node.chords import PendingHeaderResults
 from support.reruns import never_rerun
 from support.waiting import eventually

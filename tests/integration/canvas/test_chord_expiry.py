@@ -3,11 +3,11 @@
 import sqlite3
 from contextlib import closing
 
+from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.message import Record
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.message import Record
 from support.brokers import opened
 from support.waiting import eventually
 

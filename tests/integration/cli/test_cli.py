@@ -176,7 +176,7 @@ def test_crashed_tasks_are_listed_searched_revived_and_dropped(celeriac: Program
 def test_steps_behind_a_revived_task_are_pending_again(celeriac: Program, folder: Path):
     chain = """
 from proj import add, app, die
-from celeriac.model.message import Bury, Settlement
+from celeriac._core.model.message import Bury, Settlement
 
 result = (die.si() | add.si(1, 1)).delay()
 broker = app._celeriac.producer.broker()
@@ -247,7 +247,7 @@ def test_queues_peek_and_purge_report_the_waiting_messages(celeriac: Program):
 def test_ids_by_the_thousand_pass_through_a_pipe(celeriac: Program, folder: Path):
     fill = (
         "from proj import app\n"
-        "from celeriac.model.message import Bury, Settlement\n"
+        "from celeriac._core.model.message import Bury, Settlement\n"
         "with app.batch():\n"
         "    for n in range(3000):\n"
         "        app.tasks['proj.fail'].delay(str(n))\n"

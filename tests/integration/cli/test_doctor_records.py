@@ -7,10 +7,10 @@ from typing import get_args
 import pytest
 
 from celeriac import Celeriac, chord, durable, group
+from celeriac._core.model.message import Bury, Settlement
 from celeriac.cli.commands.doctor.release_checks import check_release
 from celeriac.cli.commands.doctor.source_checks import Source
-from celeriac.model.message import Bury, Settlement
-from celeriac.operations.move.contents import KindName
+from celeriac.operations.migrate.contents import KindName
 from support.deploy import url_of
 from support.memory_app import drain, plain_environment
 from support.waiting import eventually

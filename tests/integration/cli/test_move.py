@@ -19,19 +19,19 @@ from msgspec.structs import replace
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from celeriac import Celeriac, group
+from celeriac._client import producer
+from celeriac._core.control.move_marks import read_mark, write_mark
+from celeriac._core.limits.table import LimitTable
+from celeriac._core.model.chords import ChordHeader, HeaderResult
+from celeriac._core.model.errors import BrokerMisconfigured
+from celeriac._core.model.message import Ack, Bury, Message, Record, Settlement
+from celeriac._core.model.ports import Broker, StateBackend
+from celeriac._core.model.ports.transfer import StoredCompletion
+from celeriac._core.monitoring.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac.beat.service import Service
 from celeriac.cli import main
-from celeriac.client import producer
-from celeriac.control.limit_table import LimitTable
-from celeriac.control.move_marks import read_mark, write_mark
-from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac.exceptions import ImproperlyConfigured
-from celeriac.model.chords import ChordHeader, HeaderResult
-from celeriac.model.errors import BrokerMisconfigured
-from celeriac.model.message import Ack, Bury, Message, Record, Settlement
-from celeriac.model.ports import Broker, StateBackend
-from celeriac.model.ports.transfer import StoredCompletion
-from celeriac.operations.move.run import StoreMove
+from celeriac.operations.migrate.run import StoreMove
 from celeriac.testing import start_worker
 from celeriac.worker.node.startup import refuse_moved_stores
 from support.processes import run_python

@@ -6,7 +6,7 @@ import signal
 from contextlib import closing
 from datetime import datetime, timedelta, timezone
 
-from celeriac.control.worker_registry import WorkerRegistry
+from celeriac._core.monitoring.worker_registry import WorkerRegistry
 from support.paths import APPS
 from support.processes import run_python
 from support.reruns import never_rerun

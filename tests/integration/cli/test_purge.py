@@ -13,12 +13,12 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.chords import ChordHeader
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.message import Bury, Message, Settlement
+from celeriac._core.monitoring.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac.cli import main
 from celeriac.cli.failure import EXIT_USAGE
-from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
-from celeriac.model.chords import ChordHeader
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Bury, Message, Settlement
 from celeriac.operations import clearing
 from support.servers.sql import sql
 from support.waiting import eventually

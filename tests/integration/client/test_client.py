@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.message import Settlement
 from celeriac.exceptions import BrokerMisconfigured, OperationalError
-from celeriac.model.context import RunEnvironment
-from celeriac.model.message import Settlement
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from support.paths import SOURCE

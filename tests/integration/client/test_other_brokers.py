@@ -8,8 +8,8 @@ import pytest
 from sqlalchemy.orm import Session
 
 from celeriac import Celeriac, Limit, chord, group
-from celeriac.client import producer as producers
-from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, EncodeError
+from celeriac._client import producer as producers
+from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, EncodeError
 from celeriac.testing import Sandbox
 from support.waiting import WAIT_S, eventually
 from support.workers import Site

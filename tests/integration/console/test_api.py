@@ -17,9 +17,9 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from celeriac import Celeriac, chain, chord
+from celeriac._core.model.message import Record
 from celeriac.cli import main
 from celeriac.console import Access, cluster, console_app
-from celeriac.model.message import Record
 from support.console import NODE, runs_of, serving, shop_on
 from support.waiting import WAIT_S, eventually
 

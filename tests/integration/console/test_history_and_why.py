@@ -9,9 +9,9 @@ from contextlib import suppress
 import pytest
 
 from celeriac import Celeriac, chain, chord
+from celeriac._core.monitoring.history import TaskRun
+from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac.cli import main
-from celeriac.history import TaskRun
-from celeriac.history.writer import HistoryWriter
 from celeriac.result.diagnosis import Reason
 from celeriac.testing.worker import start_worker
 from support.apps.shop_jobs import make_app

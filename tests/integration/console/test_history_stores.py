@@ -10,11 +10,11 @@ from itertools import product
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.ids import new_id
+from celeriac._core.monitoring.history import Activity, TaskRun, search
+from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPlace
+from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac.exceptions import ImproperlyConfigured
-from celeriac.history import Activity, TaskRun, search
-from celeriac.history.workflows import StepEvent, WorkflowPlace
-from celeriac.history.writer import HistoryWriter
-from celeriac.model.ids import new_id
 from support.databases import new_url
 
 NOW = 1_800_000_000.0

@@ -14,8 +14,8 @@ import httpx
 import pytest
 import yaml
 
+from celeriac._core.model.message import Bury, Settlement
 from celeriac.console import Access, console_app
-from celeriac.model.message import Bury, Settlement
 from support.apps.counted_jobs import make_app
 from support.console import serving
 from support.counted import address_of, send, working

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from celeriac._settings.defaults import SETTINGS
 from celeriac.cli.command_table import COMMANDS
-from celeriac.settings.defaults import SETTINGS
 from support.paths import ROOT
 
 _CODE = re.compile(r"^(`{3,}).*?^\1$", re.MULTILINE | re.DOTALL)

@@ -11,7 +11,7 @@ from contextlib import suppress
 
 import pytest
 
-from celeriac.client.journals.store import find_stored
+from celeriac._features.durable.journals.store import find_stored
 from celeriac.exceptions import TaskRevokedError
 from support.databases import new_url
 from support.paths import APPS

@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy.orm import Session
 
 from celeriac import Celeriac, group
-from celeriac.client.journals.views import read_journal
+from celeriac._features.durable.journals.views import read_journal
 from celeriac.exceptions import JournalMismatch, TaskRevokedError, TimeLimitExceeded
 from support.databases import new_url
 from support.events import Listener

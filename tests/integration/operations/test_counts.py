@@ -10,9 +10,9 @@ import pytest
 import redis
 
 from celeriac import Celeriac, chain
+from celeriac._core.monitoring import counts
+from celeriac._core.monitoring.worker_registry import Holding, WorkerRegistry
 from celeriac.console import console_app
-from celeriac.control import counts
-from celeriac.control.worker_registry import Holding, WorkerRegistry
 from celeriac.result.counters import make_counter
 from celeriac.result.diagnosis import data_formats
 from support.apps.counted_jobs import make_app

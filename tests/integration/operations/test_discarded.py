@@ -15,11 +15,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from celeriac import Celeriac
+from celeriac._core.model.message import Message
+from celeriac._core.model.ticks import TICK_HEADER, TickMark
+from celeriac._core.monitoring.history.stats import StatsWriter
+from celeriac._core.monitoring.stats import Summary, SummaryTable
 from celeriac.cli import main
-from celeriac.core.stats import Summary, SummaryTable
-from celeriac.history.stats import StatsWriter
-from celeriac.model.message import Message
-from celeriac.model.ticks import TICK_HEADER, TickMark
 from support.paths import APPS
 from support.servers.ports import free_port
 from support.waiting import eventually

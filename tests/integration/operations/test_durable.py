@@ -10,11 +10,11 @@ import pytest
 from cryptography.fernet import Fernet
 
 from celeriac import Celeriac, chord, durable, group
+from celeriac._core.monitoring.counts import DELAYED_SAMPLE_SIZE
+from celeriac._features.durable.journals.index import add_to_index, scan_index
+from celeriac._features.durable.journals.store import find_stored, new_copy
 from celeriac.cli import main
-from celeriac.client.journals.index import add_to_index, scan_index
-from celeriac.client.journals.store import find_stored, new_copy
 from celeriac.console import console_app
-from celeriac.control.counts import DELAYED_SAMPLE_SIZE
 from celeriac.exceptions import TaskRevokedError
 from celeriac.exceptions import TimeoutError as ResultTimeout
 from celeriac.operations import InvalidArgument, NotFound, WaitingFilter

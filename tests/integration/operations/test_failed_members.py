@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from celeriac import chord
+from celeriac._core.monitoring.history import TaskRun
+from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPlace
+from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import ChordError
-from celeriac.history import TaskRun
-from celeriac.history.workflows import StepEvent, WorkflowPlace
-from celeriac.history.writer import HistoryWriter
 from celeriac.operations import FailureFilter
 from support.console import serving
 from support.manual_worker import Shop, on_all_stores, shop

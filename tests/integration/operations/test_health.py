@@ -9,11 +9,11 @@ from contextlib import closing
 
 import pytest
 
+from celeriac._core.model.message import Bury, Settlement
+from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
 from celeriac.beat import catalog
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.console import Access, console_app
-from celeriac.control.worker_registry import LOST_S, WorkerRecord, WorkerRegistry
-from celeriac.model.message import Bury, Settlement
 from celeriac.operations import health, workers
 from celeriac.worker.observers.presence import make_presence
 from support.apps.shop_jobs import make_app

@@ -8,9 +8,9 @@ import pydantic
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.hidden import MASK, HiddenArguments
 from celeriac.console import console_app
 from celeriac.exceptions import MaxRetriesExceededError
-from celeriac.model.hidden import MASK, HiddenArguments
 from celeriac.operations import FailureFilter
 from support.apps.shop_jobs import make_app
 from support.console import NODE, runs_of, serving, shop_on

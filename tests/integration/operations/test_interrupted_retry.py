@@ -7,8 +7,8 @@ from signal import SIGHUP, SIGINT, SIGKILL, SIGTERM
 
 import pytest
 
+from celeriac._core.model.message import Bury, ErrorSummary, Settlement
 from celeriac.cli.failure import EXIT_INTERRUPTED
-from celeriac.model.message import Bury, ErrorSummary, Settlement
 from celeriac.operations import FailureFilter
 from celeriac.operations.letter_actions import MAY_BE_SENT
 from support.paths import APPS
@@ -22,7 +22,7 @@ VERDICTS = {
 }
 SENDERS = {
     "rabbit": "celeriac.adapters.amqp.client.publisher.publish",
-    "files": "celeriac.adapters.filesystem.broker._send",
+    "files": "celeriac.adapters.extra.filesystem.broker._send",
 }
 IN_CI = {("rabbit", "failure", SIGHUP), ("rabbit", "failure", SIGKILL), ("files", "failure", SIGTERM)}
 CASES = [

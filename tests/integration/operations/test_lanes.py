@@ -10,9 +10,9 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.message import Ack, Bury, ErrorSummary, Release, Settlement
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.model.message import Ack, Bury, ErrorSummary, Release, Settlement
 from celeriac.operations import FailureFilter, InvalidArgument, WaitingFilter
 from celeriac.operations.bulk import STEP_SIZE
 from support.console import serving

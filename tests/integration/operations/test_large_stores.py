@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from celeriac._core.monitoring import depths
 from celeriac.console.cluster import Cluster
 from celeriac.console.metrics import ClusterMetrics
-from celeriac.control import depths
 from celeriac.result.counters import make_counter
 from celeriac.result.diagnosis import data_formats
 from celeriac.worker import probes

@@ -11,9 +11,9 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.monitoring.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.control.worker_registry import WorkerRecord, WorkerRegistry
 from support.console import runs_of, serving
 from support.untidy.world import IDLE_QUEUES
 from support.waiting import eventually

@@ -13,11 +13,11 @@ from typing import get_args
 import psycopg
 import pytest
 
+from celeriac._core.model.message import Bury, Settlement
+from celeriac._core.monitoring import recent_runs
 from celeriac.beat import catalog
 from celeriac.beat.store_scheduler import StoreScheduler
 from celeriac.console import console_app
-from celeriac.core import recent_runs
-from celeriac.model.message import Bury, Settlement
 from celeriac.operations import FailureFilter, health, workers
 from celeriac.operations.warning_monitor import WarningMonitor
 from support.apps.troubled_jobs import make_app

@@ -18,10 +18,10 @@ from unittest import mock
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.inspection import LINE_CHARS_MAX, LOG_BYTES_MAX
 from celeriac.cli import main
 from celeriac.console import console_app
 from celeriac.exceptions import SoftTimeLimitExceeded, Terminated
-from celeriac.model.inspection import LINE_CHARS_MAX, LOG_BYTES_MAX
 from celeriac.operations import CurrentRun, NotFound, TaskStack, running, workers
 from celeriac.result import diagnosis
 from celeriac.testing import start_worker

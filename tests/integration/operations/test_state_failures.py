@@ -9,13 +9,13 @@ from contextlib import closing
 import pytest
 
 from celeriac import chord
+from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.entities import Exchange, Queue
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.failures import FailureLimits
+from celeriac._core.model.message import Bury, ErrorSummary, Settlement
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.model.clock import SystemClock
-from celeriac.model.entities import Exchange, Queue
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.failures import FailureLimits
-from celeriac.model.message import Bury, ErrorSummary, Settlement
 from celeriac.operations import FailureFilter, uncommitted
 from celeriac.worker.node.failures import FailureTrimmer
 from celeriac.worker.node.startup import log_store_notices

@@ -14,9 +14,9 @@ import httpx
 import pytest
 
 from celeriac import Celeriac, chain
+from celeriac._core.monitoring.history.stats import StatsWriter
+from celeriac._core.monitoring.stats import Summary, SummaryTable
 from celeriac.cli import main
-from celeriac.core.stats import Summary, SummaryTable
-from celeriac.history.stats import StatsWriter
 from support.apps.stats_jobs import LEAK_BYTES
 from support.databases import new_url
 from support.paths import APPS

@@ -11,9 +11,9 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac, Limit
+from celeriac._core.model.message import Bury, ErrorSummary, Settlement
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.model.message import Bury, ErrorSummary, Settlement
 from celeriac.operations import FailureFilter, InvalidArgument, WaitingFilter
 from celeriac.testing import Sandbox
 from support.console import serving

@@ -15,15 +15,15 @@ import pytest
 from msgspec.structs import asdict, replace
 
 from celeriac import Celeriac, chord
+from celeriac._core.model.message import Ack, Bury, Release, Settlement
+from celeriac._core.monitoring import depths
+from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.adapters.redis import backlog as redis_backlog
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.control import depths
 from celeriac.exceptions import TaskRevokedError
-from celeriac.model.message import Ack, Bury, Release, Settlement
 from celeriac.operations import InvalidArgument, WaitingFilter, queue_counts, queues
 from celeriac.result import diagnosis
-from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
 from support.console import serving, shop_on
 from support.memory_app import drain, plain_environment
 from support.reruns import never_rerun

@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac.system.processes import FORK_IS_SAFE
+from celeriac._core.system.processes import FORK_IS_SAFE
 from support.processes import run_python
 
 pytestmark = pytest.mark.skipif(not FORK_IS_SAFE, reason="a test worker forks only where that is safe")

@@ -5,8 +5,8 @@ import runpy
 
 import pytest
 
-from celeriac.wire.records import RecordHead, encode_failure
-from celeriac.wire.serialization.serializers import SERIALIZERS
+from celeriac._core.wire.records import RecordHead, encode_failure
+from celeriac._core.wire.serialization.serializers import SERIALIZERS
 from support.paths import ROOT, celery_python
 from support.processes import run_python
 from support.raised_errors import ERRORS, assert_same_error

@@ -8,14 +8,18 @@ import runpy
 import pytest
 from msgspec.structs import replace
 
-from celeriac.model.call import Call
-from celeriac.model.context import Context
-from celeriac.model.errors import SignatureError
-from celeriac.model.options import HEADER_OPTIONS
+from celeriac._core.model.call import Call
+from celeriac._core.model.context import Context
+from celeriac._core.model.errors import SignatureError
+from celeriac._core.model.options import HEADER_OPTIONS
+from celeriac._core.wire.headers import STANDARD_HEADERS
+from celeriac._core.wire.protocol2 import decode_request, encode_call
+from celeriac._core.wire.serialization.signed_headers import (
+    SIGNED_HEADERS_KEY,
+    check_signed_headers,
+    encode_signed_headers,
+)
 from celeriac.signals import before_task_publish
-from celeriac.wire.headers import STANDARD_HEADERS
-from celeriac.wire.protocol2 import decode_request, encode_call
-from celeriac.wire.serialization.signed_headers import SIGNED_HEADERS_KEY, check_signed_headers, encode_signed_headers
 from support.deploy import url_of
 from support.waiting import WAIT_S
 from support.workers import Worker

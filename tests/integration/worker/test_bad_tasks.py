@@ -11,9 +11,9 @@ import pytest
 from msgspec.msgpack import decode, encode
 from msgspec.structs import replace
 
-from celeriac.control.messages import CONTROL_TOPIC, Request, encode_request
+from celeriac._core.control.messages import CONTROL_TOPIC, Request, encode_request
+from celeriac._core.model.message import Message
 from celeriac.exceptions import EncodeError, SoftTimeLimitExceeded, TimeLimitExceeded, WorkerLostError
-from celeriac.model.message import Message
 from support.reruns import never_rerun
 from support.waiting import eventually
 from support.workers import Worker, lines

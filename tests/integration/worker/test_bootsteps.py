@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from celeriac import Exchange, Queue
+from celeriac._core.system.processes import FORK_IS_SAFE
 from celeriac.exceptions import TimeLimitExceeded
-from celeriac.system.processes import FORK_IS_SAFE
 from support.paths import APPS
 from support.untidy.world import IDLE_QUEUES
 from support.waiting import WAIT_S, eventually

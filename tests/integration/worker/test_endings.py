@@ -23,7 +23,7 @@ from msgspec import Struct
 from msgspec.structs import asdict, astuple, replace
 
 from celeriac import AsyncResult, chord
-from celeriac.system.processes import FORK_IS_SAFE
+from celeriac._core.system.processes import FORK_IS_SAFE
 from support.paths import APPS, ROOT, celery_python
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, WAIT_S, eventually

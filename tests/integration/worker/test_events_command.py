@@ -18,7 +18,7 @@ from types import ModuleType
 
 import pytest
 
-from celeriac.control.messages import control_topic, decode_request
+from celeriac._core.control.messages import control_topic, decode_request
 from support.paths import APPS
 from support.waiting import eventually
 

@@ -14,7 +14,7 @@ import pytest
 import redis
 
 from celeriac import Celeriac
-from celeriac.model.message import Bury, Message, Settlement
+from celeriac._core.model.message import Bury, Message, Settlement
 from support.brokers import opened
 from support.databases import new_url
 from support.paths import APPS

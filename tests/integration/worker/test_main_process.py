@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.system.posix.proc import read_proc
+from celeriac._core.system.processes import FORK_IS_SAFE, is_running
 from celeriac.exceptions import TimeLimitExceeded, WorkerLostError
-from celeriac.system.posix.proc import read_proc
-from celeriac.system.processes import FORK_IS_SAFE, is_running
 from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, is_alive, lines, name_of

@@ -13,17 +13,17 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Celeriac, chain, chord
+from celeriac._client.blobs import make_blobs
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.call import Call
+from celeriac._core.model.chords import HeaderResult
+from celeriac._core.model.message import Message
+from celeriac._core.wire.chords import sign_part
+from celeriac._core.wire.protocol2 import decode_request, encode_call
+from celeriac._core.wire.serialization.serializers import SERIALIZERS
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.client.blobs import make_blobs
 from celeriac.exceptions import ChordError, DecodeError
-from celeriac.model.blobs import BLOB
-from celeriac.model.call import Call
-from celeriac.model.chords import HeaderResult
-from celeriac.model.message import Message
-from celeriac.wire.chords import sign_part
-from celeriac.wire.protocol2 import decode_request, encode_call
-from celeriac.wire.serialization.serializers import SERIALIZERS
 from support.mutations import examples, mutated_json
 from support.waiting import eventually
 from support.workers import Site
@@ -211,7 +211,7 @@ def test_a_tampered_message_or_one_from_an_untrusted_signer_is_a_dead_letter(
     make_site: Callable[..., Site], tmp_path: Path
 ) -> None:
     pytest.importorskip("cryptography", reason="signed messages need cryptography")
-    from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
+    from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
     from support.signers import make_signer
 
     friend, stranger = make_signer(tmp_path, "friend"), make_signer(tmp_path, "stranger")
@@ -238,7 +238,7 @@ def test_a_signing_worker_runs_nothing_that_was_forged_in_a_store(
     make_site: Callable[..., Site], tmp_path: Path
 ) -> None:
     pytest.importorskip("cryptography", reason="signed messages need cryptography")
-    from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
+    from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
     from support.signers import make_signer
 
     settings = make_signer(tmp_path, "friend").settings(security_signed_headers=True)

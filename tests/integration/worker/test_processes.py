@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.system.processes import FORK_IS_SAFE
 from celeriac.exceptions import TaskRevokedError, TimeLimitExceeded
-from celeriac.system.processes import FORK_IS_SAFE
 from celeriac.worker.node.main import EXIT_FATAL
 from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually

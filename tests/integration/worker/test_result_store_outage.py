@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from celeriac import Celeriac, chord
-from celeriac.model.errors import BrokerUnavailable
+from celeriac._core.model.errors import BrokerUnavailable
 from celeriac_conformance.proxy import FaultyProxy
 from support.deploy import await_failures
 from support.paths import APPS

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from celeriac import chain, chord
-from celeriac.system.processes import FORK_IS_SAFE
+from celeriac._core.system.processes import FORK_IS_SAFE
 from support.paths import APPS
 from support.waiting import SCALE, WAIT_S
 from support.workers import Site, lines

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.system.processes import FORK_IS_SAFE
+from celeriac._core.system.processes import FORK_IS_SAFE
 from support.waiting import SCALE, eventually
 from support.workers import lines, running
 

@@ -16,7 +16,7 @@ from types import ModuleType
 
 import pytest
 
-from celeriac.system.processes import FORK_IS_SAFE
+from celeriac._core.system.processes import FORK_IS_SAFE
 from support.waiting import SCALE, eventually
 from support.workers import Worker
 

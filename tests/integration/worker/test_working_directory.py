@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac._settings.adapters import make_state
 from celeriac.cli import main
-from celeriac.settings.adapters import make_state
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker
 

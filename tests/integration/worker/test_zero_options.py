@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.system.cores import usable_cores
+from celeriac._settings.defaults import SETTINGS
 from celeriac.cli.commands.worker import _make_worker, worker
 from celeriac.cli.invocation import Invocation
-from celeriac.settings.defaults import SETTINGS
-from celeriac.system.cores import usable_cores
 from celeriac.worker.config import WorkerConfig
 from support.deploy import deployed, url_of
 from support.waiting import WAIT_S

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Protocol
 
-from celeriac.core.engine.effects import Job
-from celeriac.core.engine.events import (
+from celeriac._core.engine.effects import Job
+from celeriac._core.engine.events import (
     ChildDied,
     ChildReady,
     Event,
@@ -16,10 +16,10 @@ from celeriac.core.engine.events import (
     JobStarted,
     JobWaiting,
 )
-from celeriac.core.engine.state import EngineState
-from celeriac.model.message import Ack, Bury, Message, Receipt, Record, Verdict
-from celeriac.model.policy import PoolPolicy, extra_slots_max
-from celeriac.model.states import FAILURE, RETRY, SUCCESS
+from celeriac._core.engine.state import EngineState
+from celeriac._core.model.message import Ack, Bury, Message, Receipt, Record, Verdict
+from celeriac._core.model.policy import PoolPolicy, extra_slots_max
+from celeriac._core.model.states import FAILURE, RETRY, SUCCESS
 from simulation.simulator.plan import TaskPlan
 from simulation.simulator.world import Fact, SimWorld
 

@@ -11,8 +11,8 @@ import sys
 
 from msgspec import Struct
 
-from celeriac.core.engine.events import ResizeRequested, TasksCancelled
-from celeriac.model.message import Message
+from celeriac._core.engine.events import ResizeRequested, TasksCancelled
+from celeriac._core.model.message import Message
 from simulation.simulator.checks import safety_checkers
 from simulation.simulator.node import SimNode
 from simulation.simulator.plan import Fault, Plan, TaskPlan, plan_of

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
-from celeriac.core.engine import step as engine
-from celeriac.core.engine.effects import (
+from celeriac._core.engine import step as engine
+from celeriac._core.engine.effects import (
     Effect,
     ExitNode,
     InterruptJob,
@@ -22,7 +22,7 @@ from celeriac.core.engine.effects import (
     SettleItem,
     SpawnChild,
 )
-from celeriac.core.engine.events import (
+from celeriac._core.engine.events import (
     Arrival,
     Confirmed,
     Delivered,
@@ -33,7 +33,7 @@ from celeriac.core.engine.events import (
     StopRequested,
     Tick,
 )
-from celeriac.model.message import Delivery, Head, Receipt
+from celeriac._core.model.message import Delivery, Head, Receipt
 from simulation.simulator.child import SimChild
 from simulation.simulator.plan import TASKS
 from simulation.simulator.world import WALL, Fact, SimWorld

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from math import inf
 
-from celeriac.model.message import Receipt
+from celeriac._core.model.message import Receipt
 from simulation.simulator.world import Fact, SimWorld, Watcher
 
 _CONCLUDE_TRIES = 3

@@ -11,9 +11,9 @@ from typing import Literal
 
 from msgspec import Struct
 
-from celeriac.core.engine.effects import SettleItem
-from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Release
-from celeriac.model.states import READY_STATES
+from celeriac._core.engine.effects import SettleItem
+from celeriac._core.model.message import Ack, Bury, Delivery, Message, Receipt, Release
+from celeriac._core.model.states import READY_STATES
 
 RowState = Literal["ready", "claimed", "dead", "parked", "gone"]
 

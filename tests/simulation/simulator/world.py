@@ -10,7 +10,7 @@ from typing import Any, Protocol
 
 from msgspec import Struct
 
-from celeriac.model.message import Receipt
+from celeriac._core.model.message import Receipt
 from simulation.simulator.plan import Plan, TaskPlan
 from simulation.simulator.store import SimStore
 

@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 from celeriac import Celeriac
-from celeriac.client import call_gate
+from celeriac._features.equal_calls import gate as call_gate
 
 app = Celeriac("equal_jobs")
 

@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from celeriac import Celeriac, Task, signals
-from celeriac.core.engine import plain
+from celeriac._core.engine import plain
 from celeriac.exceptions import Ignore, Reject
 
 app = Celeriac("plain_jobs")

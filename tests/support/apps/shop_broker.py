@@ -4,10 +4,10 @@ import sqlite3
 import time
 from contextlib import closing
 
-from celeriac.adapters.base.queues import Received, Traits
-from celeriac.adapters.base.simple_broker import SimpleBroker
+from celeriac._core.model.message import Depth
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.model.message import Depth
+from celeriac.adapters.simple.broker import SimpleBroker
+from celeriac.adapters.simple.queues import Received, Traits
 
 
 class ShopBroker(SimpleBroker):

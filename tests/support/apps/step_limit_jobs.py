@@ -9,10 +9,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 from celeriac import Celeriac
+from celeriac._core.execution.step_limits import limit_step
+from celeriac._core.model.context import get_worker_run
+from celeriac._core.model.shield import shielded
 from celeriac.exceptions import SoftTimeLimitExceeded
-from celeriac.execution.step_limits import limit_step
-from celeriac.model.context import get_worker_run
-from celeriac.model.shield import shielded
 
 app = Celeriac("step_limit_jobs")
 

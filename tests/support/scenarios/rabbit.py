@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
-from celeriac.model.errors import BackendUnavailable
+from celeriac._core.model.errors import BackendUnavailable
 from support.scenarios.inspectors import FINAL, Counts, Entry, RedisInspector
 from support.servers.rabbit import RabbitError, RabbitServer, Vhost
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from celeriac.system.files import EXCLUSIVE, lock_file
-from celeriac.system.processes import is_running
+from celeriac._core.system.files import EXCLUSIVE, lock_file
+from celeriac._core.system.processes import is_running
 from support.servers.rabbit import START_S, Rabbit, RabbitServer, program
 
 _POLL_INTERVAL_S = 0.5

@@ -9,9 +9,9 @@ from contextlib import closing
 import sqlalchemy as sa
 from msgspec.structs import replace
 
+from celeriac._core.model.message import Message
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.model.message import Message
 
 UNCOMMITTED_ID = "uncommitted"
 """The task id of the messages of `OpenSend`."""

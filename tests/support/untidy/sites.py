@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 from celeriac import Celeriac
-from celeriac.settings.defaults import ENVIRONMENT
+from celeriac._settings.defaults import ENVIRONMENT
 from support.untidy.world import SQL_SERVERS, add_leftovers, neighbour, private_app
 
 _STATE_STORES = ("sqlite", "redis", *SQL_SERVERS)

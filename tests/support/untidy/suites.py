@@ -8,7 +8,7 @@ from typing import ClassVar
 
 import pytest
 
-from celeriac.model.message import Delivery
+from celeriac._core.model.message import Delivery
 from celeriac_conformance.broker.base import BrokerTestBase
 from celeriac_conformance.broker.taking import take_as_worker
 from support.untidy.open_send import OpenSend

@@ -12,8 +12,8 @@ import msgspec
 import pytest
 
 from celeriac import Celeriac
-from celeriac.model.message import Bury, ErrorSummary, Message, Settlement
-from celeriac.model.ports import Broker
+from celeriac._core.model.message import Bury, ErrorSummary, Message, Settlement
+from celeriac._core.model.ports import Broker
 
 LEFTOVER_QUEUE = "leftovers"
 IDLE_QUEUES = ("empty-1", LEFTOVER_QUEUE, "empty-2")

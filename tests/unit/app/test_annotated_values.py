@@ -13,7 +13,7 @@ import pydantic
 import pytest
 
 from celeriac import chord, durable
-from celeriac.core.keys import key_of
+from celeriac._core.limits.keys import key_of
 from celeriac.exceptions import EncodeError
 from celeriac.schedules.entries import InvalidEntry
 from celeriac.serialization import register, register_type, unregister

@@ -12,7 +12,7 @@ import pydantic
 import pytest
 
 from celeriac import Celeriac, Task, chain, chord
-from celeriac.app.integration import Integration
+from celeriac._client.integration import Integration
 from celeriac.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 from celeriac.testing import Sandbox
 

@@ -8,7 +8,7 @@ import traceback
 import pytest
 
 from celeriac import exceptions
-from celeriac.model import errors
+from celeriac._core.model import errors
 
 CLASSES = sorted(
     {value for value in vars(errors).values() if isinstance(value, type) and issubclass(value, BaseException)},

@@ -10,9 +10,9 @@ import pytest
 
 import celeriac
 from celeriac import AsyncResult, Celeriac, GroupResult, exceptions
-from celeriac.model.options import CALL_OPTIONS, TASK_OPTIONS
-from celeriac.settings import Settings
-from celeriac.settings.defaults import SETTINGS
+from celeriac._core.model.options import CALL_OPTIONS, TASK_OPTIONS
+from celeriac._settings import Settings
+from celeriac._settings.defaults import SETTINGS
 from celeriac.web import webhooks
 from support.paths import ROOT
 

@@ -11,9 +11,9 @@ import pydantic
 import pytest
 
 from celeriac import Celeriac, Limit, Task, group, uuid
-from celeriac.client.unique import call_key
-from celeriac.core.keys import key_of
-from celeriac.core.lanes import lane_of
+from celeriac._core.limits.keys import key_of
+from celeriac._core.limits.lanes import lane_of
+from celeriac._features.equal_calls.unique import call_key
 from celeriac.exceptions import ImproperlyConfigured
 from celeriac.testing import Sandbox
 

@@ -13,9 +13,9 @@ from decimal import Decimal
 import pytest
 
 from celeriac import Celeriac, chord, group
-from celeriac.core.lanes import ORDER, keyed_lane, limit_lane
+from celeriac._core.limits.lanes import ORDER, keyed_lane, limit_lane
+from celeriac._core.model.message import LANE_CHARS_MAX
 from celeriac.exceptions import ImproperlyConfigured, NoEffectWarning, TaskRevokedError
-from celeriac.model.message import LANE_CHARS_MAX
 from celeriac.testing import Sandbox, start_worker
 
 SEVEN = keyed_lane(ORDER, {"account": 7}, b"")

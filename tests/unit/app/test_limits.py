@@ -19,9 +19,9 @@ import pytest
 from django.utils.datastructures import MultiValueDict
 
 from celeriac import Celeriac
-from celeriac.core.keys import digest_of
+from celeriac._core.limits.keys import digest_of
+from celeriac._core.model.message import Ack, Settlement
 from celeriac.exceptions import ImproperlyConfigured, OperationalError
-from celeriac.model.message import Ack, Settlement
 from celeriac.testing import Sandbox
 
 

@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from celeriac import chord
+from celeriac._core.wire.serialization.models import by_name_option
+from celeriac._core.wire.serialization.serializers import JSON
 from celeriac.exceptions import EncodeError
-from celeriac.wire.serialization.models import by_name_option
-from celeriac.wire.serialization.serializers import JSON
 
 if TYPE_CHECKING:
     from decimal import Decimal as OnlyForCheckers

@@ -16,9 +16,9 @@ import msgspec
 import pytest
 
 from celeriac import Celeriac, chain
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.serialization.serializers import SERIALIZERS
 from celeriac.exceptions import EncodeError
-from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serialization.serializers import SERIALIZERS
 
 if TYPE_CHECKING:
     from collections import OrderedDict as OnlyForCheckers

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from celeriac import Celeriac
-from celeriac.app.open_transactions import TransactionCheck
+from celeriac._features.durable.open_transactions import TransactionCheck
 
 PROGRAM = """
 import asyncio
@@ -16,7 +16,7 @@ from django.conf import settings
 from django.db import connections, transaction
 
 from celeriac import Celeriac
-from celeriac.app.open_transactions import TransactionCheck
+from celeriac._features.durable.open_transactions import TransactionCheck
 
 app = Celeriac("shop", broker="memory://")
 assert TransactionCheck(app._celeriac.integration).opened_since() is None

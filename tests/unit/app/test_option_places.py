@@ -8,10 +8,10 @@ import pydantic
 import pytest
 
 from celeriac import Celeriac, Limit, Task
+from celeriac._core.limits.lanes import LANE_HEADER
+from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
 from celeriac.app.review import review_app
 from celeriac.cli.commands.doctor.option_checks import check_attributes
-from celeriac.core.lanes import LANE_HEADER
-from celeriac.model.options import OPTIONS, TASK_OPTIONS
 from celeriac.testing import Sandbox
 from support.ways import WAYS, add_helper_tasks, step
 

@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager, contextmanager
 import pytest
 
 from celeriac import Task
+from celeriac._core.execution.preloads import preloads
 from celeriac.exceptions import CeleriacError
-from celeriac.execution.preloads import preloads
 from celeriac.testing import Sandbox
 from celeriac.testing.worker import start_worker
 from support.waiting import eventually, limit_s

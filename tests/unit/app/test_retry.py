@@ -8,10 +8,10 @@ from datetime import datetime, timezone
 import pytest
 from msgspec.structs import replace
 
+from celeriac._core.model.message import Ack, Settlement
+from celeriac._core.wire.protocol2 import decode_request
 from celeriac.exceptions import MaxRetriesExceededError, Reject, Retry
-from celeriac.model.message import Ack, Settlement
 from celeriac.testing import start_worker
-from celeriac.wire.protocol2 import decode_request
 from support.waiting import eventually
 
 

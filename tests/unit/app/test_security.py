@@ -14,12 +14,12 @@ pytest.importorskip("cryptography", reason="signed messages need cryptography")
 from msgspec.structs import replace
 
 from celeriac import Celeriac
+from celeriac._core.model.call import Call
+from celeriac._core.model.errors import ContentDisallowed, DecodeError
+from celeriac._core.wire.protocol2 import decode_request, encode_call
+from celeriac._core.wire.serialization.registry import SERIALIZERS, enable_insecure_serializers, unregister
+from celeriac._core.wire.serialization.serializers import load_body
 from celeriac.exceptions import CeleriacWarning, EncodeError, ImproperlyConfigured, SecurityError
-from celeriac.model.call import Call
-from celeriac.model.errors import ContentDisallowed, DecodeError
-from celeriac.wire.protocol2 import decode_request, encode_call
-from celeriac.wire.serialization.registry import SERIALIZERS, enable_insecure_serializers, unregister
-from celeriac.wire.serialization.serializers import load_body
 from support.signers import make_signer
 
 

@@ -9,9 +9,9 @@ from datetime import datetime, timezone
 import pytest
 
 from celeriac import Celeriac, chain, group, signals, uuid
+from celeriac._core.wire.protocol2 import decode_request
 from celeriac.exceptions import EncodeError, OperationalError
 from celeriac.testing import Sandbox
-from celeriac.wire.protocol2 import decode_request
 
 
 @pytest.fixture

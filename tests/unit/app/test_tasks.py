@@ -288,7 +288,7 @@ def test_each_run_has_its_own_request_and_current_task_is_the_innermost(app, dra
 
 
 def test_a_task_sent_by_a_task_has_its_parent_and_root_ids(app, drain, peek):
-    from celeriac.wire.protocol2 import decode_request
+    from celeriac._core.wire.protocol2 import decode_request
 
     @app.task
     def leaf(): ...

@@ -5,13 +5,13 @@ import os
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.failures import FailureLimits
+from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.system.processes import FORK_IS_SAFE
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.cli.commands.worker import ineffective_options
 from celeriac.exceptions import BackendMisconfigured, ImproperlyConfigured, NoEffectWarning
-from celeriac.model.failures import FailureLimits
-from celeriac.model.policy import TaskPolicy
-from celeriac.system.processes import FORK_IS_SAFE
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerApp, WorkerConfig, with_pools_of
 

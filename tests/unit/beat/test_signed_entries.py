@@ -13,11 +13,11 @@ pytest.importorskip("cryptography", reason="signed messages need cryptography")
 
 from msgspec.structs import replace
 
+from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.beat import InvalidEntry
 from celeriac.beat.store import BUCKETS, ScheduleStore, StoredEntry, bucket_of
 from celeriac.cli import main
 from celeriac.exceptions import ImproperlyConfigured
-from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
 from support.signers import make_signer
 
 FORGED = b'{"task": "note", "schedule": 1, "args": ["forged"]}'
@@ -164,7 +164,7 @@ def test_an_expired_certificate_ends_no_pause(world, monkeypatch):
         def now(cls, tz=None):
             return datetime.now(tz) + timedelta(days=2)
 
-    monkeypatch.setattr("celeriac.wire.serialization.signing.datetime", Later)
+    monkeypatch.setattr("celeriac._core.wire.serialization.signing.datetime", Later)
     assert sent(world) == set()
     assert all("expired on" in info.error for info in schedules.list())
     schedules.remove("coded")

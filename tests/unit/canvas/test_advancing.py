@@ -7,17 +7,17 @@ import threading
 
 import pytest
 
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.model.call import Call
+from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.message import Bury
+from celeriac._core.wire.protocol2 import decode_request, encode_call
+from celeriac._core.wire.records import decode_record
 from celeriac.adapters.base.blob_folder import BlobFolder
 from celeriac.canvas import chain, group, signature
-from celeriac.core.engine.effects import FinalState
 from celeriac.exceptions import CeleriacError, EncodeError, TaskRevokedError
-from celeriac.model.call import Call
-from celeriac.model.context import RunEnvironment
-from celeriac.model.message import Bury
 from celeriac.result import result_from_tuple
 from celeriac.testing import Sandbox
-from celeriac.wire.protocol2 import decode_request, encode_call
-from celeriac.wire.records import decode_record
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform, perform_async
 

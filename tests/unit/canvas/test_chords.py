@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.execution import chords
+from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.message import Release, Settlement
+from celeriac._core.wire.protocol2 import decode_request
 from celeriac.canvas import chain, chord, group
-from celeriac.core.engine.effects import FinalState
 from celeriac.exceptions import BackendUnavailable, ChordError, Ignore, Reject
-from celeriac.execution import chords
-from celeriac.model.context import RunEnvironment
-from celeriac.model.message import Release, Settlement
 from celeriac.testing import Sandbox
-from celeriac.wire.protocol2 import decode_request
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 

@@ -8,11 +8,11 @@ import sys
 import pytest
 
 from celeriac import Task
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.message import Settlement
 from celeriac.canvas import chain, chord, group
-from celeriac.core.engine.effects import FinalState
 from celeriac.exceptions import EncodeError, TaskRevokedError
-from celeriac.model.context import RunEnvironment
-from celeriac.model.message import Settlement
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from celeriac.worker.node.committer import Committer

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Task, chord, group
+from celeriac._core.wire.protocol2 import decode_request
 from celeriac.exceptions import ChordError, ImproperlyConfigured, NoEffectWarning
 from celeriac.signals import task_prerun
 from celeriac.testing import Sandbox
-from celeriac.wire.protocol2 import decode_request
 from support.apps.call_jobs import NEEDS_MESSAGE
 from support.memory_app import app, peek, plain_environment
 

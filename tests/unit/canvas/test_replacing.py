@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Task
+from celeriac._core.wire.protocol2 import decode_request
 from celeriac.canvas import chain, chord, group
 from celeriac.exceptions import BackendRejected, ChordError, Ignore, ImproperlyConfigured
-from celeriac.wire.protocol2 import decode_request
 
 
 @pytest.fixture
@@ -134,7 +134,7 @@ def test_a_task_in_a_header_can_add_to_its_chord(app, t, drain):
 
 
 def test_the_exception_of_a_replacement_is_an_ignore():
-    from celeriac.model.errors import Replaced
+    from celeriac._core.model.errors import Replaced
 
     assert issubclass(Replaced, Ignore)
 

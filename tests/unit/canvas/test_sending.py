@@ -11,6 +11,7 @@ from operator import or_
 import pytest
 
 from celeriac import AsyncResult, Celeriac
+from celeriac._core.wire.protocol2 import decode_request
 from celeriac.canvas import chain, chord, group, signature
 from celeriac.canvas.sending import long_chain_warner
 from celeriac.exceptions import (
@@ -20,7 +21,6 @@ from celeriac.exceptions import (
     TimeoutError,  # noqa: A004 - the public name
 )
 from celeriac.result import GroupResult, result_from_tuple
-from celeriac.wire.protocol2 import decode_request
 
 
 def test_calling_a_signature_runs_the_task_in_process(tasks):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from celeriac._core.wire.protocol2 import decode_request
 from celeriac.canvas import StampingVisitor, chain, chord, group
-from celeriac.wire.protocol2 import decode_request
 
 
 class Everywhere(StampingVisitor):

@@ -3,7 +3,7 @@
 from contextlib import closing
 
 from celeriac import Celeriac
-from celeriac.model.message import Record
+from celeriac._core.model.message import Record
 from celeriac_conformance.chaos.separate_results import SeparateResultsLog, results_url
 
 URL = "gcpubsub://projects/shop"

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.model.message import Ack, Message, Record, Release, Settlement
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.message import Ack, Message, Record, Release, Settlement
 from celeriac_conformance.chaos.audit.sqlite import SqliteAuditLog
 
 _MARK = "proof-1-"

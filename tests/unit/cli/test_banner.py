@@ -6,15 +6,15 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from celeriac._core.model.policy import EnginePolicy, PoolPolicy
+from celeriac._core.model.run import ResultPolicy
+from celeriac._settings.adapters import database_file
 from celeriac.cli.output.banner import (
     DURABILITY_DESCRIPTIONS,
     WIDTH,
     BannerFacts,
     format_banner,
 )
-from celeriac.model.policy import EnginePolicy, PoolPolicy
-from celeriac.model.run import ResultPolicy
-from celeriac.settings.adapters import database_file
 from celeriac.worker.config import WorkerConfig
 
 CONFIG = WorkerConfig(

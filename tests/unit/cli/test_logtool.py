@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.logs.setup import LogOptions, setup_logs
+from celeriac._core.logs.tasks import task_received, task_revoked
+from celeriac._core.model.message import Head
 from celeriac.cli import main
-from celeriac.logs.setup import LogOptions, setup_logs
-from celeriac.logs.tasks import task_received, task_revoked
-from celeriac.model.message import Head
 from celeriac.testing import Sandbox
 
 

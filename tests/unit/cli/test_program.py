@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac, Exchange, Queue, __version__
+from celeriac._core.system.processes import FORK_IS_SAFE
 from celeriac.cli import main
 from celeriac.cli.command_table import COMMANDS
 from celeriac.cli.commands.worker import _make_worker, worker
 from celeriac.cli.invocation import Invocation
-from celeriac.system.processes import FORK_IS_SAFE
 from celeriac.worker.config import WorkerConfig
 
 

@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.control.commands import COMMANDS, commands_of
 from celeriac.cli import main
 from celeriac.cli.commands.inspect import _lines
 from celeriac.cli.commands.status import _node
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.remote import NodeReplies, RemoteOptions, warn_missing_replies
-from celeriac.control.commands import COMMANDS, commands_of
 
 
 @pytest.fixture(autouse=True)

@@ -9,11 +9,11 @@ import math
 import pytest
 from rich.console import Console
 
+from celeriac._core.monitoring.counts import QueueCounts
 from celeriac.cli.output.fitting import UncroppedConsole
 from celeriac.cli.output.nodes import show_tasks
 from celeriac.cli.output.outcome import ResultSnapshot, as_json
 from celeriac.cli.output.tables import Display, show_depths
-from celeriac.control.counts import QueueCounts
 
 
 def test_a_queue_with_a_very_long_name_takes_one_line():

@@ -12,12 +12,12 @@ import weakref
 import pytest
 
 from celeriac import Celeriac, EagerResult, Task, shared_task
+from celeriac._client import async_producer
+from celeriac._client.producer import MessageProducer
+from celeriac._client.retry_policy import NO_RETRIES
+from celeriac._core.model.message import Message
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.client import async_producer
-from celeriac.client.producer import MessageProducer
-from celeriac.client.retry_policy import NO_RETRIES
 from celeriac.exceptions import BrokerRejected, BrokerUnavailable, EncodeError, UnknownOption
-from celeriac.model.message import Message
 from support.paths import SOURCE
 
 

@@ -15,12 +15,12 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Celeriac
+from celeriac._client.blobs import BlobOffloader, KvBlobStore
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.message import Message, Record
 from celeriac.adapters.base.blob_folder import BlobFolder
 from celeriac.adapters.memory.backend import MemoryBackend
-from celeriac.client.blobs import BlobOffloader, KvBlobStore
 from celeriac.exceptions import BackendUnavailable, DecodeError, ImproperlyConfigured
-from celeriac.model.blobs import BLOB
-from celeriac.model.message import Message, Record
 
 DAY_S = 86400.0
 HEADERS = b'{"task": "t", "id": "1"}'
@@ -180,7 +180,7 @@ def test_a_writer_that_is_killed_leaves_nothing_for_good(tmp_path):
     """And what it had written whole is there."""
     program = (
         "import os, sys\n"
-        "from celeriac.model.clock import SystemClock\n"
+        "from celeriac._core.model.clock import SystemClock\n"
         "from celeriac.adapters.base.blob_folder import BlobFolder\n"
         "folder = BlobFolder(sys.argv[1], SystemClock())\n"
         f"folder.put({OLD_KEY!r}, b'w' * 1000, 60)\n"

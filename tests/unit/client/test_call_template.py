@@ -10,13 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec import structs
 
-from celeriac.core.prepare import SendDefaults, prepare
-from celeriac.core.route import Router
+from celeriac._core.model.call import Call
+from celeriac._core.model.canvas import Leaf
+from celeriac._core.model.context import Context
+from celeriac._core.rules.prepare import SendDefaults, prepare
+from celeriac._core.rules.route import Router
+from celeriac._core.wire.protocol2 import decode_request, encode_call, links_of
 from celeriac.exceptions import EncodeError
-from celeriac.model.call import Call
-from celeriac.model.canvas import Leaf
-from celeriac.model.context import Context
-from celeriac.wire.protocol2 import decode_request, encode_call, links_of
 
 NOW = 1_700_000_000.0
 OWN = {"serializer": "json", "time_limit": 30, "priority": 3, "expires": 60, "colour": "red"}

@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.core.options import nearest
-from celeriac.core.prepare import ArgumentCheck, SendDefaults, prepare
-from celeriac.core.route import Router
+from celeriac._core.model.options import CALL_OPTIONS, TASK_OPTIONS
+from celeriac._core.rules.options import nearest
+from celeriac._core.rules.prepare import ArgumentCheck, SendDefaults, prepare
+from celeriac._core.rules.route import Router
+from celeriac._settings.defaults import SETTINGS
 from celeriac.exceptions import CeleriacWarning, QueueNotFound, UnknownOption
-from celeriac.model.options import CALL_OPTIONS, TASK_OPTIONS
-from celeriac.settings.defaults import SETTINGS
 
 ROUTER = Router(None, None, "celery")
 DEFAULTS = SendDefaults("task", {"serializer": "json"}, ROUTER, "celery")

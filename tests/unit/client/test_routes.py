@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from celeriac.model.message import Routing
+from celeriac._core.model.message import Routing
 
 
 class Classy:

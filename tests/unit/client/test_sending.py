@@ -9,8 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac
+from celeriac._client.options import resolve_options_by_name
+from celeriac._core.wire.protocol2 import decode_head, decode_request
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.client.options import resolve_options_by_name
 from celeriac.exceptions import (
     BrokerUnavailable,
     CeleriacWarning,
@@ -20,7 +21,6 @@ from celeriac.exceptions import (
     QueueNotFound,
     UnknownOption,
 )
-from celeriac.wire.protocol2 import decode_head, decode_request
 from support.waiting import limit_s
 
 

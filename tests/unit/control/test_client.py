@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
+from celeriac._core.control.client import ControlChannel, ControlReplies
+from celeriac._core.control.client import request_replies as ask_by
+from celeriac._core.control.client import send_request as tell_by
+from celeriac._core.control.messages import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply
+from celeriac._core.model.errors import EncodeError
+from celeriac._core.model.logical_clock import LogicalClock
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac.adapters.sqlite.bus import SqliteBus
-from celeriac.control.client import ControlChannel, ControlReplies
-from celeriac.control.client import request_replies as ask_by
-from celeriac.control.client import send_request as tell_by
-from celeriac.control.messages import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply
-from celeriac.model.errors import EncodeError
-from celeriac.model.logical_clock import LogicalClock
 
 _numbers = itertools.count()
 LONG_S = 30.0

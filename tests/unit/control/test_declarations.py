@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from celeriac.control.commands import (
+from celeriac._core.control.commands import (
     COMMANDS,
     BadArguments,
     Command,

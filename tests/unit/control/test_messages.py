@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from celeriac.control.messages import (
+from celeriac._core.control.messages import (
     REQUEST_BYTES_MAX,
     MalformedMessage,
     Reply,
@@ -25,7 +25,7 @@ from celeriac.control.messages import (
     encode_request,
     reply_topic,
 )
-from celeriac.wire.serialization.serializers import SERIALIZERS
+from celeriac._core.wire.serialization.serializers import SERIALIZERS
 from support.paths import VECTORS
 
 TO = reply_topic("somebody")

@@ -6,9 +6,9 @@ from itertools import count
 import pytest
 
 from celeriac import Celeriac, Exchange, Queue
-from celeriac.core.workflow.build import split_chord
-from celeriac.core.workflow.start import freeze, part_ids
-from celeriac.model.canvas import Chain, Chord, Group, Leaf
+from celeriac._core.model.canvas import Chain, Chord, Group, Leaf
+from celeriac._core.rules.workflow.build import split_chord
+from celeriac._core.rules.workflow.start import freeze, part_ids
 from support.memory_app import app, peek, plain_environment
 
 __all__ = ["app", "peek", "plain_environment"]
@@ -17,7 +17,7 @@ __all__ = ["app", "peek", "plain_environment"]
 @pytest.fixture(autouse=True)
 def _follow_celery(monkeypatch):
     for module in ("prepare", "route", "workflow.build"):
-        monkeypatch.setattr(f"celeriac.core.{module}.follows_celery", lambda: True)
+        monkeypatch.setattr(f"celeriac._core.rules.{module}.follows_celery", lambda: True)
 
 
 @pytest.mark.parametrize(

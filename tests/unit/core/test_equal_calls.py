@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from celeriac.core.equal_calls import Burst, ComparedCall, KeyHistory, owners_for, with_debounced, with_owner
-from celeriac.model.equal_calls import SendStamp
-from celeriac.model.policy import Debounce, Uniqueness
+from celeriac._core.model.equal_calls import SendStamp
+from celeriac._core.model.policy import Debounce, Uniqueness
+from celeriac._features.equal_calls.rules import Burst, ComparedCall, KeyHistory, owners_for, with_debounced, with_owner
 
 DEBOUNCE = Debounce(wait_s=10, max_s=25)
 UNIQUE = Uniqueness(for_s=10)

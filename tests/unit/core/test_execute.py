@@ -8,12 +8,12 @@ import weakref
 
 import pytest
 
-from celeriac.core.execute import TRACEBACK_CHARS_MAX, execute, release
-from celeriac.model import states
-from celeriac.model.context import Context, Run, get_current_run
-from celeriac.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded
-from celeriac.model.run import Outcome
-from celeriac.system.interpreter import HAS_REFERENCE_COUNTS
+from celeriac._core.execution.body import TRACEBACK_CHARS_MAX, execute, release
+from celeriac._core.model import states
+from celeriac._core.model.context import Context, Run, get_current_run
+from celeriac._core.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded
+from celeriac._core.model.run import Outcome
+from celeriac._core.system.interpreter import HAS_REFERENCE_COUNTS
 from support.clock import ManualClock
 from support.sample_task import SampleTask
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac.core.recent_runs import RECENT_S, RecentRuns, RunCounts, runs_since
+from celeriac._core.monitoring.recent_runs import RECENT_S, RecentRuns, RunCounts, runs_since
 
 
 def total(recent: RecentRuns, now: float, new: RunCounts | None = None) -> RunCounts:

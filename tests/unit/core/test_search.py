@@ -9,10 +9,10 @@ from uuid import UUID
 import pytest
 
 from celeriac import Celeriac
-from celeriac.core.durations import since_at
-from celeriac.core.search import Search
+from celeriac._core.monitoring.search import Search
+from celeriac._core.rules.durations import since_at
+from celeriac._core.wire.saferepr import saferepr
 from celeriac.exceptions import InvalidArgument
-from celeriac.wire.saferepr import saferepr
 
 NOW = datetime(2030, 1, 31, 9, tzinfo=timezone.utc)
 ARGS = (5, "umbrella", {"tenant": "nested", "items": [1, 2]})

@@ -3,9 +3,9 @@
 import pytest
 from pydantic import BaseModel
 
-from celeriac.core.durable import Journal, next_page
-from celeriac.core.keys import argument_key
-from celeriac.model.policy import KeyArgument, KeyField
+from celeriac._core.limits.keys import argument_key
+from celeriac._core.model.policy import KeyArgument, KeyField
+from celeriac._features.durable.rules import Journal, next_page
 
 TENANT = KeyArgument("request.tenant", path=(KeyField("tenant", "tenant"),))
 ORDER = KeyArgument("order")

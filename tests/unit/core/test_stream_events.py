@@ -2,8 +2,8 @@
 
 import pytest
 
-from celeriac.core.streams import EventBuilder, Page, ScopeAttempt, Section, ValueOrigin
-from celeriac.model.errors import DecodeError
+from celeriac._core.model.errors import DecodeError
+from celeriac._features.output.rules import EventBuilder, Page, ScopeAttempt, Section, ValueOrigin
 
 DURABLE_BODY = ValueOrigin("", (ScopeAttempt(b"body", token=b""),))
 

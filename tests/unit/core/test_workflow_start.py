@@ -4,8 +4,8 @@ from itertools import count
 
 import pytest
 
-from celeriac.core.workflow.start import BeginChord, freeze, part_ids, starts, streamed_starts
-from celeriac.model.canvas import Chain, Chord, Group, Leaf
+from celeriac._core.model.canvas import Chain, Chord, Group, Leaf
+from celeriac._core.rules.workflow.start import BeginChord, freeze, part_ids, starts, streamed_starts
 
 
 def leaf(task_id):

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from celeriac import chord, durable, group
-from celeriac.app.durable.dry_run import find_replay_problem
-from celeriac.client.journals.store import find_stored
+from celeriac._features.durable.dry_run import find_replay_problem
+from celeriac._features.durable.journals.store import find_stored
 from celeriac.exceptions import JournalMismatch
 
 
@@ -465,7 +465,7 @@ async def _renamed_on_a_thread(step, is_edited):
     ],
 )
 def test_a_retry_does_not_repeat_a_step_under_another_key(app, sandbox, did, release, retry, body, monkeypatch):
-    monkeypatch.setattr("celeriac.app.durable.calls.GRACE_S", 0.05)
+    monkeypatch.setattr("celeriac._features.durable.calls.GRACE_S", 0.05)
 
     def request(client, customer, key):
         assert customer != "broken" or release

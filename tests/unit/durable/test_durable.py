@@ -12,8 +12,8 @@ from datetime import date, datetime, timedelta, timezone
 import pytest
 
 from celeriac import chain, chord, durable, group, signals
-from celeriac.app.integration import Integration
-from celeriac.client.journals.views import read_journal
+from celeriac._client.integration import Integration
+from celeriac._features.durable.journals.views import read_journal
 from celeriac.exceptions import ChordError, DecodeError, EncodeError, Ignore, JournalLost, TaskRevokedError
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox

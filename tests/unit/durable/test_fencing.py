@@ -5,12 +5,12 @@ import itertools
 import pytest
 
 from celeriac import durable
+from celeriac._core.model.message import Release
+from celeriac._core.wire.ipc import JobFrame
+from celeriac._core.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.adapters.sqlite.kv import SqliteKv
 from celeriac.exceptions import BackendUnavailable
-from celeriac.model.message import Release
 from celeriac.testing import Sandbox
-from celeriac.wire.ipc import JobFrame
-from celeriac.wire.serialization.registry import enable_insecure_serializers, unregister
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
 from support.signers import make_signer

@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import durable
+from celeriac._features.durable import drivers
+from celeriac._features.durable.journals.offers import accept_offer
+from celeriac._features.durable.journals.views import read_journal
 from celeriac.adapters.sqlite.kv import SqliteKv
-from celeriac.app.durable import drivers
-from celeriac.client.journals.offers import accept_offer
-from celeriac.client.journals.views import read_journal
 from celeriac.exceptions import BackendUnavailable
 from celeriac.testing import Sandbox, node
 

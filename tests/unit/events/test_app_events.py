@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.errors import BrokerUnavailable, EncodeError
+from celeriac._core.model.logical_clock import LogicalClock
 from celeriac.app.events import send_from_task
 from celeriac.events.dumper import Dumper, one_line
 from celeriac.events.snapshot import Polaroid
 from celeriac.events.state import State
-from celeriac.model.errors import BrokerUnavailable, EncodeError
-from celeriac.model.logical_clock import LogicalClock
 from support.waiting import eventually
 
 

@@ -11,11 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.wire.bindings import matches_topic
+from celeriac._core.wire.broadcast import encode_broadcast_envelope
 from celeriac.events.messages import Origin, decode_events, encode_events, topics_for, utcoffset_h
 from celeriac.events.state import State
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.wire.bindings import matches_topic
-from celeriac.wire.broadcast import encode_broadcast_envelope
 from support.paths import VECTORS
 
 ORIGIN = Origin("w1@h", 7)

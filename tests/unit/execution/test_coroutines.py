@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from celeriac.execution.coroutines import CoroutineRunner
+from celeriac._core.execution.coroutines import CoroutineRunner
 
 name = contextvars.ContextVar("name", default="none")
 

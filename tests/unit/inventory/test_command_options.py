@@ -16,10 +16,10 @@ import click
 import pytest
 
 from celeriac import Celeriac, Exchange, Queue, signals
+from celeriac._settings.near_misses import find_in_environment
 from celeriac.cli import main
 from celeriac.cli.program import program
 from celeriac.events.snapshot import Polaroid
-from celeriac.settings.near_misses import find_in_environment
 from support.inventory import entries, source_of_test
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="each command runs in a forked process")

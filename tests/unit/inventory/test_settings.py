@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac, Queue
+from celeriac._settings.adapters import backend_url, make_backend, make_broker, make_entities
+from celeriac._settings.defaults import OLD_NAMES, SETTINGS
+from celeriac._settings.upgrade import review
 from celeriac.adapters.table import BACKENDS, Adapter
 from celeriac.beat.ping import PingResponder
 from celeriac.beat.scheduler import Scheduler
 from celeriac.beat.service import Service
-from celeriac.settings.adapters import backend_url, make_backend, make_broker, make_entities
-from celeriac.settings.defaults import OLD_NAMES, SETTINGS
-from celeriac.settings.upgrade import review
 from celeriac.signals import task_retry
 from support.inventory import differences, entries, named_by_source, source_of_test, state_of, warnings_of
 

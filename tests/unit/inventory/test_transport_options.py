@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.tls import is_tls_option
+from celeriac._settings import Settings
+from celeriac._settings.adapters import find_ineffective_options, make_backend, make_broker
 from celeriac.adapters.option_table import BACKEND_OPTIONS, BROKER_OPTIONS, FROM_THE_APP
 from celeriac.adapters.table import BACKENDS, BROKERS, backend_row, broker_row
 from celeriac.exceptions import ImproperlyConfigured
-from celeriac.model.tls import is_tls_option
-from celeriac.settings import Settings
-from celeriac.settings.adapters import find_ineffective_options, make_backend, make_broker
 from support.inventory import Entry, differences, entries, named_by_source, state_of, warnings_of
 from support.paths import ROOT
 

@@ -11,13 +11,13 @@ import sys
 import pytest
 
 from celeriac import Celeriac, signals
-from celeriac.logs.format import ColorFormatter, JsonFormatter
-from celeriac.logs.redirect import RedirectedStream, original_stream
-from celeriac.logs.setup import LogOptions, file_name_of, level_of, setup_logs, wants_color, write_info
-from celeriac.logs.tasks import message_unreadable, task_received
-from celeriac.model.context import Context, Run, enter_run, leave_run
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.message import Head
+from celeriac._core.logs.format import ColorFormatter, JsonFormatter
+from celeriac._core.logs.redirect import RedirectedStream, original_stream
+from celeriac._core.logs.setup import LogOptions, file_name_of, level_of, setup_logs, wants_color, write_info
+from celeriac._core.logs.tasks import message_unreadable, task_received
+from celeriac._core.model.context import Context, Run, enter_run, leave_run
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.message import Head
 from celeriac.utils.log import TaskFormatter, get_logger, get_task_logger
 from support.sample_task import SampleTask
 
@@ -363,7 +363,7 @@ def run_python(code, **options):
 
 SET_UP = """
 import logging, os, sys
-from celeriac.logs.setup import LogOptions, setup_logs
+from celeriac._core.logs.setup import LogOptions, setup_logs
 setup_logs(LogOptions(level="info", format="%(message)s"))
 """
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Celeriac
-from celeriac.model.attempts import Cause, after, attempt_of, cause_of
-from celeriac.model.message import Delivery, Message, Receipt, history_of
+from celeriac._core.model.attempts import Cause, after, attempt_of, cause_of
+from celeriac._core.model.message import Delivery, Message, Receipt, history_of
 from celeriac.testing import Sandbox
 
 

@@ -6,8 +6,8 @@ from datetime import datetime, timezone
 
 import pytest
 
-from celeriac.model.call import RequestFields
-from celeriac.model.context import (
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.context import (
     Context,
     Run,
     RunEnvironment,
@@ -18,7 +18,7 @@ from celeriac.model.context import (
     get_worker_run,
     leave_run,
 )
-from celeriac.model.policy import TaskPolicy
+from celeriac._core.model.policy import TaskPolicy
 from support.sample_task import SampleTask
 
 ATTRIBUTES = [

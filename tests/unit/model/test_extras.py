@@ -8,9 +8,9 @@ import sys
 
 import pytest
 
+from celeriac._core.model.extras import install_command
 from celeriac.cli.failure import to_command_error
 from celeriac.exceptions import ImproperlyConfigured, MissingDependency
-from celeriac.model.extras import install_command
 
 GIT = {"url": "https://code.example/c.git", "vcs_info": {"vcs": "git", "commit_id": "abc"}}
 METADATA = """Name: celeriac

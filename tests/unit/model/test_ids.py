@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.model.errors import DecodeError
-from celeriac.model.message import Message
-from celeriac.wire.protocol2 import decode_head
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.message import Message
+from celeriac._core.wire.protocol2 import decode_head
 
 
 def test_an_id_with_a_lone_surrogate_is_refused() -> None:

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from celeriac.execution.thread_interrupts import ThreadGuard
-from celeriac.model.shield import Guard, InterruptPhase, shield
-from celeriac.system.interpreter import IS_PYPY
+from celeriac._core.execution.thread_interrupts import ThreadGuard
+from celeriac._core.model.shield import Guard, InterruptPhase, shield
+from celeriac._core.system.interpreter import IS_PYPY
 
 
 class BrokenIn(Exception):

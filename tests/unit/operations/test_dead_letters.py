@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac, group, signature
+from celeriac._core.model.call import Call
+from celeriac._core.wire.protocol2 import encode_call
 from celeriac.exceptions import Reject
-from celeriac.model.call import Call
 from celeriac.operations import DeadLetterFilter
-from celeriac.wire.protocol2 import encode_call
 from support.memory_app import drain, plain_environment
 
 __all__ = ["drain", "plain_environment"]

@@ -11,9 +11,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from celeriac import Celeriac
-from celeriac.core.stats import VALUES_MAX, Summary, SummaryTable
-from celeriac.history.stats import StatsWriter
-from celeriac.model.errors import BackendUnavailable, InvalidArgument
+from celeriac._core.model.errors import BackendUnavailable, InvalidArgument
+from celeriac._core.monitoring.history.stats import StatsWriter
+from celeriac._core.monitoring.stats import VALUES_MAX, Summary, SummaryTable
 
 
 @pytest.fixture

@@ -20,9 +20,9 @@ from types import FrameType
 from typing import Any
 
 from celeriac import Celeriac, Task
+from celeriac._core.model.context import get_current_run
+from celeriac._core.model.shield import shield
 from celeriac.exceptions import SoftTimeLimitExceeded
-from celeriac.model.context import get_current_run
-from celeriac.model.shield import shield
 
 app = Celeriac("bodies", broker="memory://bodies", set_as_current=False)
 

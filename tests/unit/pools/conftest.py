@@ -19,16 +19,16 @@ import pytest
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.model.call import Call
-from celeriac.model.policy import PoolPolicy
-from celeriac.pools.hosts import Sockets
-from celeriac.pools.pool import ChildExit, HostedPool
-from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
-from celeriac.pools.spawner import Exited, Spawned
-from celeriac.system.interpreter import freeze_objects
-from celeriac.wire.ipc import DoneFrame, JobFrame, ReadyFrame, ReturnedFrame
-from celeriac.wire.protocol2 import encode_call
-from celeriac.wire.records import decode_record
+from celeriac._core.model.call import Call
+from celeriac._core.model.policy import PoolPolicy
+from celeriac._core.pools.hosts import Sockets
+from celeriac._core.pools.pool import ChildExit, HostedPool
+from celeriac._core.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac._core.pools.spawner import Exited, Spawned
+from celeriac._core.system.interpreter import freeze_objects
+from celeriac._core.wire.ipc import DoneFrame, JobFrame, ReadyFrame, ReturnedFrame
+from celeriac._core.wire.protocol2 import encode_call
+from celeriac._core.wire.records import decode_record
 from celeriac.worker.child.main import ChildPosition, run_child
 from support.waiting import SCALE
 from unit.pools import bodies

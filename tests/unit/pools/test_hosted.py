@@ -11,14 +11,14 @@ import socket
 
 import pytest
 
-from celeriac.model.message import Ack, Message
-from celeriac.model.policy import ISOLATED_CHILDREN_MAX, PoolPolicy
-from celeriac.pools.hosts import SOFT_SIGNAL
-from celeriac.pools.pool import ChildInfo, HostedPool, facts_of, records_needed, records_of
-from celeriac.pools.slot_table import RECORD_BYTES, SUCCESS_RECORDS, SUCCESSES_MAX, SlotTable
-from celeriac.pools.spawner import Exited, Spawned
-from celeriac.wire import ipc
-from celeriac.wire.ipc import DoneFrame, FrameReader, InterruptFrame, JobFrame, RecallFrame, SuccessesFrame, pack
+from celeriac._core.model.message import Ack, Message
+from celeriac._core.model.policy import ISOLATED_CHILDREN_MAX, PoolPolicy
+from celeriac._core.pools.hosts import SOFT_SIGNAL
+from celeriac._core.pools.pool import ChildInfo, HostedPool, facts_of, records_needed, records_of
+from celeriac._core.pools.slot_table import RECORD_BYTES, SUCCESS_RECORDS, SUCCESSES_MAX, SlotTable
+from celeriac._core.pools.spawner import Exited, Spawned
+from celeriac._core.wire import ipc
+from celeriac._core.wire.ipc import DoneFrame, FrameReader, InterruptFrame, JobFrame, RecallFrame, SuccessesFrame, pack
 
 pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
 

@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from celeriac.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
-from celeriac.wire.ipc import DoneFrame
+from celeriac._core.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
+from celeriac._core.wire.ipc import DoneFrame
 from unit.pools.bodies import CAUGHT, INNER, WRITES, WRITTEN, board
 from unit.pools.conftest import CHILD, LIMIT_S, MODES, Mode
 

@@ -11,19 +11,19 @@ from typing import Any
 import pytest
 from msgspec import Struct
 
-from celeriac.execution import thread_interrupts
-from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
-from celeriac.execution.thread_interrupts import ThreadGuard
-from celeriac.model.shield import Guard, InterruptPhase
-from celeriac.pools.asyncio import AsyncioHost
-from celeriac.pools.blocked_jobs import BlockedJobs
-from celeriac.pools.channel import NodeChannel
-from celeriac.pools.executor import ThreadExecutor
-from celeriac.pools.slot_table import SlotTable
-from celeriac.pools.slots import SlotRegistry
-from celeriac.runtime.event_loop import ProcessLoop
-from celeriac.system.interpreter import raise_in_thread
-from celeriac.wire.ipc import ReturnedFrame
+from celeriac._core.execution import thread_interrupts
+from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine
+from celeriac._core.execution.thread_interrupts import ThreadGuard
+from celeriac._core.model.shield import Guard, InterruptPhase
+from celeriac._core.pools.asyncio import AsyncioHost
+from celeriac._core.pools.blocked_jobs import BlockedJobs
+from celeriac._core.pools.channel import NodeChannel
+from celeriac._core.pools.executor import ThreadExecutor
+from celeriac._core.pools.slot_table import SlotTable
+from celeriac._core.pools.slots import SlotRegistry
+from celeriac._core.runtime.event_loop import ProcessLoop
+from celeriac._core.system.interpreter import raise_in_thread
+from celeriac._core.wire.ipc import ReturnedFrame
 from celeriac.worker.child.env import ExecutionSlot
 from celeriac.worker.child.main import run_child
 from unit.pools import conftest, test_interrupts, test_running

@@ -7,11 +7,11 @@ import signal
 
 import pytest
 
-from celeriac.model.errors import EncodeError, TaskError, WorkerLostError
-from celeriac.model.message import Ack, Bury, Message
-from celeriac.model.run import JobResult
-from celeriac.pools.hosts import pack_done
-from celeriac.wire.ipc import DoneFrame, FrameReader, JobFrame, RecordFrame, ResumedFrame, WaitingFrame
+from celeriac._core.model.errors import EncodeError, TaskError, WorkerLostError
+from celeriac._core.model.message import Ack, Bury, Message
+from celeriac._core.model.run import JobResult
+from celeriac._core.pools.hosts import pack_done
+from celeriac._core.wire.ipc import DoneFrame, FrameReader, JobFrame, RecordFrame, ResumedFrame, WaitingFrame
 from unit.pools.bodies import CLEANED, GO, HOOKS, LEFT, app, board
 from unit.pools.conftest import CHILD, MODES, Mode
 

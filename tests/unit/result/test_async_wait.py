@@ -12,7 +12,8 @@ from datetime import datetime, timezone
 import pytest
 
 from celeriac import AsyncResult, Celeriac
-from celeriac.client import listener
+from celeriac._client import listener
+from celeriac._core.model.message import Record
 from celeriac.exceptions import (
     BackendUnavailable,
     ContentDisallowed,
@@ -20,7 +21,6 @@ from celeriac.exceptions import (
     TaskRevokedError,
     TimeoutError,  # noqa: A004 - the public name
 )
-from celeriac.model.message import Record
 from celeriac.result import GroupResult, ResultSet
 
 

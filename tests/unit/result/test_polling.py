@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from celeriac import Celeriac
+from celeriac._client.results import PolledWatch, ResultConsumer
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Backend
 from celeriac.adapters.memory.backend import MemoryBackend
-from celeriac.client.results import PolledWatch, ResultConsumer
 from celeriac.exceptions import BackendUnavailable, TimeoutError  # noqa: A004 - the public name
-from celeriac.model.message import Record
-from celeriac.model.ports import Backend
 from celeriac.result import ResultSet
 from support.waiting import eventually
 

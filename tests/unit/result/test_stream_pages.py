@@ -1,7 +1,7 @@
 """Rare orders of the writes to a stream."""
 
-from celeriac.client.streams import Pages
-from celeriac.core.streams import EventBuilder, Page, ScopeAttempt, Section, ValueOrigin
+from celeriac._features.output.pages import Pages
+from celeriac._features.output.rules import EventBuilder, Page, ScopeAttempt, Section, ValueOrigin
 
 
 def page_of(token, value):

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 import anyio
 import pytest
 
-from celeriac.runtime import asyncio_internals as internals
+from celeriac._core.runtime import asyncio_internals as internals
 
 LONG_S = 3600
 from_python_3_11 = pytest.mark.skipif(sys.version_info < (3, 11), reason="asyncio has this from Python 3.11 on")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.runtime.backoff import Backoff, PollPacer
+from celeriac._core.runtime.backoff import Backoff, PollPacer
 
 
 def test_the_delay_doubles_up_to_the_maximum():

@@ -8,7 +8,7 @@ import gc
 import pytest
 
 from celeriac import Celeriac, shared_task
-from celeriac.runtime import dispatch
+from celeriac._core.runtime import dispatch
 from celeriac.signals import Signal
 
 

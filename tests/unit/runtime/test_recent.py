@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.runtime.recent import RecentSet
+from celeriac._core.runtime.recent import RecentSet
 
 
 def test_the_member_that_was_added_longest_ago_is_dropped():

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.runtime.throttle import LogOnce, LogThrottle
+from celeriac._core.runtime.throttle import LogOnce, LogThrottle
 
 
 def test_events_beyond_the_limit_are_counted_per_window():

@@ -9,10 +9,10 @@ from importlib.metadata import metadata
 import pytest
 
 from celeriac import Celeriac
+from celeriac._settings.adapters import broker_url, make_broker
 from celeriac.adapters.amqp.client.url import SCHEMES
 from celeriac.adapters.table import AMQP_SCHEMES, broker_row
 from celeriac.exceptions import BrokerMisconfigured
-from celeriac.settings.adapters import broker_url, make_broker
 
 SERVER = "amqp://alice:secret@box:7000/shop"
 SERVERS = "amqp://alice:secret@one:1/shop;amqp://alice:secret@two:2/shop"

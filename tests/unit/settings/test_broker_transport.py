@@ -2,8 +2,8 @@
 
 import pytest
 
-from celeriac.settings import Settings
-from celeriac.settings.adapters import broker_url
+from celeriac._settings import Settings
+from celeriac._settings.adapters import broker_url
 
 
 @pytest.mark.parametrize(

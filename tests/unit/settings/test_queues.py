@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Binding, Broadcast, Celeriac, Exchange, Queue
-from celeriac.client.options import resolve_options_by_name
-from celeriac.core.prepare import prepare, prepare_retry
+from celeriac._client.options import resolve_options_by_name
+from celeriac._core.model.call import RequestFields
+from celeriac._core.rules.prepare import prepare, prepare_retry
+from celeriac._settings.adapters import make_entities
 from celeriac.exceptions import ImproperlyConfigured, NoEffectWarning, QueueNotFound
-from celeriac.model.call import RequestFields
-from celeriac.settings.adapters import make_entities
 
 TASKS = Exchange("tasks", "topic")
 

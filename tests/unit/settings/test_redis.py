@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from celeriac import Celeriac
+from celeriac._settings.adapters import _backend_options, broker_url, make_broker
+from celeriac._settings.upgrade import review
 from celeriac.adapters.redis.client.url import SCHEMES
 from celeriac.adapters.table import REDIS_SCHEMES, backend_row, broker_row
 from celeriac.exceptions import BrokerMisconfigured
-from celeriac.settings.adapters import _backend_options, broker_url, make_broker
-from celeriac.settings.upgrade import review
 
 SERVER = "redis://:secret@box:7000/2"
 SENTINELS = "sentinel://one:1;sentinel://two:2/0"

@@ -10,9 +10,9 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from celeriac import Celeriac, Celery
+from celeriac._settings.defaults import OLD_NAMES, SETTINGS
+from celeriac._settings.sources import parse_text, read_source
 from celeriac.exceptions import CeleriacWarning, ImproperlyConfigured
-from celeriac.settings.defaults import OLD_NAMES, SETTINGS
-from celeriac.settings.sources import parse_text, read_source
 
 
 def make(**settings) -> Celeriac:

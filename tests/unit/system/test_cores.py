@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from celeriac.system.cores import cpu_quota
+from celeriac._core.system.cores import cpu_quota
 
 _V1 = "5:memory:/other\n4:cpu,cpuacct:/docker/abc\n0::/"
 

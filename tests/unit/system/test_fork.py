@@ -11,7 +11,7 @@ pytestmark = pytest.mark.posix("needs fork")
 
 PROGRAM = """
 import os
-from celeriac.system.fork import after_fork, after_fork_each
+from celeriac._core.system.fork import after_fork, after_fork_each
 
 calls = []
 

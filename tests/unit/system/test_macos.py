@@ -13,10 +13,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from celeriac._core.model.message import Record
+from celeriac._core.system.notifications import datagram_receiver, datagram_sender
+from celeriac._core.system.sockets import tune_tcp
 from celeriac.adapters.sqlite import listener
-from celeriac.model.message import Record
-from celeriac.system.notifications import datagram_receiver, datagram_sender
-from celeriac.system.sockets import tune_tcp
 from support.paths import AS_MACOS
 from support.waiting import WAIT_S
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Linux stands in
 
 PASSING = """
 import os, socket, sys
-from celeriac.system.channels import receive_message, send_message
+from celeriac._core.system.channels import receive_message, send_message
 
 sender, receiver = socket.socketpair()
 passed, peer = socket.socketpair()
@@ -55,7 +55,7 @@ assert peer.recv(1) == b""
 """
 LIMITS = """
 import resource
-from celeriac.system.processes import descriptor_shortage, raise_descriptor_limit
+from celeriac._core.system.processes import descriptor_shortage, raise_descriptor_limit
 
 limits = [256, resource.RLIM_INFINITY]
 

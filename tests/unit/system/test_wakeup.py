@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 
-from celeriac.system.sockets import Wakeup, wait_readable
+from celeriac._core.system.sockets import Wakeup, wait_readable
 
 
 @pytest.fixture

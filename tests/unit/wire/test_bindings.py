@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from celeriac.wire.bindings import StoredBinding, decode_binding, encode_binding, matches_topic
+from celeriac._core.wire.bindings import StoredBinding, decode_binding, encode_binding, matches_topic
 from support.paths import VECTORS
 
 SEP = "\x06\x16"

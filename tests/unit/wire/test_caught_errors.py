@@ -14,8 +14,8 @@ import msgspec
 import pydantic
 import pytest
 
-from celeriac.wire.exceptions import caught_error_from, caught_error_record
-from celeriac.wire.serialization.serializers import JSON, SERIALIZERS
+from celeriac._core.wire.exceptions import caught_error_from, caught_error_record
+from celeriac._core.wire.serialization.serializers import JSON, SERIALIZERS
 
 
 class Reason(enum.Enum):

@@ -15,8 +15,8 @@ import msgspec
 import pydantic
 import pytest
 
-from celeriac.wire.codec.codec import codec_of
-from celeriac.wire.serialization.serializers import JSON
+from celeriac._core.wire.codec.codec import codec_of
+from celeriac._core.wire.serialization.serializers import JSON
 
 UserId = NewType("UserId", int)
 T = TypeVar("T")

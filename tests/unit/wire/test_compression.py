@@ -11,8 +11,8 @@ import zlib
 
 import pytest
 
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.wire.serialization.compression import compress, decompress, encoders, register
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.wire.serialization.compression import compress, decompress, encoders, register
 
 DATA = b"celery and celeriac " * 50
 MODULES = {"zstd": "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd", "brotli": "brotli"}

@@ -14,13 +14,13 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Celeriac, chain, chord, durable, group, uuid
-from celeriac.client.journals.store import StoredJournal
+from celeriac._core.model.errors import SignatureError
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._features.durable.journals.store import StoredJournal
+from celeriac._settings.serializers import accepted_content
 from celeriac.exceptions import ChordError, DecodeError, EncodeError, ImproperlyConfigured
-from celeriac.model.errors import SignatureError
-from celeriac.settings.serializers import accepted_content
 from celeriac.testing import Sandbox, start_worker
-from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serialization.encryption import ENCRYPTED
 from support.waiting import WAIT_S, eventually
 
 SECRET = "4242-planted-9797"

@@ -9,15 +9,15 @@ from base64 import b64encode
 import pytest
 from msgspec.structs import replace
 
-from celeriac.model.call import Call
-from celeriac.model.errors import BrokerRejected, DecodeError
-from celeriac.model.message import Message
-from celeriac.wire import protocol1, protocol2
-from celeriac.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
-from celeriac.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
-from celeriac.wire.envelope_parts import COUNT_MAX, RESERVED
-from celeriac.wire.serialization.compression import compress
-from celeriac.wire.serialization.serializers import NODE_DECOMPRESSED_MAX, SERIALIZERS
+from celeriac._core.model.call import Call
+from celeriac._core.model.errors import BrokerRejected, DecodeError
+from celeriac._core.model.message import Message
+from celeriac._core.wire import protocol1, protocol2
+from celeriac._core.wire.broadcast import decode_broadcast_envelope, encode_broadcast_envelope
+from celeriac._core.wire.envelope import MARK, decode_envelope, encode_envelope, priority_step
+from celeriac._core.wire.envelope_parts import COUNT_MAX, RESERVED
+from celeriac._core.wire.serialization.compression import compress
+from celeriac._core.wire.serialization.serializers import NODE_DECOMPRESSED_MAX, SERIALIZERS
 
 STEPS = (0, 3, 6, 9)
 

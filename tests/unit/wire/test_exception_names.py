@@ -7,8 +7,8 @@ import pickletools
 import pytest
 
 from celeriac import exceptions
-from celeriac.model import errors
-from celeriac.wire.exceptions import (
+from celeriac._core.model import errors
+from celeriac._core.wire.exceptions import (
     OWN_MODULE,
     READ_AS,
     WRITTEN_AS,
@@ -16,8 +16,8 @@ from celeriac.wire.exceptions import (
     exception_record,
     name_to_import,
 )
-from celeriac.wire.records import RecordHead, decode_record, encode_failure
-from celeriac.wire.serialization.serializers import SERIALIZERS
+from celeriac._core.wire.records import RecordHead, decode_record, encode_failure
+from celeriac._core.wire.serialization.serializers import SERIALIZERS
 
 PICKLE = SERIALIZERS["pickle"]
 

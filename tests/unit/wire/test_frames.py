@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.model.errors import DecodeError
-from celeriac.model.message import Record
-from celeriac.wire.ipc import FrameReader, ReadyFrame, RecordFrame, pack
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.message import Record
+from celeriac._core.wire.ipc import FrameReader, ReadyFrame, RecordFrame, pack
 
 FRAMES = [ReadyFrame(1), RecordFrame(Record("id", "STARTED", b"x" * 300)), ReadyFrame(2)]
 STREAM = b"".join(map(pack, FRAMES))

@@ -7,12 +7,12 @@ import zlib
 import pytest
 from msgspec.structs import replace
 
-from celeriac.model.call import Call
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.message import Record
-from celeriac.wire.protocol2 import HEADERS_BYTES_MAX, decode_head, decode_request, encode_call
-from celeriac.wire.records import COMPRESSED_MARK, decode_record
-from celeriac.wire.serialization.serializers import load_body
+from celeriac._core.model.call import Call
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.model.message import Record
+from celeriac._core.wire.protocol2 import HEADERS_BYTES_MAX, decode_head, decode_request, encode_call
+from celeriac._core.wire.records import COMPRESSED_MARK, decode_record
+from celeriac._core.wire.serialization.serializers import load_body
 
 ALL = frozenset({"json", "msgpack", "yaml"})
 DEEP = 200_000
@@ -55,7 +55,7 @@ def test_a_hostile_body_is_refused_with_its_reason(data, content_type, why):
 @pytest.mark.parametrize("data", [b"[&a [1, 2, 3], *a, *a]", b"&a [*a]"], ids=["repeated", "circular"])
 def test_yaml_aliases_count_towards_the_limit_on_elements(data, monkeypatch):
     pytest.importorskip("yaml")
-    monkeypatch.setattr("celeriac.wire.serialization.serializers._YAML_PARTS_MAX", 10)
+    monkeypatch.setattr("celeriac._core.wire.serialization.serializers._YAML_PARTS_MAX", 10)
     with pytest.raises(DecodeError, match="expand to more than 10 elements"):
         load_body(data, "application/x-yaml", accept=ALL)
 

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.model.call import Call
-from celeriac.model.errors import EncodeError
-from celeriac.wire.envelope import decode_envelope, encode_envelope
-from celeriac.wire.protocol2 import NO_LINKS, decode_head, decode_request, encode_call
-from celeriac.wire.serialization.json import LARGE_BYTES, decode, encode_text
+from celeriac._core.model.call import Call
+from celeriac._core.model.errors import EncodeError
+from celeriac._core.wire.envelope import decode_envelope, encode_envelope
+from celeriac._core.wire.protocol2 import NO_LINKS, decode_head, decode_request, encode_call
+from celeriac._core.wire.serialization.json import LARGE_BYTES, decode, encode_text
 
 
 @pytest.mark.parametrize("part", ["".join(map(chr, range(127))), "\x7f", "é", "\ud800"], ids=ascii)

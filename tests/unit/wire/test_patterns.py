@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.wire.patterns import matches
+from celeriac._core.wire.patterns import matches
 
 NODE = "celery@ip-10-0-0-1.eu-central-1.compute.internal"
 

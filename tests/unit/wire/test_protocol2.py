@@ -15,13 +15,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from celeriac.model.call import Call
-from celeriac.model.canvas import Leaf
-from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
-from celeriac.model.message import Message
-from celeriac.wire import protocol1, protocol2
-from celeriac.wire.headers import aware
-from celeriac.wire.serialization.serializers import SERIALIZERS
+from celeriac._core.model.call import Call
+from celeriac._core.model.canvas import Leaf
+from celeriac._core.model.errors import ContentDisallowed, DecodeError, EncodeError
+from celeriac._core.model.message import Message
+from celeriac._core.wire import protocol1, protocol2
+from celeriac._core.wire.headers import aware
+from celeriac._core.wire.serialization.serializers import SERIALIZERS
 from support.mutations import mutated, mutated_json, values
 
 
@@ -313,7 +313,7 @@ def test_protocol_1_is_written_with_compression_and_read_back():
 
 
 def test_a_bomb_in_the_body_is_refused(monkeypatch):
-    monkeypatch.setattr("celeriac.wire.serialization.compression.DECOMPRESSED_BYTES_MAX", 1000)
+    monkeypatch.setattr("celeriac._core.wire.serialization.compression.DECOMPRESSED_BYTES_MAX", 1000)
     bomb = protocol2.encode_call(call(args=("x" * 5000,), compression="zlib"))
     with pytest.raises(DecodeError, match="more than 1000 bytes"):
         protocol2.decode_request(bomb)

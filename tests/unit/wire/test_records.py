@@ -9,13 +9,13 @@ import types
 
 import pytest
 
-from celeriac.model import errors, states
-from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError, SecurityError
-from celeriac.model.message import Record
-from celeriac.wire import records
-from celeriac.wire.exceptions import exception_from, exception_record, name_of
-from celeriac.wire.serialization.exception_pickles import ensure_picklable
-from celeriac.wire.serialization.serializers import JSON, SERIALIZERS
+from celeriac._core.model import errors, states
+from celeriac._core.model.errors import ContentDisallowed, DecodeError, EncodeError, SecurityError
+from celeriac._core.model.message import Record
+from celeriac._core.wire import records
+from celeriac._core.wire.exceptions import exception_from, exception_record, name_of
+from celeriac._core.wire.serialization.exception_pickles import ensure_picklable
+from celeriac._core.wire.serialization.serializers import JSON, SERIALIZERS
 
 HEAD = records.RecordHead("i1", expires_s=60.0, reply_to="me")
 ACCEPT = frozenset(SERIALIZERS)

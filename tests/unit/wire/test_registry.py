@@ -9,15 +9,15 @@ from typing import Any
 import pytest
 
 from celeriac import serialization
-from celeriac.model.errors import (
+from celeriac._core.model.errors import (
     CeleriacWarning,
     ContentDisallowed,
     DecodeError,
     EncodeError,
     ImproperlyConfigured,
 )
-from celeriac.wire.serialization import registry
-from celeriac.wire.serialization.serializers import load_body, serializer_named
+from celeriac._core.wire.serialization import registry
+from celeriac._core.wire.serialization.serializers import load_body, serializer_named
 
 COMMAS = "application/x-commas"
 

@@ -6,7 +6,7 @@ from collections import OrderedDict, deque
 
 import pytest
 
-from celeriac.wire.saferepr import CHARS_MAX, saferepr
+from celeriac._core.wire.saferepr import CHARS_MAX, saferepr
 
 
 class Counted:

@@ -10,12 +10,12 @@ import pytest
 from botocore.exceptions import ClientError
 
 from celeriac import Celeriac
+from celeriac._core.execution.failures import failure_record
+from celeriac._core.wire.exceptions import exception_from, exception_record
+from celeriac._core.wire.records import RecordHead, decode_record, encode_failure
+from celeriac._core.wire.serialization.serializers import JSON, SERIALIZERS
 from celeriac.exceptions import DecodeError
-from celeriac.execution.failures import failure_record
 from celeriac.web.status import read_status
-from celeriac.wire.exceptions import exception_from, exception_record
-from celeriac.wire.records import RecordHead, decode_record, encode_failure
-from celeriac.wire.serialization.serializers import JSON, SERIALIZERS
 from support.raised_errors import ERRORS, SECRET, ApiError, assert_same_error, new_s3_exceptions, no_such_key
 
 

@@ -13,8 +13,8 @@ from uuid import UUID
 
 import pytest
 
-from celeriac.model.errors import ContentDisallowed, DecodeError, EncodeError
-from celeriac.wire.serialization.serializers import (
+from celeriac._core.model.errors import ContentDisallowed, DecodeError, EncodeError
+from celeriac._core.wire.serialization.serializers import (
     JSON,
     SERIALIZERS,
     by_content_type,

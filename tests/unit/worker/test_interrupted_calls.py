@@ -9,9 +9,9 @@ import pytest
 
 import celeriac
 from celeriac import Celeriac
+from celeriac._client.listener import ResultSubscription
+from celeriac._core.wire.records import RecordHead, encode_success
 from celeriac.adapters.sqlite.group_commit import _Batch
-from celeriac.client.listener import ResultSubscription
-from celeriac.wire.records import RecordHead, encode_success
 from support.interrupts import (
     LINES_MAX,
     WAIT_S,

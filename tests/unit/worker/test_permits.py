@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
+from celeriac._core.limits.definitions import NO_KEY
+from celeriac._core.model.policy import SharedLimit
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.store import discard_memory_store, get_memory_store
-from celeriac.core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
-from celeriac.core.limits import NO_KEY
-from celeriac.model.policy import SharedLimit
 from celeriac.testing.clock import SandboxClock
 from celeriac.worker.node.keys import MessageKeys
 from celeriac.worker.node.permits import PermitStore

@@ -6,12 +6,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from celeriac import Celeriac
-from celeriac.core.engine.events import Arrival
-from celeriac.core.engine.state import InFlightJob
-from celeriac.model.message import Ack, Delivery, Head, Message, Receipt
-from celeriac.model.policy import TaskPolicy
-from celeriac.model.run import Usage
-from celeriac.wire.ipc import DoneFrame
+from celeriac._core.engine.events import Arrival
+from celeriac._core.engine.state import InFlightJob
+from celeriac._core.model.message import Ack, Delivery, Head, Message, Receipt
+from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.run import Usage
+from celeriac._core.wire.ipc import DoneFrame
 from celeriac.worker.observers.stats import StatsRecorder
 
 DELIVERY = Delivery(Message("id", "task", "queue", b"", b""), Receipt(1, 1), stored_at=1e12)

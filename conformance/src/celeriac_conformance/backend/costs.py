@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 from typing import ClassVar
 
-from celeriac.model.message import Record
+from celeriac._core.model.message import Record
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.base import LONG_WAIT_S
 from celeriac_conformance.clients import BackgroundCall, scale

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from msgspec.structs import replace
 
-from celeriac.model.message import Record
-from celeriac.model.ports import Backend
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Backend
 from celeriac_conformance.backend.base import BackendTestBase
 
 _IDS = ("a", "b", "c", "d")

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from celeriac.model.errors import BackendRejected, CeleriacError, OperationalError
-from celeriac.model.message import Record
-from celeriac.model.ports import Backend
+from celeriac._core.model.errors import BackendRejected, CeleriacError, OperationalError
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Backend
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.clients import sleep_for, wait_until

@@ -7,8 +7,8 @@ import statistics
 import time
 from functools import partial
 
-from celeriac.model.errors import OperationalError
-from celeriac.model.message import Record
+from celeriac._core.model.errors import OperationalError
+from celeriac._core.model.message import Record
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.base import LONG_WAIT_S, PROMPT_S, prompt_s
 from celeriac_conformance.clients import BackgroundCall, scale, sleep_for, wait_until

@@ -6,9 +6,9 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from celeriac.model.errors import OperationalError
-from celeriac.model.message import Record
-from celeriac.model.ports import ResultWatch
+from celeriac._core.model.errors import OperationalError
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import ResultWatch
 from celeriac_conformance.backend.base import BackendTestBase
 from celeriac_conformance.base import LONG_WAIT_S, PROMPT_S, held_resources, prompt_s
 from celeriac_conformance.clients import BackgroundCall, scale, sleep_for, wait_until

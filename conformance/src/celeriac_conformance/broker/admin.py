@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from celeriac.model.attempts import attempt_of
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Bury, CountLimits, Depth, MessageState, Release, Settlement, Verdict
+from celeriac._core.model.attempts import attempt_of
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.message import Bury, CountLimits, Depth, MessageState, Release, Settlement, Verdict
 from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.broker.taking import take_as_worker
 from celeriac_conformance.clients import scale, sleep_for

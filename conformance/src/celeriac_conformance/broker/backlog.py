@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from celeriac.model.errors import InvalidArgument
-from celeriac.model.ids import new_id
-from celeriac.model.message import Message, Release, WaitingState
-from celeriac.model.ports import Backlog
-from celeriac.model.ports.backlog import SEEK_RANGE, Change, ScannedMessage
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.message import Message, Release, WaitingState
+from celeriac._core.model.ports import Backlog
+from celeriac._core.model.ports.backlog import SEEK_RANGE, Change, ScannedMessage
 from celeriac_conformance.broker.base import NEVER_S, BrokerTestBase, ids_of
 
 

@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 
-from celeriac.model.errors import OperationalError
-from celeriac.model.message import Ack, Claim, Delivery, Release, Settlement
+from celeriac._core.model.errors import OperationalError
+from celeriac._core.model.message import Ack, Claim, Delivery, Release, Settlement
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import take_as_worker

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import ClassVar
 
-from celeriac.model.message import Ack, Bury, Claim, Delivery, Release, Settlement, Verdict
+from celeriac._core.model.message import Ack, Bury, Claim, Delivery, Release, Settlement, Verdict
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.broker.taking import is_pushed, ways_to_wait
 from celeriac_conformance.clients import BackgroundCall, ClientProcess, scale

@@ -7,10 +7,10 @@ import time
 from collections.abc import Sequence
 from functools import partial
 
-from celeriac.model.message import Ack, Delivery, Release, Settlement
-from celeriac.pools.slot_table import RECORD_BYTES
-from celeriac.system.processes import CAN_FORK
-from celeriac.system.signals import signal_number
+from celeriac._core.model.message import Ack, Delivery, Release, Settlement
+from celeriac._core.pools.slot_table import RECORD_BYTES
+from celeriac._core.system.processes import CAN_FORK
+from celeriac._core.system.signals import signal_number
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_LEASE_S, PROMPT_S, SHORT_LEASE_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import is_pushed

@@ -7,9 +7,9 @@ import time
 
 import pytest
 
-from celeriac.model.errors import BrokerRejected, CeleriacError, OperationalError
-from celeriac.model.message import Ack, Message, Release, Settlement, Verdict
-from celeriac.model.ports import Broker
+from celeriac._core.model.errors import BrokerRejected, CeleriacError, OperationalError
+from celeriac._core.model.message import Ack, Message, Release, Settlement, Verdict
+from celeriac._core.model.ports import Broker
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, PROMPT_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import take_as_worker

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Ack, Bury, Release, Settlement
-from celeriac.model.ports import Broker
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.message import Ack, Bury, Release, Settlement
+from celeriac._core.model.ports import Broker
 from celeriac.worker.node.committer import Committer
 from celeriac_conformance.broker.base import BrokerTestBase, ids_of
 

@@ -11,8 +11,8 @@ import time
 
 import pytest
 
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Bury, Receipt, Release
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.message import Bury, Receipt, Release
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, PROMPT_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import take_as_worker

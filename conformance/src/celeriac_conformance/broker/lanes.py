@@ -13,10 +13,20 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from celeriac.model.message import LANE_CHARS_MAX, Ack, Bury, Claim, Delivery, Message, Release, Settlement, Verdict
-from celeriac.model.ports import Broker, Lanes
-from celeriac.model.ports.backlog import Change
-from celeriac.system.sockets import wait_readable
+from celeriac._core.model.message import (
+    LANE_CHARS_MAX,
+    Ack,
+    Bury,
+    Claim,
+    Delivery,
+    Message,
+    Release,
+    Settlement,
+    Verdict,
+)
+from celeriac._core.model.ports import Broker, Lanes
+from celeriac._core.model.ports.backlog import Change
+from celeriac._core.system.sockets import wait_readable
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, SHORT_LEASE_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import take_as_worker

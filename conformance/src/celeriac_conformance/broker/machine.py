@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
 
-from celeriac.model.message import Ack, Bury, Claim, Depth, Message, Priority, Release, Settlement, Verdict
-from celeriac.model.ports import Broker, BrokerAdmin
+from celeriac._core.model.message import Ack, Bury, Claim, Depth, Message, Priority, Release, Settlement, Verdict
+from celeriac._core.model.ports import Broker, BrokerAdmin
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, BrokerTestBase, wait_for_ready_count
 from celeriac_conformance.broker.model import ReferenceBroker

@@ -7,8 +7,8 @@ import time
 
 import pytest
 
-from celeriac.model.message import Bury, ErrorSummary, Release
-from celeriac.model.ports.transfer import BrokerTransfer, StoredCompletion, StoredKey, StoredMessage
+from celeriac._core.model.message import Bury, ErrorSummary, Release
+from celeriac._core.model.ports.transfer import BrokerTransfer, StoredCompletion, StoredKey, StoredMessage
 from celeriac_conformance.broker.base import BrokerTestBase, ids_of
 
 _HOUR_S = 3600.0

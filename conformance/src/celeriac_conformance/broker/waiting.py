@@ -8,10 +8,10 @@ from collections.abc import Callable
 
 import pytest
 
-from celeriac.model.errors import OperationalError
-from celeriac.model.message import Bury, Delivery, Release, Settlement
-from celeriac.model.ports import Wakeups
-from celeriac.system.sockets import wait_readable
+from celeriac._core.model.errors import OperationalError
+from celeriac._core.model.message import Bury, Delivery, Release, Settlement
+from celeriac._core.model.ports import Wakeups
+from celeriac._core.system.sockets import wait_readable
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of
 from celeriac_conformance.clients import BackgroundCall, scale, wait_until

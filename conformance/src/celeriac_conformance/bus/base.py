@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar, cast
 
-from celeriac.model.ports import Bus, Subscription
+from celeriac._core.model.ports import Bus, Subscription
 from celeriac_conformance.base import LONG_WAIT_S, StoreTestBase, prompt_s
 from celeriac_conformance.clients import BackgroundCall, scale, wait_until
 

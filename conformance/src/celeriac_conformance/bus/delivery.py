@@ -7,8 +7,8 @@ import time
 from functools import partial
 from typing import cast
 
-from celeriac.model.errors import OperationalError
-from celeriac.model.ports import Broker, Bus
+from celeriac._core.model.errors import OperationalError
+from celeriac._core.model.ports import Broker, Bus
 from celeriac_conformance.base import LONG_WAIT_S, prompt_s
 from celeriac_conformance.bus.base import BusTestBase
 from celeriac_conformance.clients import BackgroundCall, scale

@@ -6,7 +6,7 @@ import json
 import os
 import sys
 
-from celeriac.system.processes import die_with_parent
+from celeriac._core.system.processes import die_with_parent
 from celeriac_conformance.chaos.tasks import CONFIG_VARIABLE, make_app
 
 _CHILD_ENTRY_POINT = "celeriac.cli.spawned"

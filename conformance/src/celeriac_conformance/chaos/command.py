@@ -15,14 +15,14 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
+from celeriac._core.model.urls import parse_url
+from celeriac._settings.adapters import broker_url
 from celeriac.cli.command import DeferredRun
 from celeriac.cli.extensions import StandaloneCommand
 from celeriac.cli.failure import EXIT_FAILED, EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app, notice
 from celeriac.cli.output.text import counted
 from celeriac.cli.params import DurationType
-from celeriac.model.urls import parse_url
-from celeriac.settings.adapters import broker_url
 from celeriac_conformance.chaos.runner import (
     SUPPORTED_NAMES,
     SUPPORTED_SCHEMES,

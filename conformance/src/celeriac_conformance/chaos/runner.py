@@ -32,15 +32,15 @@ from typing import Any, Literal, NamedTuple
 import msgspec
 from msgspec import Struct
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.message import Record
+from celeriac._core.model.states import READY_STATES
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.records import decode_record
+from celeriac._features.durable.journals.store import journal_key
 from celeriac.adapters.sqlite.connection import database_path
 from celeriac.adapters.table import AMQP_SCHEMES, BROKERS, broker_row
 from celeriac.app.base import Celeriac
-from celeriac.client.journals.store import journal_key
-from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Record
-from celeriac.model.states import READY_STATES
-from celeriac.runtime.batches import batched
-from celeriac.wire.records import decode_record
 from celeriac_conformance.chaos.audit.base import AuditLog, RecordEntry
 from celeriac_conformance.chaos.audit.sqlite import SqliteAuditLog
 from celeriac_conformance.chaos.separate_results import BROKERS_WITHOUT_RESULTS, SeparateResultsLog, results_url

@@ -17,7 +17,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from celeriac.model.states import READY_STATES, REVOKED, SUCCESS
+from celeriac._core.model.states import READY_STATES, REVOKED, SUCCESS
 from celeriac_conformance.chaos.tasks import CHARGE, REFUND, SHIP, ChaosTaskRun
 
 KillKind = Literal["main", "node", "child"]

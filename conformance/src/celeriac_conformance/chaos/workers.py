@@ -17,12 +17,12 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.model.errors import MissingDependency
-from celeriac.model.extras import pip_command
-from celeriac.system.machine import SYSTEM_NAME
-from celeriac.system.processes import CAN_FORK, is_running, send_signal
-from celeriac.system.readings import load_psutil
-from celeriac.system.signals import Signals
+from celeriac._core.model.errors import MissingDependency
+from celeriac._core.model.extras import pip_command
+from celeriac._core.system.machine import SYSTEM_NAME
+from celeriac._core.system.processes import CAN_FORK, is_running, send_signal
+from celeriac._core.system.readings import load_psutil
+from celeriac._core.system.signals import Signals
 from celeriac_conformance.chaos.tasks import CONFIG_VARIABLE, Workload
 from celeriac_conformance.chaos.verdict import KillKind, ProcessKill
 

@@ -3,8 +3,8 @@
 
 from __future__ import annotations
 
-from celeriac.model.chords import ChordFailures, CompletedHeader, HeaderResult
-from celeriac.model.failures import FailureLimits
+from celeriac._core.model.chords import ChordFailures, CompletedHeader, HeaderResult
+from celeriac._core.model.failures import FailureLimits
 from celeriac_conformance.chords.base import HOUR_S, ChordTestBase, entries_of
 from celeriac_conformance.chords.loops import header_result
 from celeriac_conformance.clients import sleep_for

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from celeriac.model.errors import BackendRejected, OperationalError
+from celeriac._core.model.errors import BackendRejected, OperationalError
 from celeriac_conformance.base import LONG_WAIT_S, PROMPT_S, prompt_s
 from celeriac_conformance.clients import BackgroundCall, growing_durations, scale, wait_until
 from celeriac_conformance.kv.base import KvTestBase

@@ -7,8 +7,8 @@ from typing import cast
 
 import pytest
 
-from celeriac.model.facts import BackendFacts
-from celeriac.model.ports import AtomicKvStore, Backend, KvStore
+from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.ports import AtomicKvStore, Backend, KvStore
 from celeriac_conformance.base import StoreTestBase
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from celeriac.model.ports import AtomicKvStore
+from celeriac._core.model.ports import AtomicKvStore
 
 _BOUND_S = 60.0
 """Time limit after which a contended operation counts as starved."""

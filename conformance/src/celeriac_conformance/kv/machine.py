@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from celeriac.model.ports import AtomicKvStore
+from celeriac._core.model.ports import AtomicKvStore
 from celeriac_conformance.clients import sleep_for
 from celeriac_conformance.kv.base import KvTestBase
 

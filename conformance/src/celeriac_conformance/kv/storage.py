@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from celeriac.model.errors import BackendRejected, OperationalError
+from celeriac._core.model.errors import BackendRejected, OperationalError
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.clients import sleep_for, wait_until
 from celeriac_conformance.kv.base import KvTestBase

@@ -8,8 +8,8 @@ import logging
 import sys
 from typing import Any
 
-from celeriac.model.context import _FROM_MESSAGE
-from celeriac.runtime.signals import celeryd_after_setup, worker_process_init
+from celeriac._core.model.context import _FROM_MESSAGE
+from celeriac._core.runtime.signals import celeryd_after_setup, worker_process_init
 
 logger = logging.getLogger("celeriac.worker")
 

@@ -17,13 +17,13 @@ from celery_batches import Batches, SimpleRequest  # pyright: ignore[reportMissi
 from celery_batches.trace import apply_batches_task  # pyright: ignore[reportMissingImports]
 from msgspec.structs import replace
 
+from celeriac._core.model.context import Context, Run, get_worker_run
+from celeriac._core.model.errors import CeleriacError, Ignore
+from celeriac._core.model.policy import BATCH_POOL, Batching, TaskPolicy
+from celeriac._core.runtime.event_loop import running_loop
+from celeriac._features.batches.buffer import BatchBuffer
 from celeriac.app.task_internals import TaskInternals
-from celeriac.execution.batches import BatchBuffer
-from celeriac.model.context import Context, Run, get_worker_run
-from celeriac.model.errors import CeleriacError, Ignore
-from celeriac.model.policy import BATCH_POOL, Batching, TaskPolicy
 from celeriac.result.in_tasks import waiting
-from celeriac.runtime.event_loop import running_loop
 
 logger = logging.getLogger(__name__)
 

@@ -11,8 +11,8 @@ from decimal import Decimal
 from typing import Any
 
 from celeriac import compression
-from celeriac.wire.serialization import compression as compressions
-from celeriac.wire.serialization import json
+from celeriac._core.wire.serialization import compression as compressions
+from celeriac._core.wire.serialization import json
 
 _KOMBU_JSON = "kombu.utils.json"
 _STANDARD_CODECS = {

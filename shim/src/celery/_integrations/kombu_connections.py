@@ -11,16 +11,16 @@ from typing import Any, NamedTuple
 
 import kombu
 
+from celeriac._client.messages import Producer
+from celeriac._client.other_brokers import address_of
+from celeriac._core.model.errors import BrokerUnavailable, OperationalError
+from celeriac._core.model.ports import Broker, BrokerAdmin
+from celeriac._core.model.urls import mask_url
+from celeriac._settings.adapters import BrokerAddress, broker_url, make_broker_at
 from celeriac.adapters.registry import BROKER_HOOKS
 from celeriac.adapters.table import broker_row
 from celeriac.app.base import Celeriac
 from celeriac.app.connection import Connection
-from celeriac.client.messages import Producer
-from celeriac.client.other_brokers import address_of
-from celeriac.model.errors import BrokerUnavailable, OperationalError
-from celeriac.model.ports import Broker, BrokerAdmin
-from celeriac.model.urls import mask_url
-from celeriac.settings.adapters import BrokerAddress, broker_url, make_broker_at
 
 _KOMBU_SCHEMES = {"amqp": "amqp", "amqps": "amqp", "pyamqp": "amqp"}
 _KOMBU_SCHEMES |= dict.fromkeys(("redis", "rediss", "redis+socket", "sentinel"), "redis")

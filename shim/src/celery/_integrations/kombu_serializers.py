@@ -11,9 +11,9 @@ from typing import Any
 
 from kombu.serialization import registry
 
-from celeriac.model.ports import Serializer
-from celeriac.wire.serialization.registry import BY_CONTENT_TYPE, SERIALIZERS, CustomSerializer
-from celeriac.wire.serialization.serializers import JSON, MsgpackSerializer, PickleSerializer, YamlSerializer
+from celeriac._core.model.ports import Serializer
+from celeriac._core.wire.serialization.registry import BY_CONTENT_TYPE, SERIALIZERS, CustomSerializer
+from celeriac._core.wire.serialization.serializers import JSON, MsgpackSerializer, PickleSerializer, YamlSerializer
 
 _BUILT_IN = {one.name: one for one in (JSON, MsgpackSerializer(), PickleSerializer(), YamlSerializer())}
 _BUILT_IN_TYPES = {one.content_type: one for one in _BUILT_IN.values()}

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.pools.custom import BasePool
+from celeriac._settings.pools import POOL_ALIASES
+from celeriac._settings.serializers import result_serializer_name
 from celeriac.app.base import Celeriac
 from celeriac.app.task import TaskBase
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.pools.custom import BasePool
 from celeriac.result.backend import STORE_CLASSES, ResultStore
-from celeriac.settings.pools import POOL_ALIASES
-from celeriac.settings.serializers import result_serializer_name
 from celeriac.worker.bootsteps.notifier import request_classes
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.request import Request

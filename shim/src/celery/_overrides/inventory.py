@@ -36,7 +36,7 @@ NEVER_CALLED = {
 """Methods that exist for programs to call, and with which Celery does work that Celeriac does without them."""
 
 ONLY_IN_SUBCLASSES = {
-    "celeriac.pools.custom:BasePool": "apply_async on_apply on_close on_start on_stop start stop",
+    "celeriac._core.pools.custom:BasePool": "apply_async on_apply on_close on_start on_stop start stop",
     "celery.app.amqp:AMQP": "Router as_task_v2 create_task_message send_task_message",
     "celery.app.amqp:Router": "route",
     "celery.app.log:Logging": "_configure_logger setup setup_handlers setup_logging_subsystem setup_task_loggers",

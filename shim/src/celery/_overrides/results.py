@@ -10,13 +10,13 @@ import importlib
 import sys
 from typing import Any
 
+from celeriac._core.wire.serialization import registry
+from celeriac._settings import Settings
+from celeriac._settings.adapters import backend_url
+from celeriac._settings.serializers import RESULT_SERIALIZER_HOOKS
 from celeriac._state import get_current_app
 from celeriac.adapters.registry import BACKEND_ALIASES
 from celeriac.adapters.table import backend_row
-from celeriac.settings import Settings
-from celeriac.settings.adapters import backend_url
-from celeriac.settings.serializers import RESULT_SERIALIZER_HOOKS
-from celeriac.wire.serialization import registry
 from celery._overrides.origin import has_foreign
 
 ENCODING = ("encode", "decode", "_encode")

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from celeriac import Celeriac
+from celeriac._settings import Settings
+from celeriac._settings.defaults import OLD_NAMES
 from celeriac.app.connection import ConnectionPool
-from celeriac.settings import Settings
-from celeriac.settings.defaults import OLD_NAMES
 from celery._attributes import extends, positional
 
 _SEND_TASK = """name args kwargs countdown eta task_id producer connection router result_cls expires publisher link

@@ -11,16 +11,16 @@ from msgspec.structs import replace
 
 import celeriac
 from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
+from celeriac._client.maps import expands
+from celeriac._core.model.canvas import Chain, Leaf, as_signatures
+from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.rules.options import ADDRESS
+from celeriac._core.rules.workflow.changes import count_tasks
 from celeriac.app.base import Celeriac
 from celeriac.canvas.chord_signature import build_header_group
 from celeriac.canvas.mapping import ObservedList, as_node
 from celeriac.canvas.sending import send_node
 from celeriac.canvas.sources import add_source, rearrange
-from celeriac.client.maps import expands
-from celeriac.core.options import ADDRESS
-from celeriac.core.workflow.changes import count_tasks
-from celeriac.model.canvas import Chain, Leaf, as_signatures
-from celeriac.model.tolerance import warn_no_effect
 from celery._attributes import extends
 
 _apply = Signature.apply

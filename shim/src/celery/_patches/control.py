@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from celeriac._core.control.client import ControlChannel, ControlReplies, request_replies
+from celeriac._core.control.messages import Request
 from celeriac.app import control
-from celeriac.control.client import ControlChannel, ControlReplies, request_replies
-from celeriac.control.messages import Request
 from celery._attributes import extends
 
 _make_request = control.Control._request  # noqa: SLF001 - extended below

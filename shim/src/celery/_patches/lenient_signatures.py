@@ -10,13 +10,13 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from celeriac import Signature, chain, chord, group
+from celeriac._core.model.canvas import Leaf, Node
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.rules.options import CHECKS
+from celeriac._core.wire.signatures import KEYS, node_of
 from celeriac.app.base import Celeriac
 from celeriac.canvas.mapping import REPAIR_HOOKS, NodeMapping
 from celeriac.canvas.primitives import collect_parts
-from celeriac.core.options import CHECKS
-from celeriac.model.canvas import Leaf, Node
-from celeriac.model.errors import DecodeError
-from celeriac.wire.signatures import KEYS, node_of
 from celery._attributes import extends
 
 _INVALID = "invalid_signature"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 
-from celeriac.runtime import logger_names
+from celeriac._core.runtime import logger_names
 
 RENAMED = {
     "amqp": "celery.amqp",

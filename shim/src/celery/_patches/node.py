@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.core.engine.events import StopRequested
+from celeriac._core.engine.events import StopRequested
 from celeriac.worker.node.loop import Node
 from celery._attributes import extends
 

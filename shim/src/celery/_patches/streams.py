@@ -3,8 +3,8 @@
 import logging
 from typing import TextIO
 
-from celeriac.logs import setup
-from celeriac.logs.redirect import RedirectedStream
+from celeriac._core.logs import setup
+from celeriac._core.logs.redirect import RedirectedStream
 
 
 def _make_stream(logger: logging.Logger, level: int, original: TextIO) -> RedirectedStream:

@@ -2,7 +2,7 @@
 
 import logging
 
-from celeriac.logs import tasks
+from celeriac._core.logs import tasks
 from celery._patches.loggers import FINISHED, RECEIVED
 
 tasks.logger = logging.getLogger(FINISHED)

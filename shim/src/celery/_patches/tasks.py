@@ -10,19 +10,19 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac import Task, signature
+from celeriac._client.options import FROM_SETTINGS, TaskOptions, missing_attribute_message
+from celeriac._client.retry import raise_original
+from celeriac._core.model.canvas import as_signatures
+from celeriac._core.model.context import Context, queue_of_request
+from celeriac._core.model.introspection import is_function_proxy, passes_arguments_on
+from celeriac._core.model.message import strip_broker_headers
+from celeriac._core.model.options import ADDED_OPTIONS
+from celeriac._core.runtime.off_loop import call_with_queries
 from celeriac._state import get_current_app
 from celeriac.app.base import Celeriac
-from celeriac.app.retry import raise_original
 from celeriac.app.task_internals import TaskInternals
-from celeriac.client.options import FROM_SETTINGS, TaskOptions, missing_attribute_message
-from celeriac.model.canvas import as_signatures
-from celeriac.model.context import Context, queue_of_request
-from celeriac.model.introspection import is_function_proxy, passes_arguments_on
-from celeriac.model.message import strip_broker_headers
-from celeriac.model.options import ADDED_OPTIONS
 from celeriac.result import denied_join_result
 from celeriac.result.backend import ResultStore
-from celeriac.runtime.off_loop import call_with_queries
 from celery._attributes import derived, extends
 from celery._state import RequestStack
 from celery._values import convert_task_options

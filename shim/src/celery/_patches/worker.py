@@ -11,14 +11,14 @@ from functools import cached_property
 from operator import attrgetter
 from typing import Any
 
+from celeriac._core.engine.prefetch import NOMINAL_MULTIPLIER
+from celeriac._core.logs.setup import level_of
+from celeriac._core.model.context import Context
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.message import Delivery
+from celeriac._core.runtime.signals import worker_process_init
 from celeriac.app.base import Celeriac
 from celeriac.app.events import send_from_task
-from celeriac.core.engine.prefetch import NOMINAL_MULTIPLIER
-from celeriac.logs.setup import level_of
-from celeriac.model.context import Context
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.message import Delivery
-from celeriac.runtime.signals import worker_process_init
 from celeriac.worker.autoscale import PoolSize
 from celeriac.worker.bootsteps.controller import WorkController, WorkerConsumer
 from celeriac.worker.control.handlers import CommandHandlers

@@ -11,17 +11,17 @@ from typing import Any, NamedTuple
 import kombu
 
 from celeriac import Celeriac, uuid
+from celeriac._client.options import resolve_options_by_name
+from celeriac._core.model.context import get_worker_run
+from celeriac._core.model.entities import queue_of
+from celeriac._core.model.errors import NoEffectWarning
+from celeriac._core.rules.prepare import prepare
+from celeriac._core.wire.headers import STANDARD_HEADERS
+from celeriac._core.wire.protocol2 import headers_of, links_of
+from celeriac._core.wire.saferepr import CHARS_MAX, saferepr
+from celeriac._settings.adapters import make_entities
 from celeriac.app.queue_selection import QueueSelection
 from celeriac.app.sending import as_own_result
-from celeriac.client.options import resolve_options_by_name
-from celeriac.core.prepare import prepare
-from celeriac.model.context import get_worker_run
-from celeriac.model.entities import queue_of
-from celeriac.model.errors import NoEffectWarning
-from celeriac.settings.adapters import make_entities
-from celeriac.wire.headers import STANDARD_HEADERS
-from celeriac.wire.protocol2 import headers_of, links_of
-from celeriac.wire.saferepr import CHARS_MAX, saferepr
 from celery._attributes import derived, positional
 from celery._state import get_current_app, workers
 from celery.app.base import Celery

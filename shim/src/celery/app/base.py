@@ -21,18 +21,18 @@ from uuid import NAMESPACE_OID, uuid3
 from msgspec.structs import replace
 
 import celeriac
+from celeriac._client.integration import Integration
+from celeriac._client.results import ResultConsumer
+from celeriac._core.system.machine import SYSTEM_NAME
+from celeriac._settings import Settings
+from celeriac._settings.adapters import broker_address, make_backend, result_formats
+from celeriac._settings.sources import read_source, resolve
 from celeriac._state import Forwarded
 from celeriac.adapters.table import broker_row
-from celeriac.app.integration import Integration
 from celeriac.app.internals import AppInternals
 from celeriac.app.task import TaskBase
 from celeriac.app.task_options import check_task_options
-from celeriac.client.results import ResultConsumer
 from celeriac.result.backend import STORE_CLASSES, DisabledBackend, ResultStore
-from celeriac.settings import Settings
-from celeriac.settings.adapters import broker_address, make_backend, result_formats
-from celeriac.settings.sources import read_source, resolve
-from celeriac.system.machine import SYSTEM_NAME
 from celery._attributes import derived, positional
 from celery._overrides.origin import has_foreign
 from celery._overrides.results import celery_class, store_name, stores_through_class

@@ -6,9 +6,9 @@ import logging
 from typing import Any
 
 from celeriac import signals
+from celeriac._core.logs.setup import ROOT_LOGGER_HOOKS
 from celeriac.app import log
 from celeriac.app.base import Celeriac
-from celeriac.logs.setup import ROOT_LOGGER_HOOKS
 from celeriac.utils.log import ColorFormatter, TaskFormatter
 from celery._attributes import derived
 from celery._overrides.origin import has_foreign

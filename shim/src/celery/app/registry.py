@@ -2,8 +2,8 @@
 
 from typing import Any
 
+from celeriac._core.model.errors import InvalidTaskError
 from celeriac.app import registry
-from celeriac.model.errors import InvalidTaskError
 
 __all__ = ["TaskRegistry"]
 

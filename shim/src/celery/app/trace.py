@@ -15,11 +15,11 @@ from contextvars import ContextVar
 from typing import Any, NamedTuple
 
 from celeriac import Task, states
+from celeriac._core.logs import tasks as lines
+from celeriac._core.model.context import Run
+from celeriac._core.model.run import ExceptionInfo, JobResult
 from celeriac.app.base import Celeriac
 from celeriac.canvas.eager import run_eagerly
-from celeriac.logs import tasks as lines
-from celeriac.model.context import Run
-from celeriac.model.run import ExceptionInfo, JobResult
 from celeriac.worker.child.execute import RUN_WRAPPERS
 
 __all__ = ["TraceInfo", "build_tracer", "reset_worker_optimizations", "setup_worker_optimizations", "trace_task"]

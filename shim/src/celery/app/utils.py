@@ -1,7 +1,7 @@
 """Application helpers that programs import by name."""
 
 from celeriac import bugreport
+from celeriac._settings import Settings
 from celeriac.cli.find_app import find_app
-from celeriac.settings import Settings
 
 __all__ = ["Settings", "bugreport", "find_app"]

@@ -11,22 +11,18 @@ from hashlib import sha256
 from typing import Any
 
 from celeriac import states
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.adapters.base.key_value import KeyValueBackend, Stored
-from celeriac.adapters.base.kv_chords import CountedChords
-from celeriac.client.blobs import make_blobs
-from celeriac.model.blobs import BLOB
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.context import Context, get_current_run
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured
-from celeriac.model.facts import BackendFacts
-from celeriac.model.message import Record
-from celeriac.model.ports import ChordStore
-from celeriac.result import result_from_tuple
-from celeriac.runtime.django_threads import close_broken_connections
-from celeriac.runtime.off_loop import call_with_queries
-from celeriac.wire.encrypted_results import token_of
-from celeriac.wire.records import (
+from celeriac._client.blobs import make_blobs
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.context import Context, get_current_run
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import ChordStore
+from celeriac._core.runtime.django_threads import close_broken_connections
+from celeriac._core.runtime.off_loop import call_with_queries
+from celeriac._core.wire.encrypted_results import token_of
+from celeriac._core.wire.records import (
     SAVED_GROUP,
     ExtendedFields,
     RecordHead,
@@ -36,8 +32,12 @@ from celeriac.wire.records import (
     encode_group,
     encode_state,
 )
-from celeriac.wire.saferepr import saferepr
-from celeriac.wire.serialization.serializers import serializer_named
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.serializers import serializer_named
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.key_value import KeyValueBackend, Stored
+from celeriac.adapters.base.kv_chords import CountedChords
+from celeriac.result import result_from_tuple
 from celery._overrides.origin import has_foreign
 from celery.backends._redis_chords import RedisChords, counts_on_redis
 

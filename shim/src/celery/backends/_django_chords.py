@@ -19,16 +19,16 @@ from django.db import router, transaction
 from django.db.models import F
 
 from celeriac import states
+from celeriac._client.blobs import make_blobs
+from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import ChordStore
+from celeriac._core.wire.chords import OFFLOADED, decode_part, decode_saved_group, encode_part, encode_saved_group
+from celeriac._core.wire.records import RecordHead, decode_record, encode_failure, encode_success
+from celeriac._core.wire.result_formats import ResultFormats
+from celeriac._settings.serializers import result_serializer
 from celeriac.adapters.base.key_value import KeyValueBackend
 from celeriac.adapters.base.kv_chords import task_ids_of
-from celeriac.client.blobs import make_blobs
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
-from celeriac.model.message import Record
-from celeriac.model.ports import ChordStore
-from celeriac.settings.serializers import result_serializer
-from celeriac.wire.chords import OFFLOADED, decode_part, decode_saved_group, encode_part, encode_saved_group
-from celeriac.wire.records import RecordHead, decode_record, encode_failure, encode_success
-from celeriac.wire.result_formats import ResultFormats
 
 
 class _Progress(msgspec.Struct):

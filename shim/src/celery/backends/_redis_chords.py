@@ -7,9 +7,9 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from celeriac.model.chords import ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.ports import Backend, ChordStore
-from celeriac.settings.adapters import make_built_in_backend
+from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.ports import Backend, ChordStore
+from celeriac._settings.adapters import make_built_in_backend
 from celery._overrides.origin import has_foreign
 
 _LOCATING = ("__init__", "_params_from_url", "client", "connparams", "get_key_for_group", "group_keyprefix", "redis")

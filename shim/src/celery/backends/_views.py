@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from functools import lru_cache, partial
 from typing import Any
 
-from celeriac.client.results import ResultConsumer
-from celeriac.model.facts import BackendFacts
-from celeriac.model.message import Record
-from celeriac.model.ports import Backend
-from celeriac.model.states import READY_STATES
-from celeriac.settings.adapters import result_formats
-from celeriac.wire.records import SAVED_GROUP
+from celeriac._client.results import ResultConsumer
+from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Backend
+from celeriac._core.model.states import READY_STATES
+from celeriac._core.wire.records import SAVED_GROUP
+from celeriac._settings.adapters import result_formats
 from celery.backends._adapter import CeleryBackendAdapter
 from celery.backends.base import BaseBackend, DisabledBackend
 

@@ -17,18 +17,18 @@ from types import MappingProxyType, SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from celeriac import exceptions, states
+from celeriac._core.model.canvas import as_signatures
+from celeriac._core.model.result_handle import tuple_if_handle
+from celeriac._core.model.run import ExceptionInfo
+from celeriac._core.model.urls import mask_url
+from celeriac._core.wire.exceptions import exception_from
+from celeriac._core.wire.records import stored_error
+from celeriac._core.wire.serialization.serializers import load_body, serializer_named
+from celeriac._settings.adapters import result_formats
 from celeriac._state import get_current_task
 from celeriac.app.base import Celeriac
-from celeriac.model.canvas import as_signatures
-from celeriac.model.result_handle import tuple_if_handle
-from celeriac.model.run import ExceptionInfo
-from celeriac.model.urls import mask_url
 from celeriac.result import result_from_tuple
 from celeriac.result.backend import DisabledBackend, ResultStore, write_state
-from celeriac.settings.adapters import result_formats
-from celeriac.wire.exceptions import exception_from
-from celeriac.wire.records import stored_error
-from celeriac.wire.serialization.serializers import load_body, serializer_named
 from celery._attributes import derived, extends, positional
 from celery._overrides.results import PREFIX
 from celery._patches.canvas import maybe_signature

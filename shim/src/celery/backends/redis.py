@@ -6,15 +6,15 @@ from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any
 
+from celeriac._core.execution.chords import UNPACK_HOOKS, UnpackEntry
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.states import EXCEPTION_STATES
+from celeriac._core.rules.workflow.chords import HeaderEntry, results_of
+from celeriac._settings.adapters import backend_url, result_formats
 from celeriac.adapters.base.records import record_of
 from celeriac.app.base import Celeriac
-from celeriac.core.workflow.chords import HeaderEntry, results_of
-from celeriac.execution.chords import UNPACK_HOOKS, UnpackEntry
-from celeriac.model.errors import BackendUnavailable
-from celeriac.model.states import EXCEPTION_STATES
 from celeriac.result.backend import STORE_CLASSES, ResultStore
 from celeriac.result.outcomes import as_dict
-from celeriac.settings.adapters import backend_url, result_formats
 from celery._overrides.origin import has_foreign
 from celery._overrides.results import celery_class
 from celery._state import get_current_app

@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
+from celeriac._core.model.errors import CeleriacError
 from celeriac._state import get_current_app
 from celeriac.cli.commands.worker import worker
 from celeriac.cli.failure import CommandError, to_command_error
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.program import program
-from celeriac.model.errors import CeleriacError
 from celery.concurrency import get_available_pool_names
 
 __all__ = ["WORKERS_POOL", "worker"]

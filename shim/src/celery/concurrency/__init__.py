@@ -6,7 +6,7 @@ import os
 import pkgutil
 from typing import Any
 
-from celeriac.settings.pools import POOL_ALIASES
+from celeriac._settings.pools import POOL_ALIASES
 
 ALIASES = POOL_ALIASES
 """The class paths by pool name. A name that a program adds is valid for ``-P`` and `worker_pool`."""

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from celeriac.settings.sources import resolve
+from celeriac._settings.sources import resolve
 
 __all__ = ["get_loader_cls"]
 

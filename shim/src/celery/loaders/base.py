@@ -14,9 +14,9 @@ from typing import Any
 
 import celery
 from celeriac import Celeriac, signals
+from celeriac._settings.sources import parse_text, resolve
 from celeriac.app.internals import AppInternals
 from celeriac.app.loader import TaskDiscovery
-from celeriac.settings.sources import parse_text, resolve
 from celery.utils.collections import force_mapping
 
 __all__ = ["BaseLoader", "autodiscover_tasks", "find_related_module"]

@@ -8,7 +8,7 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, TextIO
 
-from celeriac.system.processes import resident_bytes
+from celeriac._core.system.processes import resident_bytes
 from celeriac.worker.memory import MemoryUse, format_size
 from celeriac.worker.stacks import format_stacks
 from celery.local import try_import

@@ -19,8 +19,8 @@ from kombu.utils.functional import (
 )
 from vine import promise
 
-from celeriac.core.prepare import ArgumentCheck
-from celeriac.model.introspection import signature_of
+from celeriac._core.model.introspection import signature_of
+from celeriac._core.rules.prepare import ArgumentCheck
 
 T = TypeVar("T")
 

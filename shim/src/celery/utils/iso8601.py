@@ -2,7 +2,7 @@
 
 from datetime import datetime
 
-from celeriac.model.iso import parse_iso
+from celeriac._core.model.iso import parse_iso
 
 
 def parse_iso8601(datestring: str) -> datetime:

@@ -5,8 +5,8 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from celeriac.logs.redirect import RedirectedStream
-from celeriac.logs.setup import LEVELS as LOG_LEVELS
+from celeriac._core.logs.redirect import RedirectedStream
+from celeriac._core.logs.setup import LEVELS as LOG_LEVELS
 from celeriac.utils.log import *  # noqa: F403
 from celeriac.utils.log import mlevel
 

@@ -1,6 +1,6 @@
 """A `repr` with a length limit."""
 
-from celeriac.wire import saferepr as _core
+from celeriac._core.wire import saferepr as _core
 
 
 def saferepr(o: object, maxlen: int | None = None, maxlevels: int = _core.DEPTH_MAX) -> str:

@@ -13,9 +13,9 @@ from zoneinfo import ZoneInfo
 from dateutil.relativedelta import relativedelta
 from dateutil.tz import tzlocal
 
-from celeriac.core.retry import backoff_s
-from celeriac.core.schedule.interval import next_rounded
-from celeriac.model.iso import parse_iso
+from celeriac._core.model.iso import parse_iso
+from celeriac._core.rules.retry import backoff_s
+from celeriac._core.rules.schedule.interval import next_rounded
 
 DAYNAMES = ("sun", "mon", "tue", "wed", "thu", "fri", "sat")
 MONTHNAMES = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")

@@ -14,8 +14,8 @@ from collections.abc import Set as AbstractSet
 from typing import Any
 
 import celeriac
-from celeriac.model.errors import ImproperlyConfigured, NoEffectWarning
-from celeriac.runtime.signals import worker_ready
+from celeriac._core.model.errors import ImproperlyConfigured, NoEffectWarning
+from celeriac._core.runtime.signals import worker_ready
 from celery._state import get_current_app, parent_node, workers
 
 __all__ = [

@@ -16,6 +16,8 @@ from heapq import heappush, heappushpop
 from itertools import islice
 from typing import NamedTuple, Protocol
 
+from celeriac._core.model.message import DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac._core.model.ports import BrokerAdmin
 from celeriac.adapters.amqp.browse import QueueBrowser
 from celeriac.adapters.amqp.client.channel import parse_reply
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
@@ -36,8 +38,6 @@ from celeriac.adapters.base.denials import Denials
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import BrokerState
 from celeriac.adapters.base.state_failures import StateFailures
-from celeriac.model.message import DeadLetter, Depth, MessageState, PeekedMessage
-from celeriac.model.ports import BrokerAdmin
 
 log = logging.getLogger("celeriac.amqp")
 

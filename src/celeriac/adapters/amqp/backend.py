@@ -15,6 +15,8 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple, TypeVar
 
+from celeriac._core.model.facts import BackendFacts
+from celeriac._core.runtime.backoff import Backoff
 from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent, PendingReply, parse_reply
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -25,8 +27,6 @@ from celeriac.adapters.amqp.codec.properties import Properties, decode_propertie
 from celeriac.adapters.amqp.rpc.backend import ReplyLayout
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.key_value import AtomicKeyValueBackend, Stored
-from celeriac.model.facts import BackendFacts
-from celeriac.runtime.backoff import Backoff
 
 _T = TypeVar("_T")
 

@@ -15,6 +15,23 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac._core.model.entities import Entities
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.message import (
+    Claim,
+    DeadLetter,
+    Delivery,
+    Message,
+    PeekedMessage,
+    Receipt,
+    Settlement,
+    SettleResult,
+)
+from celeriac._core.model.ports import Broker, OptionalState
+from celeriac._core.model.ports.markers import ForeignState
+from celeriac._core.model.requirements import BrokerUsage, Requirements
+from celeriac._core.model.shield import shielded
 from celeriac.adapters.amqp.admin import AmqpAdmin
 from celeriac.adapters.amqp.bus import AmqpBus
 from celeriac.adapters.amqp.client import publisher
@@ -46,23 +63,6 @@ from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied
 from celeriac.adapters.base.options import parse_flag
 from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.base.state_failures import StateFailures
-from celeriac.model.entities import Entities
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.facts import BrokerFacts
-from celeriac.model.message import (
-    Claim,
-    DeadLetter,
-    Delivery,
-    Message,
-    PeekedMessage,
-    Receipt,
-    Settlement,
-    SettleResult,
-)
-from celeriac.model.ports import Broker, OptionalState
-from celeriac.model.ports.markers import ForeignState
-from celeriac.model.requirements import BrokerUsage, Requirements
-from celeriac.model.shield import shielded
 
 _HOLD_TTL_S = 4.0
 _COPY_S = 0.5

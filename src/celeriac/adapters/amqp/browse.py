@@ -19,6 +19,8 @@ from hashlib import sha256
 
 from msgspec import structs
 
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.model.message import Routing
 from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.client.channel import AmqpChannel
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused, is_queue_limit
@@ -36,8 +38,6 @@ from celeriac.adapters.amqp.header_limit import fit_headers
 from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, copy_properties, decode_message
 from celeriac.adapters.amqp.topology import AmqpTopology, Route
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.message import Routing
 
 _BATCH = 256
 """The number of messages requested in one write."""

@@ -25,6 +25,11 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac._core.model.entities import NAME_BYTES_MAX
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.ports import Bus, Subscription
+from celeriac._core.model.shield import shielded
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.client.errors import (
     NOT_FOUND,
@@ -44,11 +49,6 @@ from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import encode_properties
 from celeriac.adapters.amqp.messages.broadcast import decode_broadcast, encode_broadcast
 from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.model.entities import NAME_BYTES_MAX
-from celeriac.model.ids import random_id
-from celeriac.model.ports import Bus, Subscription
-from celeriac.model.shield import shielded
-from celeriac.system.fork import after_fork_each
 
 TOPICS_EXCHANGE = "celeriac.topics"
 """The exchange for topics that Celery does not have."""

@@ -11,8 +11,8 @@ import hashlib
 from collections.abc import Mapping
 from typing import Any
 
+from celeriac._core.model.entities import NAME_BYTES_MAX, Queue
 from celeriac.adapters.amqp.declare import BindExchange, BindQueue, Declaration, DeclareExchange, DeclareQueue
-from celeriac.model.entities import NAME_BYTES_MAX, Queue
 
 LEVELS = 28
 DELAY_S_MAX = 2**LEVELS - 1

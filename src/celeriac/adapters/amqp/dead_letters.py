@@ -15,6 +15,9 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct, structs
 
+from celeriac._core.model.entities import NAME_BYTES_MAX
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.model.message import DeadLetter, Message, Routing
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import Outgoing
@@ -31,9 +34,6 @@ from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_message, encode_message
 from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
-from celeriac.model.entities import NAME_BYTES_MAX
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.message import DeadLetter, Message, Routing
 
 PARKED = "celeriac.parked"
 """The queue in which messages from all queues wait for a worker that knows their task."""

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, Union
 
+from celeriac._core.model.entities import Exchange, Queue
 from celeriac.adapters.amqp.client.channel import AmqpChannel
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, FeatureRetired
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -25,7 +26,6 @@ from celeriac.adapters.amqp.codec.replies import (
     Kind,
 )
 from celeriac.adapters.base.errors import QueueDenied, StoreMisconfigured, StoreUnavailable
-from celeriac.model.entities import Exchange, Queue
 
 _NOTHING: Mapping[str, Any] = {}
 

@@ -39,11 +39,11 @@ from typing import NamedTuple
 import msgspec
 from msgspec import Struct
 
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import AtomicKvStore
 from celeriac.adapters.amqp.messages.headers import normalize_header_order
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import StateStore
-from celeriac.model.message import Message
-from celeriac.model.ports import AtomicKvStore
 
 _VALUE = re.compile(rb"([0-9]{1,10}):([A-Za-z0-9._-]*):([A-Za-z0-9._-]*)")
 _KEEP_S = 86400.0

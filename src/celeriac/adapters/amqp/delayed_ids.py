@@ -12,9 +12,9 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 
+from celeriac._core.model.message import Message
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.state import CANCEL_KEEP_S, StateStore
-from celeriac.model.message import Message
 
 log = logging.getLogger("celeriac.amqp")
 

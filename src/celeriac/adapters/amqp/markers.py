@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
+from celeriac._core.model.ports import Markers
 from celeriac.adapters.amqp.client.channel import AmqpChannel
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.declare import SCRATCH_PREFIX
-from celeriac.model.ports import Markers
 
 
 def marker_exchange(token: str) -> str:

@@ -8,6 +8,8 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from celeriac._core.model.entities import DIRECT, Entities, Queue
+from celeriac._core.model.requirements import BrokerUsage, Requirements, Resource
 from celeriac.adapters.amqp import celery_delays
 from celeriac.adapters.amqp.browse import LOCK_PREFIX
 from celeriac.adapters.amqp.bus import BusOptions
@@ -17,8 +19,6 @@ from celeriac.adapters.amqp.consumer.dispatch import FRONT_PREFIX, HOLD_PREFIX
 from celeriac.adapters.amqp.consumer.keep_alive import SENTINEL
 from celeriac.adapters.amqp.dead_letters import PARKED, dead_queue
 from celeriac.adapters.amqp.declare import SCRATCH_PREFIX
-from celeriac.model.entities import DIRECT, Entities, Queue
-from celeriac.model.requirements import BrokerUsage, Requirements, Resource
 
 _ALL = ("configure", "write", "read")
 """In the order of ``rabbitmqctl set_permissions``."""

@@ -9,6 +9,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
+from celeriac._core.model.entities import Entities, Exchange, Queue
+from celeriac._core.model.errors import CeleriacWarning
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import Topology
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted, is_queue_limit
@@ -24,11 +29,6 @@ from celeriac.adapters.amqp.declare import (
     queue_names,
 )
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
-from celeriac.model.entities import Entities, Exchange, Queue
-from celeriac.model.errors import CeleriacWarning
-from celeriac.model.message import Message
-from celeriac.model.ports import Topology
-from celeriac.system.fork import after_fork_each
 
 log = logging.getLogger("celeriac.amqp")
 

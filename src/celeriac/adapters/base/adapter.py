@@ -7,13 +7,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.ports import StoreAdapter
+from celeriac._core.model.urls import mask_url
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S, parse_seconds_option
 from celeriac.adapters.base.tls import tls_error
-from celeriac.model.errors import CeleriacError
-from celeriac.model.ports import StoreAdapter
-from celeriac.model.urls import mask_url
-from celeriac.system.fork import after_fork_each
 
 
 class BaseAdapter(StoreAdapter):
@@ -24,7 +24,7 @@ class BaseAdapter(StoreAdapter):
 
     Args:
         url: The broker or backend URL.
-        options: The transport options, and those that `celeriac.settings.adapters` adds.
+        options: The transport options, and those that `celeriac._settings.adapters` adds.
     """
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:

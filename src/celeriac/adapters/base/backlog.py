@@ -11,8 +11,8 @@ from typing import Annotated, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import asdict
 
-from celeriac.model.errors import InvalidArgument
-from celeriac.model.message import CountLimits, Depth
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.message import CountLimits, Depth
 
 T = TypeVar("T")
 

@@ -9,9 +9,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from celeriac.model.errors import BackendUnavailable
-from celeriac.model.ports import Clock
-from celeriac.system.files import SHARED, TRY_EXCLUSIVE, lock_file, open_or_create, retry_if_in_use
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.ports import Clock
+from celeriac._core.system.files import SHARED, TRY_EXCLUSIVE, lock_file, open_or_create, retry_if_in_use
 
 _NO_EXPIRY = 2.0**33
 """A timestamp later than any expiry that every file system can still store."""

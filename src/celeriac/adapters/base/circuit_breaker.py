@@ -7,8 +7,8 @@ import threading
 import time
 from collections.abc import Callable
 
+from celeriac._core.model.errors import BackendUnavailable, CeleriacError
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.model.errors import BackendUnavailable, CeleriacError
 
 log = logging.getLogger("celeriac.worker")
 

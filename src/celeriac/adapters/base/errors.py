@@ -5,7 +5,7 @@ Each inherits from the matching error of both ports, so that it needs no transla
 
 from __future__ import annotations
 
-from celeriac.model.errors import (
+from celeriac._core.model.errors import (
     AccessDenied,
     BackendMisconfigured,
     BackendRejected,

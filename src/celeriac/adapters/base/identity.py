@@ -17,9 +17,9 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
+from celeriac._core.model.ports import AtomicKvStore, Broker, Markers
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
-from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac.model.ports import AtomicKvStore, Broker, Markers
 
 log = logging.getLogger("celeriac.broker")
 

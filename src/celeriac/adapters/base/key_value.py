@@ -17,16 +17,16 @@ from hashlib import sha256
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
 
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import AtomicKvStore, Backend, ChordStore, KvStore, StateBackend
+from celeriac._core.model.states import FAILURE, READY_STATES, SUCCESS
+from celeriac._core.wire.records import SAVED_GROUP
+from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.base.adapter import BaseAdapter
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
 from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.base.kv_chords import CountedChords, PolledChords, rejection
 from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of, value_of
-from celeriac.model.message import Record
-from celeriac.model.ports import AtomicKvStore, Backend, ChordStore, KvStore, StateBackend
-from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
-from celeriac.wire.records import SAVED_GROUP
-from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 KV_PREFIX = "celeriac-kv-"
 _NAME_CHARS_MAX = 180

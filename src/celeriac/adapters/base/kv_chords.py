@@ -17,13 +17,13 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from celeriac._core.model.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.ports import AtomicKvStore, ChordStore, KvStore
+from celeriac._core.model.states import FAILURE
+from celeriac._core.wire.chords import decode_saved_group
+from celeriac._core.wire.result_formats import ResultFormats
 from celeriac.adapters.base.chords import header_sort_key, results_ttl_s
 from celeriac.adapters.base.errors import StoreRejected, StoreUnavailable
-from celeriac.model.chords import SIZE_UNKNOWN, ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.ports import AtomicKvStore, ChordStore, KvStore
-from celeriac.model.states import FAILURE
-from celeriac.wire.chords import decode_saved_group
-from celeriac.wire.result_formats import ResultFormats
 
 _SWAPS_MAX = 1000
 _EARLY_PART_S = 30 * 86400.0

@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import LANE_CHARS_MAX, Message
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.message import LANE_CHARS_MAX, Message
 
 HEADS_COMPARED = 32
 """How many more ordered lanes than it can take a claim compares by age, in a store that has no index of their ages."""

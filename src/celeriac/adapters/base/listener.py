@@ -16,13 +16,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
+from celeriac._core.model.message import Record
+from celeriac._core.model.shield import shield
+from celeriac._core.model.states import READY_STATES, SUCCESS
+from celeriac._core.system.fork import after_fork_each
+from celeriac._core.system.sockets import Wakeup, wait_readable
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.watch import WatchState
-from celeriac.model.message import Record
-from celeriac.model.shield import shield
-from celeriac.model.states import READY_STATES, SUCCESS
-from celeriac.system.fork import after_fork_each
-from celeriac.system.sockets import Wakeup, wait_readable
 
 _SLEEP_S_MAX = 1.0
 """The longest single sleep of a waiter that is not the reader."""

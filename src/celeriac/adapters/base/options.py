@@ -12,8 +12,8 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
+from celeriac._core.model.tls import find_tls_options
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
-from celeriac.model.tls import find_tls_options
 
 DEFAULT_CONNECT_TIMEOUT_S = 4.0
 DEFAULT_LEASE_S = 6.0

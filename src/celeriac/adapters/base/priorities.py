@@ -8,10 +8,10 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.message import Delivery, Message, Priority
+from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Delivery, Message, Priority
-from celeriac.model.tolerance import refuse_or_warn
 
 LEVELS = 10
 NORMAL = 5

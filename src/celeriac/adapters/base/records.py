@@ -14,12 +14,12 @@ from typing import Any
 
 import msgspec
 
-from celeriac.model.errors import DecodeError, SecurityError
-from celeriac.model.message import Record
-from celeriac.model.ports import Serializer
-from celeriac.model.states import FAILURE
-from celeriac.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
-from celeriac.wire.result_formats import JSON_ONLY, ResultFormats, built_in_type
+from celeriac._core.model.errors import DecodeError, SecurityError
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Serializer
+from celeriac._core.model.states import FAILURE
+from celeriac._core.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
+from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats, built_in_type
 
 TASK_KEY = "celery-task-meta-"
 """The start of the key of a task's record, after the prefix."""

@@ -19,10 +19,7 @@ from contextlib import closing, suppress
 from functools import cached_property
 from typing import NamedTuple
 
-from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
-from celeriac.adapters.base.identity import RECHECK_S, short_digest
-from celeriac.adapters.base.state import StateStore
-from celeriac.model.errors import (
+from celeriac._core.model.errors import (
     BackendMisconfigured,
     BackendRejected,
     BackendUnavailable,
@@ -30,10 +27,13 @@ from celeriac.model.errors import (
     BrokerRejected,
     BrokerUnavailable,
 )
-from celeriac.model.ports import AtomicKvStore, Broker, StateBackend
-from celeriac.model.ports.markers import KeyMarkers
-from celeriac.model.ports.stores import KvEntry
-from celeriac.model.state_keys import KEY_FAMILIES, SCOPE_PREFIX, Owner
+from celeriac._core.model.ports import AtomicKvStore, Broker, StateBackend
+from celeriac._core.model.ports.markers import KeyMarkers
+from celeriac._core.model.ports.stores import KvEntry
+from celeriac._core.model.state_keys import KEY_FAMILIES, SCOPE_PREFIX, Owner
+from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+from celeriac.adapters.base.identity import RECHECK_S, short_digest
+from celeriac.adapters.base.state import StateStore
 
 log = logging.getLogger("celeriac.broker")
 

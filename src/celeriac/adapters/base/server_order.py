@@ -9,7 +9,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
-from celeriac.runtime.background import run_within
+from celeriac._core.runtime.background import run_within
 
 
 class _Closable(Protocol):

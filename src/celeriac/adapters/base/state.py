@@ -13,14 +13,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
+from celeriac._core.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
+from celeriac._core.model.ports import AtomicKvStore, Broker, OptionalState, StateBackend
+from celeriac._core.model.ports.markers import ForeignState
+from celeriac._core.runtime.batches import batched
+from celeriac._core.runtime.recent import RecentSet
 from celeriac.adapters.base.circuit_breaker import CircuitBreaker
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.identity import BrokerIdentity
-from celeriac.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
-from celeriac.model.ports import AtomicKvStore, Broker, OptionalState, StateBackend
-from celeriac.model.ports.markers import ForeignState
-from celeriac.runtime.batches import batched
-from celeriac.runtime.recent import RecentSet
 
 log = logging.getLogger("celeriac.broker")
 

@@ -21,12 +21,12 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
+from celeriac._core.model.failures import ARCHIVED_TYPE, PAGE_MAX, FailureGroup, FailureLimits, FailureTotals
+from celeriac._core.model.message import Ack, Bury, CountLimits, DeadLetter, Message, Receipt, Settlement, Verdict
+from celeriac._core.model.ports import BrokerAdmin, FailureStore
 from celeriac.adapters.base.failures import BaseFailureStore, position_at
 from celeriac.adapters.base.state import BrokerState, StateStore
-from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac.model.failures import ARCHIVED_TYPE, PAGE_MAX, FailureGroup, FailureLimits, FailureTotals
-from celeriac.model.message import Ack, Bury, CountLimits, DeadLetter, Message, Receipt, Settlement, Verdict
-from celeriac.model.ports import BrokerAdmin, FailureStore
 
 log = logging.getLogger("celeriac.worker")
 

@@ -12,9 +12,9 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac._core.model.tls import find_tls_options
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.base.options import TLS_SWITCHES, parse_flag
-from celeriac.model.tls import find_tls_options
 
 
 class TlsOptions(Struct, frozen=True, kw_only=True):

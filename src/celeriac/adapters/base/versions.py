@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from celeriac._core.model.errors import SchemaMissing, SchemaTooNew
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.model.errors import SchemaMissing, SchemaTooNew
 
 ALEMBIC_ADVICE = "if you use Alembic, add celeriac.contrib.alembic.include_name to its env.py"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-from celeriac.model.message import Record
-from celeriac.model.states import READY_STATES, SUCCESS
+from celeriac._core.model.message import Record
+from celeriac._core.model.states import READY_STATES, SUCCESS
 
 _FETCH_MAX = 512
 """The maximum number of ids per lookup, so that other users can reach the store in between."""

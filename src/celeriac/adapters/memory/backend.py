@@ -8,10 +8,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac._core.model.message import Record
 from celeriac.adapters.memory.store import store_of_url
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.results import expire_results
-from celeriac.model.message import Record
 
 _WRITES_PER_EXPIRY = 256
 _EXPIRE_FOR_S = 0.1

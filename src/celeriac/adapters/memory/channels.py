@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 
-from celeriac.system.sockets import Wakeup
+from celeriac._core.system.sockets import Wakeup
 
 
 class MemoryChannels:

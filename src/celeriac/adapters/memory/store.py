@@ -11,15 +11,15 @@ from collections.abc import Mapping
 from math import inf
 from typing import Any
 
+from celeriac._core.model.clock import Clock, SystemClock
+from celeriac._core.model.urls import parse_url
+from celeriac._core.system.fork import after_fork
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S
 from celeriac.adapters.memory.channels import MemoryChannels
 from celeriac.adapters.sqlite.connection import STATEMENTS_CACHED, SqliteConnection
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import migrate
 from celeriac.adapters.sqlite.store import SqliteStore
-from celeriac.model.clock import Clock, SystemClock
-from celeriac.model.urls import parse_url
-from celeriac.system.fork import after_fork
 
 
 class _Database(ClockedConnection):

@@ -11,6 +11,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from celeriac._core.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac._core.model.ports import BrokerAdmin
+from celeriac._core.model.ports.admin import CLAIMED_MAX
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -20,11 +25,6 @@ from celeriac.adapters.redis.exchanges import RedisBindings, scan_bindings
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lanes import RedisLanes
 from celeriac.adapters.redis.placeholders import is_placeholder
-from celeriac.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
-from celeriac.model.ports import BrokerAdmin
-from celeriac.model.ports.admin import CLAIMED_MAX
-from celeriac.runtime.batches import batched
-from celeriac.wire.envelope import decode_envelope
 
 SCANNED_MAX = 10_000
 """The number of messages per list that are inspected to separate delayed from ready ones. The rest are sampled.

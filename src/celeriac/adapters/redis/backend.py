@@ -9,6 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import ResultWaits, ResultWatch, StateBackend
+from celeriac._core.model.ports.adapter import Shortage
+from celeriac._core.model.ports.transfer import BackendTransfer
+from celeriac._core.model.states import READY_STATES, REVOKED
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.listener import MailboxWatch
 from celeriac.adapters.redis.chords import RedisChordStore
 from celeriac.adapters.redis.diagnostics import fetch_notices
@@ -19,13 +26,6 @@ from celeriac.adapters.redis.result_connections import BackendConnection
 from celeriac.adapters.redis.results import KEYS_PER_COMMAND, RecordLayout, run_repeatable
 from celeriac.adapters.redis.sorted_keys import RedisSortedKeys
 from celeriac.adapters.registry import broker_factory
-from celeriac.model.facts import BackendFacts
-from celeriac.model.message import Record
-from celeriac.model.ports import ResultWaits, ResultWatch, StateBackend
-from celeriac.model.ports.adapter import Shortage
-from celeriac.model.ports.transfer import BackendTransfer
-from celeriac.model.states import READY_STATES, REVOKED
-from celeriac.runtime.batches import batched
 
 
 class RedisBackend(StateBackend):

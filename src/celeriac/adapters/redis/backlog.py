@@ -19,17 +19,9 @@ from typing import Any, NamedTuple, cast
 
 from msgspec.structs import replace
 
-from celeriac.adapters.base.backlog import Index, decode_cursor, encode_cursor, spread, text_in_all
-from celeriac.adapters.redis.client.errors import check_replies
-from celeriac.adapters.redis.client.scripts import script
-from celeriac.adapters.redis.client.shared import SharedRedisConnection
-from celeriac.adapters.redis.client.transport import Argument, Command
-from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys, sent_at_of
-from celeriac.adapters.redis.lanes import RedisLanes, Stored, has_entry, with_entry
-from celeriac.adapters.redis.placeholders import is_placeholder
-from celeriac.model.ids import created_at
-from celeriac.model.message import WaitingState
-from celeriac.model.ports.backlog import (
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.message import WaitingState
+from celeriac._core.model.ports.backlog import (
     DELAYED_SEARCH_MAX,
     SEEK_RANGE,
     Backlog,
@@ -38,7 +30,15 @@ from celeriac.model.ports.backlog import (
     ScannedMessage,
     ScanStep,
 )
-from celeriac.wire.envelope import decode_envelope, encode_envelope, with_counters
+from celeriac._core.wire.envelope import decode_envelope, encode_envelope, with_counters
+from celeriac.adapters.base.backlog import Index, decode_cursor, encode_cursor, spread, text_in_all
+from celeriac.adapters.redis.client.errors import check_replies
+from celeriac.adapters.redis.client.scripts import script
+from celeriac.adapters.redis.client.shared import SharedRedisConnection
+from celeriac.adapters.redis.client.transport import Argument, Command
+from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys, sent_at_of
+from celeriac.adapters.redis.lanes import RedisLanes, Stored, has_entry, with_entry
+from celeriac.adapters.redis.placeholders import is_placeholder
 
 DEEP_FROM = 20_000
 """The distance from both ends of a list at which removals become slow."""

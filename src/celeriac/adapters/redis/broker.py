@@ -15,6 +15,22 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac._core.model.entities import Entities
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.message import (
+    Claim,
+    Delivery,
+    Message,
+    Receipt,
+    Settlement,
+    SettleResult,
+)
+from celeriac._core.model.ports import Broker
+from celeriac._core.model.ports.adapter import Shortage
+from celeriac._core.model.ports.broker import WorkTest
+from celeriac._core.model.ports.transfer import BrokerTransfer
+from celeriac._core.model.server_clock import ServerClock
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
 from celeriac.adapters.base.priorities import QueueOrder, ordered_priority
@@ -45,22 +61,6 @@ from celeriac.adapters.redis.probe import RedisProbe
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.survey import FEW_QUEUES, SurveyedQueues
 from celeriac.adapters.redis.sweep import RedisJanitor
-from celeriac.model.entities import Entities
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.facts import BrokerFacts
-from celeriac.model.message import (
-    Claim,
-    Delivery,
-    Message,
-    Receipt,
-    Settlement,
-    SettleResult,
-)
-from celeriac.model.ports import Broker
-from celeriac.model.ports.adapter import Shortage
-from celeriac.model.ports.broker import WorkTest
-from celeriac.model.ports.transfer import BrokerTransfer
-from celeriac.model.server_clock import ServerClock
 
 _SWEEP_S = 0.5
 """Interval between sweeps while `take` blocks, for programs that run no node."""

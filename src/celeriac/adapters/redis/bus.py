@@ -18,6 +18,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.model.ports import Bus, Subscription
+from celeriac._core.system.sockets import shut_down
+from celeriac._core.wire.envelope_parts import parse_envelope_lenient
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
@@ -26,9 +29,6 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys, escape_glob
-from celeriac.model.ports import Bus, Subscription
-from celeriac.system.sockets import shut_down
-from celeriac.wire.envelope_parts import parse_envelope_lenient
 
 _REPLIES = re.compile(r"(reply\.[^/]+\.pidbox)/(.+)", re.DOTALL)
 _REPLY_LIFE_S = 20

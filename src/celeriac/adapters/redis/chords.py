@@ -15,6 +15,11 @@ from collections.abc import Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
+from celeriac._core.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.failures import FailureLimits
+from celeriac._core.model.ports import ChordStore
+from celeriac._core.model.ports.transfer import StoredChord
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
     REOPENED_CHORD_TTL_S,
@@ -26,11 +31,6 @@ from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.result_connections import BackendConnection
 from celeriac.adapters.redis.results import RecordLayout, milliseconds, run_repeatable, set_command
-from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.failures import FailureLimits
-from celeriac.model.ports import ChordStore
-from celeriac.model.ports.transfer import StoredChord
-from celeriac.runtime.batches import batched
 
 _TTL_S_MAX = 10**9
 _PARTS_PER_SCRIPT = 500

@@ -13,6 +13,20 @@ from typing import Any, NamedTuple
 from msgspec import Raw
 from msgspec.structs import replace
 
+from celeriac._core.model.attempts import after
+from celeriac._core.model.message import (
+    Ack,
+    Bury,
+    Delivery,
+    Message,
+    Receipt,
+    Record,
+    Release,
+    Settlement,
+    SettleResult,
+    history_of,
+)
+from celeriac._core.wire.envelope import priority_step
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.lanes import is_retry_in_lane
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
@@ -49,20 +63,6 @@ from celeriac.adapters.redis.lease_scripts import (
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.replicas import await_replicas
 from celeriac.adapters.redis.results import RecordLayout
-from celeriac.model.attempts import after
-from celeriac.model.message import (
-    Ack,
-    Bury,
-    Delivery,
-    Message,
-    Receipt,
-    Record,
-    Release,
-    Settlement,
-    SettleResult,
-    history_of,
-)
-from celeriac.wire.envelope import priority_step
 
 STEP_S = 2.0
 """Timeout of one step. Steps are short, so a longer silence is a server problem that the node must notice."""

@@ -18,6 +18,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.model.message import Delivery
+from celeriac._core.system.sockets import READABLE, Wakeup, new_poller
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.redis.claims import RedisClaims, UnconfirmedClaim
@@ -43,8 +45,6 @@ from celeriac.adapters.redis.lease_scripts import (
 )
 from celeriac.adapters.redis.replicas import await_replicas
 from celeriac.adapters.redis.wakeups import RedisWakeupSubscriber
-from celeriac.model.message import Delivery
-from celeriac.system.sockets import READABLE, Wakeup, new_poller
 
 _NO_UNBLOCK = "%s does not allow CLIENT UNBLOCK, so this process waits for wakeups and polls its queues every %g s"
 _BLOCK_S = 90

@@ -9,18 +9,18 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._core.model.failures import GROUPS_MAX
+from celeriac._core.model.message import Bury, DeadLetter
+from celeriac._core.model.states import SUCCESS
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.envelope import decode_envelope
+from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.base.records import record_of
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.model.failures import GROUPS_MAX
-from celeriac.model.message import Bury, DeadLetter
-from celeriac.model.states import SUCCESS
-from celeriac.runtime.batches import batched
-from celeriac.wire.envelope import decode_envelope
-from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 # Maximum ids or names per script call, so that the server is never blocked for long.
 IDS_MAX = 256

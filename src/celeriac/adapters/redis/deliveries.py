@@ -11,11 +11,11 @@ from functools import lru_cache
 
 import msgspec
 
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.message import Delivery, Message, Receipt
+from celeriac._core.wire.envelope import MARK, decode_envelope, from_base64
+from celeriac._core.wire.protocol2 import decode_head_fields, head_of
 from celeriac.adapters.redis.keys import TAG_SENDER_CHARS, TAG_TIME, sent_at_of
-from celeriac.model.errors import DecodeError
-from celeriac.model.message import Delivery, Message, Receipt
-from celeriac.wire.envelope import MARK, decode_envelope, from_base64
-from celeriac.wire.protocol2 import decode_head_fields, head_of
 
 _SHAPES_MAX = 1000
 _CUT_BYTES_MAX = 8192

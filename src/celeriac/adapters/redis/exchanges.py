@@ -17,6 +17,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from celeriac._core.model.entities import Entities, Exchange, Queue
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import Topology
+from celeriac._core.wire.bindings import StoredBinding, decode_binding, encode_binding
+from celeriac._core.wire.envelope import encode_envelope
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected
 from celeriac.adapters.redis.bus import RedisBus
 from celeriac.adapters.redis.client.errors import check_replies
@@ -24,11 +29,6 @@ from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.diagnostics import log_refused_write
 from celeriac.adapters.redis.keys import BINDINGS_TTL_MS, RedisKeys, escape_glob
-from celeriac.model.entities import Entities, Exchange, Queue
-from celeriac.model.message import Message
-from celeriac.model.ports import Topology
-from celeriac.wire.bindings import StoredBinding, decode_binding, encode_binding
-from celeriac.wire.envelope import encode_envelope
 
 _FULL_SCAN_S = 600.0
 _SCAN_COUNT = 1000

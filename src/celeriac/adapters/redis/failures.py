@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from celeriac._core.model.failures import FailureGroup, FailureLimits, FailureTotals
+from celeriac._core.model.message import DeadLetter
+from celeriac._core.model.ports import FailureStore
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.dead_letters import IDS_MAX, parse_metadata, read_letters
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.model.failures import FailureGroup, FailureLimits, FailureTotals
-from celeriac.model.message import DeadLetter
-from celeriac.model.ports import FailureStore
-from celeriac.runtime.batches import batched
 
 
 class RedisFailures(base.BaseFailureStore, FailureStore):

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.kv import add_to_counter, check_entries, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.redis.client.errors import check_replies
@@ -16,8 +18,6 @@ from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.keys import escape_glob
 from celeriac.adapters.redis.result_connections import BackendConnection
 from celeriac.adapters.redis.results import milliseconds, set_command
-from celeriac.model.ports import AtomicKvStore
-from celeriac.runtime.batches import batched
 
 KV_PREFIX = "celeriac:1:kv:"
 _CHUNK = 1000

@@ -8,20 +8,27 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import Any
 
+from celeriac._core.limits.lanes import UNKEYED_LIMIT
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.message import Message, MessageState, PeekedMessage, Priority
+from celeriac._core.model.ports.backlog import ScannedMessage
+from celeriac._core.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.envelope import (
+    NO_LANE_TEXT,
+    decode_envelope,
+    lane_name,
+    lane_text,
+    priority_step,
+    with_lane_entry,
+)
 from celeriac.adapters.base.lanes import check_lane_names
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.keys import HIGH_STEP, RedisKeys, sent_at_of
-from celeriac.core.lanes import UNKEYED_LIMIT
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.ids import created_at
-from celeriac.model.message import Message, MessageState, PeekedMessage, Priority
-from celeriac.model.ports.backlog import ScannedMessage
-from celeriac.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
-from celeriac.runtime.batches import batched
-from celeriac.wire.envelope import NO_LANE_TEXT, decode_envelope, lane_name, lane_text, priority_step, with_lane_entry
 
 _CHUNK = 500
 _SEARCHED_LANES_MAX = 5

@@ -9,12 +9,12 @@ from operator import itemgetter
 
 import msgspec
 
+from celeriac._core.model.message import Delivery, Head, Message, Receipt
+from celeriac._core.wire.envelope import from_base64
+from celeriac._core.wire.headers import STANDARD_HEADERS
+from celeriac._core.wire.protocol2 import NO_LINKS, NO_LINKS_SLICE
 from celeriac.adapters.redis.deliveries import decode_by_shape, decode_delivery, new_tuple
 from celeriac.adapters.redis.keys import TAG_SENDER_CHARS, TAG_TIME
-from celeriac.model.message import Delivery, Head, Message, Receipt
-from celeriac.wire.envelope import from_base64
-from celeriac.wire.headers import STANDARD_HEADERS
-from celeriac.wire.protocol2 import NO_LINKS, NO_LINKS_SLICE
 
 _LAYOUTS_MAX = 1000
 _MISSES_MAX = 4

@@ -12,6 +12,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from celeriac._core.model.message import Delivery, Priority
+from celeriac._core.model.states import SUCCESS
+from celeriac._core.wire.result_formats import ResultFormats
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.records import record_of
 from celeriac.adapters.redis.client.scripts import Script, register_script, script
@@ -20,9 +23,6 @@ from celeriac.adapters.redis.dead_letters import IndexArguments
 from celeriac.adapters.redis.diagnostics import log_bad_keys
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lanes import lane_step
-from celeriac.model.message import Delivery, Priority
-from celeriac.model.states import SUCCESS
-from celeriac.wire.result_formats import ResultFormats
 
 _encode = msgspec.msgpack.Encoder().encode
 LOST = b"lost"

@@ -7,10 +7,10 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
+from celeriac._core.model.message import Receipt
 from celeriac.adapters.redis.claims import RedisClaims
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.lease_scripts import LOST, SHORT, HeldClaim, RedisLeaseOwner
-from celeriac.model.message import Receipt
 
 _SCORE_S = 100.0
 """The age at which a claim's score in Celery's index is refreshed, long before it would count as abandoned."""

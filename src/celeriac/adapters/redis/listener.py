@@ -16,16 +16,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from msgspec import Struct
 
+from celeriac._core.model.message import Record
+from celeriac._core.model.states import PROPAGATE_STATES, READY_STATES, SUCCESS
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.records import record_of
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.resp import PushNotification
 from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.results import RecordLayout
-from celeriac.model.message import Record
-from celeriac.model.states import PROPAGATE_STATES, READY_STATES, SUCCESS
-from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.batches import batched
 
 _RECHECK_FIRST_S = 0.5
 """Delay from the start of a wait to the first recheck. It doubles after each one."""

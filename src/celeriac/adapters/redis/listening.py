@@ -10,12 +10,12 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 
+from celeriac._core.model.message import Delivery
+from celeriac._core.model.ports import Wakeups
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.redis.claims import RedisClaims
 from celeriac.adapters.redis.consumer import RedisQueueListener
 from celeriac.adapters.redis.publish import RedisPublisher
-from celeriac.model.message import Delivery
-from celeriac.model.ports import Wakeups
 
 _POLL_S = 1.0
 _INITIAL_DEMAND = 16

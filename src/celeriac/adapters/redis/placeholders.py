@@ -11,15 +11,15 @@ import time
 from collections.abc import Iterator, Sequence
 from itertools import chain, count
 
+from celeriac._core.limits.lanes import LIMIT
+from celeriac._core.model.message import Message, PeekedMessage
+from celeriac._core.model.ports.broker import WorkTest
+from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lanes import RedisLanes
-from celeriac.core.lanes import LIMIT
-from celeriac.model.message import Message, PeekedMessage
-from celeriac.model.ports.broker import WorkTest
-from celeriac.wire.envelope import decode_envelope
 
 _PLACEHOLDER_START = b'{"celeriac_placeholder": '
 _PAGE = 100

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections import Counter
 
+from celeriac._core.model.ports.adapter import NEARLY_FULL_SHARE, Shortage
 from celeriac.adapters.redis.client.errors import ServerError
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.diagnostics import parse_info
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.model.ports.adapter import NEARLY_FULL_SHARE, Shortage
 
 _SAMPLED_KEYS = 200
 _QUEUES_MAX = 50

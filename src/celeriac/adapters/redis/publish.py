@@ -8,6 +8,9 @@ import time
 import uuid
 from collections.abc import Collection, Sequence
 
+from celeriac._core.model.message import Message
+from celeriac._core.system.fork import after_fork_each
+from celeriac._core.wire.envelope import encode_envelope, priority_step
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.exchanges import RedisExchanges
@@ -15,9 +18,6 @@ from celeriac.adapters.redis.keys import TAG_SENDER_CHARS, RedisKeys
 from celeriac.adapters.redis.lanes import has_entry, with_entry
 from celeriac.adapters.redis.sends import REQUEST_BYTES_MAX, PendingSend
 from celeriac.adapters.redis.writer import MessageWriter
-from celeriac.model.message import Message
-from celeriac.system.fork import after_fork_each
-from celeriac.wire.envelope import encode_envelope, priority_step
 
 
 class RedisPublisher:

@@ -6,12 +6,12 @@ import threading
 import weakref
 from contextlib import suppress
 
+from celeriac._core.model.errors import BackendUnavailable
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.listener import ResultMailbox
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.listener import RedisResultListener
 from celeriac.adapters.redis.results import RecordLayout
-from celeriac.model.errors import BackendUnavailable
 
 
 class BackendConnection:

@@ -13,18 +13,18 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac._core.model.context import get_current_run
+from celeriac._core.model.message import Record
+from celeriac._core.model.states import SUCCESS
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.records import SAVED_GROUP
+from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of, value_of
 from celeriac.adapters.redis.client.scripts import Script, register_script, script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Argument, Command
 from celeriac.adapters.redis.client.url import RedisAddress, merge_url_options
-from celeriac.model.context import get_current_run
-from celeriac.model.message import Record
-from celeriac.model.states import SUCCESS
-from celeriac.runtime.batches import batched
-from celeriac.wire.records import SAVED_GROUP
-from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 _WHEN_FULL_BYTES_MAX = 256 * 1024
 """A larger value is a blob, which has a fallback and which a script would copy twice."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from celeriac._core.model.ports import KeyRange, SortedStore
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.transport import Command
 from celeriac.adapters.redis.result_connections import BackendConnection
-from celeriac.model.ports import KeyRange, SortedStore
 
 
 class RedisSortedKeys(SortedStore):

@@ -7,6 +7,8 @@ from collections.abc import Mapping, Sequence
 from itertools import chain, compress, dropwhile, islice
 from typing import Any, NamedTuple
 
+from celeriac._core.model.message import Settlement, SettleResult
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.redis.claims import RedisClaims
@@ -15,8 +17,6 @@ from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.transport import Command, pack
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lease_scripts import NO_DEMAND, ClaimDemand, IdleNotice
-from celeriac.model.message import Settlement, SettleResult
-from celeriac.runtime.batches import batched
 
 FEW_QUEUES = 100
 """Up to this number, examining all queues in each step costs less than the requests of surveys."""

@@ -19,6 +19,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.system.fork import after_fork_each
+from celeriac._core.wire.envelope import priority_step
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis.cancellations import CancellationExpirer
 from celeriac.adapters.redis.client.errors import check_replies
@@ -28,9 +31,6 @@ from celeriac.adapters.redis.dead_letters import RedisDeadLetters
 from celeriac.adapters.redis.diagnostics import log_bad_keys, log_sweep_failure
 from celeriac.adapters.redis.exchanges import RedisBindings
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.model.errors import BrokerRejected
-from celeriac.system.fork import after_fork_each
-from celeriac.wire.envelope import priority_step
 
 _MUTEX_MS = 30_000
 """Lifetime of the mutex, which is the delay if a janitor dies holding it. Each restore checks that it is still held."""

@@ -13,6 +13,21 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from celeriac._core.model.message import Bury, Priority, Record
+from celeriac._core.model.ports import Backend
+from celeriac._core.model.ports.backlog import ScannedMessage
+from celeriac._core.model.ports.transfer import (
+    BackendTransfer,
+    Inventory,
+    Role,
+    SharedBrokerTransfer,
+    StoredChord,
+    StoredKey,
+    StoredMessage,
+    Transfer,
+)
+from celeriac._core.wire.envelope import decode_envelope, priority_step, with_counters
+from celeriac._core.wire.records import SAVED_GROUP
 from celeriac.adapters.base.records import TASK_KEY, key_prefix, record_of
 from celeriac.adapters.redis.admin import decode_claimed
 from celeriac.adapters.redis.chords import CHORD_KEY, RedisChordStore
@@ -29,21 +44,6 @@ from celeriac.adapters.redis.placeholders import is_placeholder
 from celeriac.adapters.redis.publish import RedisPublisher
 from celeriac.adapters.redis.results import RecordLayout, milliseconds
 from celeriac.adapters.redis.sweep import requeue_batches
-from celeriac.model.message import Bury, Priority, Record
-from celeriac.model.ports import Backend
-from celeriac.model.ports.backlog import ScannedMessage
-from celeriac.model.ports.transfer import (
-    BackendTransfer,
-    Inventory,
-    Role,
-    SharedBrokerTransfer,
-    StoredChord,
-    StoredKey,
-    StoredMessage,
-    Transfer,
-)
-from celeriac.wire.envelope import decode_envelope, priority_step, with_counters
-from celeriac.wire.records import SAVED_GROUP
 
 _PAGE = 200
 _LISTED_MAX = 1000

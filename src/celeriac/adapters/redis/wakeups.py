@@ -18,6 +18,7 @@ from hashlib import sha256
 from math import inf
 from typing import Any, Literal
 
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError
@@ -27,7 +28,6 @@ from celeriac.adapters.redis.client.transport import NOTHING
 from celeriac.adapters.redis.diagnostics import log, log_refused_write
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.lease_scripts import IdleNotice
-from celeriac.runtime.batches import batched
 
 _Action = Literal["join", "pass", "skip", "leave"]
 

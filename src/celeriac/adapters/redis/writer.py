@@ -11,6 +11,7 @@ from functools import lru_cache, partial
 from itertools import islice
 from typing import Any, cast
 
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
 from celeriac.adapters.redis.client.scripts import script
@@ -19,7 +20,6 @@ from celeriac.adapters.redis.client.transport import Command, pack
 from celeriac.adapters.redis.exchanges import RedisExchanges
 from celeriac.adapters.redis.keys import RedisKeys
 from celeriac.adapters.redis.sends import PendingSend, SendQueue, StoreRequest
-from celeriac.system.fork import after_fork_each
 
 _MARKER_EXTRA_S = 10
 """Seconds that the marker of a publisher's last batch outlives the publish timeout. It is never read later."""

@@ -9,6 +9,9 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
+from celeriac._core.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
+from celeriac._core.model.ports import BrokerAdmin
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.backlog import locate
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_matching
@@ -34,9 +37,6 @@ from celeriac.adapters.sql.schema import (
 )
 from celeriac.adapters.sql.statements import array_parameter, fetch_and_commit, submit
 from celeriac.adapters.sql.wakeups import SqlWakeups
-from celeriac.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
-from celeriac.model.ports import BrokerAdmin
-from celeriac.runtime.batches import batched
 
 _DAY_S = 86400.0
 _IS_PARKED = in_state(PARKED) & m.due_at.is_not(None)

@@ -21,18 +21,18 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import event
 
+from celeriac._core.model.atomic import AtomicCall
+from celeriac._core.model.errors import CeleriacError, TransactionBroken
+from celeriac._core.model.message import Record
+from celeriac._core.model.shield import shielded
+from celeriac._core.model.states import SUCCESS
+from celeriac._core.runtime.backoff import Backoff
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.sql.by_key import delete_some
 from celeriac.adapters.sql.database import Database
 from celeriac.adapters.sql.dialects import MYSQL, NOW, POSTGRESQL, is_aborted_by_conflict
 from celeriac.adapters.sql.messages import m
 from celeriac.adapters.sql.schema import CLAIMED, completion, message
-from celeriac.model.atomic import AtomicCall
-from celeriac.model.errors import CeleriacError, TransactionBroken
-from celeriac.model.message import Record
-from celeriac.model.shield import shielded
-from celeriac.model.states import SUCCESS
-from celeriac.runtime.backoff import Backoff
 
 KEEP_S = 86400.0
 """How long a completion record lasts. It is also kept for as long as any message has the task's id."""

@@ -7,6 +7,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import StateBackend
+from celeriac._core.model.ports.transfer import BackendTransfer
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreDenied, StoreMisconfigured, StoreRejected
 from celeriac.adapters.base.versions import StoreTooNew
 from celeriac.adapters.registry import broker_factory
@@ -17,10 +21,6 @@ from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.sorted_keys import SqlSortedKeys
 from celeriac.adapters.sql.watch import SqlWaits
-from celeriac.model.facts import BackendFacts
-from celeriac.model.message import Record
-from celeriac.model.ports import StateBackend
-from celeriac.model.ports.transfer import BackendTransfer
 
 
 def _database_url(url: str, options: Mapping[str, Any]) -> str:

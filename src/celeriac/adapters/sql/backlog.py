@@ -10,6 +10,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from celeriac._core.model.message import WaitingState
+from celeriac._core.model.ports.backlog import SEEK_RANGE, Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
 from celeriac.adapters.sql.by_key import delete_rows, lock_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
@@ -26,9 +29,6 @@ from celeriac.adapters.sql.messages import (
 )
 from celeriac.adapters.sql.schema import DELAYED, IN_LANE, ORDERED_PRECEDENCE, POSITION, READY, decode_stored, message
 from celeriac.adapters.sql.statements import notify
-from celeriac.model.message import WaitingState
-from celeriac.model.ports.backlog import SEEK_RANGE, Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
-from celeriac.runtime.batches import batched
 
 _PROBES_PER_ROW_MAX = 10
 """A sample guesses ids only if at least one in this many belongs to the queue. Otherwise it counts through the index."""

@@ -12,6 +12,13 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.message import Ack, Claim, Delivery, Message, Receipt, Release, Settlement, SettleResult
+from celeriac._core.model.ports import Broker
+from celeriac._core.model.ports.transfer import BrokerTransfer
+from celeriac._core.model.server_clock import ServerClock
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.lanes import is_retry_in_lane
 from celeriac.adapters.base.options import (
@@ -49,13 +56,6 @@ from celeriac.adapters.sql.messages import (
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.transactions import SqlTransactions
 from celeriac.adapters.sql.wakeups import SqlWakeups
-from celeriac.model.facts import BrokerFacts
-from celeriac.model.ids import random_id
-from celeriac.model.message import Ack, Claim, Delivery, Message, Receipt, Release, Settlement, SettleResult
-from celeriac.model.ports import Broker
-from celeriac.model.ports.transfer import BrokerTransfer
-from celeriac.model.server_clock import ServerClock
-from celeriac.system.fork import after_fork_each
 
 _RENEWAL_TIMEOUT_MIN_S = 2.0
 _SLOWEST_ROWS_PER_S = 2000

@@ -14,6 +14,8 @@ from contextlib import suppress
 
 import sqlalchemy as sa
 
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.ports import Bus, Subscription
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sql.by_key import delete_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
@@ -22,8 +24,6 @@ from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.messages import CHANNEL
 from celeriac.adapters.sql.schema import broadcast, subscription
 from celeriac.adapters.sql.statements import notify
-from celeriac.model.ids import random_id
-from celeriac.model.ports import Bus, Subscription
 
 _KEEP_S = 60.0
 """The lifetime of a subscription that is not read, and of an unread broadcast."""

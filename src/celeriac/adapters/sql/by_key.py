@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, Any
 
 import sqlalchemy as sa
 
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.sql.database import BATCH_ROWS
 from celeriac.adapters.sql.dialects import MYSQL, family_of
-from celeriac.runtime.batches import batched
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

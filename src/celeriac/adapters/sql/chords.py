@@ -11,6 +11,10 @@ from typing import Any, NamedTuple
 import sqlalchemy as sa
 from msgspec.structs import replace
 
+from celeriac._core.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
+from celeriac._core.model.ports import ChordStore
+from celeriac._core.model.ports.transfer import StoredChord
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
     DROPS_MAX,
@@ -33,10 +37,6 @@ from celeriac.adapters.sql.dialects import NEVER, NOW, POSTGRESQL, SECONDS, expi
 from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import chord, chord_part
 from celeriac.adapters.sql.statements import array_parameter, fetch, fetch_and_commit, submit
-from celeriac.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
-from celeriac.model.ports import ChordStore
-from celeriac.model.ports.transfer import StoredChord
-from celeriac.runtime.batches import batched
 
 _ADDED, _RESULT, _FAILED, _HELD = range(4)
 """The values of ``celeriac_chord_part.kind``.

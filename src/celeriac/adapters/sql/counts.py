@@ -9,13 +9,13 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from celeriac._core.model.message import CountLimits, Depth
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.backlog import make_depth
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.failures import FAILED_BY_QUEUE
 from celeriac.adapters.sql.messages import in_state, m
 from celeriac.adapters.sql.schema import CLAIMED, DEAD, DELAYED, FAILED, IN_LANE, PARKED, READY, paused_queue
-from celeriac.model.message import CountLimits, Depth
-from celeriac.runtime.batches import batched
 
 IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 """Such a message counts as ready, although only a consumer changes its state."""

@@ -16,6 +16,11 @@ from sqlalchemy import event
 from sqlalchemy import exc as sa_exc
 from sqlalchemy.engine.default import DefaultDialect
 
+from celeriac._core.model.extras import install_command, pip_command
+from celeriac._core.model.shield import shielded
+from celeriac._core.runtime.background import run_within
+from celeriac._core.system.fork import after_fork_each
+from celeriac._core.system.sockets import wait_readable
 from celeriac.adapters.base.errors import MissingDriver, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S, load_credential_provider, parse_seconds_option
 from celeriac.adapters.base.server_order import close_unused
@@ -25,11 +30,6 @@ from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE
 from celeriac.adapters.sql.pool import SqlPool, shared_pool
 from celeriac.adapters.sql.statements import SqlAttempt, array_parameter, use_pipelines
 from celeriac.adapters.sql.tls import LIBPQ_DRIVERS, DatabaseTls
-from celeriac.model.extras import install_command, pip_command
-from celeriac.model.shield import shielded
-from celeriac.runtime.background import run_within
-from celeriac.system.fork import after_fork_each
-from celeriac.system.sockets import wait_readable
 
 T = TypeVar("T")
 Row = dict[str, Any]

@@ -13,7 +13,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from celeriac.system.sockets import identity, shut_down, transferred_bytes
+from celeriac._core.system.sockets import identity, shut_down, transferred_bytes
 
 _CHECK_S = 0.25
 _IDLE_CHECKS_MAX = 8

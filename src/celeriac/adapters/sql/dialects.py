@@ -17,6 +17,7 @@ from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.functions import FunctionElement
 from sqlalchemy.types import TypeEngine
 
+from celeriac._core.model.urls import mask_url
 from celeriac.adapters.base.errors import (
     StoreDenied,
     StoreLoginRefused,
@@ -27,7 +28,6 @@ from celeriac.adapters.base.errors import (
 from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing
 from celeriac.adapters.sql.hosts import keepalives_for, parse_postgresql_url
 from celeriac.adapters.sql.tls import connect_error
-from celeriac.model.urls import mask_url
 
 T = TypeVar("T")
 

@@ -23,6 +23,13 @@ from msgspec.structs import replace
 from sqlalchemy import event
 from sqlalchemy import exc as sa_exc
 
+from celeriac._core.model.context import TASK_SCOPED
+from celeriac._core.model.errors import TransactionBroken
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import TaskTransaction
+from celeriac._core.model.state_keys import SCOPE_PREFIX
+from celeriac._core.runtime.django_tests import is_testing
+from celeriac._core.runtime.event_loop import running_loop
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.registry import broker_factory
 from celeriac.adapters.sql import results, schema
@@ -33,13 +40,6 @@ from celeriac.adapters.sql.database import Database, import_driver
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, STALL_S
 from celeriac.adapters.sql.kv import SqlKv
 from celeriac.adapters.sql.transactions import SqlTransactions
-from celeriac.model.context import TASK_SCOPED
-from celeriac.model.errors import TransactionBroken
-from celeriac.model.message import Message
-from celeriac.model.ports import TaskTransaction
-from celeriac.model.state_keys import SCOPE_PREFIX
-from celeriac.runtime.django_tests import is_testing
-from celeriac.runtime.event_loop import running_loop
 
 T = TypeVar("T")
 

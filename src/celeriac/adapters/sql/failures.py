@@ -12,6 +12,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from celeriac._core.model.failures import GROUPS_MAX, FailureGroup, FailureLimits, FailureTotals
+from celeriac._core.model.message import Bury, DeadLetter
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_matching
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
@@ -26,9 +29,6 @@ from celeriac.adapters.sql.schema import (
     decode_stored,
     message,
 )
-from celeriac.model.failures import GROUPS_MAX, FailureGroup, FailureLimits, FailureTotals
-from celeriac.model.message import Bury, DeadLetter
-from celeriac.runtime.batches import batched
 
 _GROUP, _QUEUE, _STORE = range(3)
 """The values of ``celeriac_dead_letter_count.kind``. Only failures are counted by queue."""

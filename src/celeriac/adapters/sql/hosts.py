@@ -15,9 +15,9 @@ from urllib.parse import unquote
 
 import sqlalchemy as sa
 
+from celeriac._core.model.urls import netloc
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.server_order import NoServerError, ServerOrder
-from celeriac.model.urls import netloc
 
 _AUTHORITY = re.compile(r"(?P<start>[^/]*//(?:[^/?#]*@)?)(?P<hosts>[^/?#]*)(?P<rest>.*)", re.DOTALL)
 _HOST_AND_PORT = re.compile(r"(?:\[(?P<address>.*)\]|(?P<name>[^:]*))(?::(?P<port>[^:]*))?")

@@ -8,15 +8,15 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.message import Ack, Claim, Delivery, Message, Receipt, Settlement, SettleResult
+from celeriac._core.model.ports import Broker
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.sql.by_key import delete_rows
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.schema import has_table
-from celeriac.model.facts import BrokerFacts
-from celeriac.model.message import Ack, Claim, Delivery, Message, Receipt, Settlement, SettleResult
-from celeriac.model.ports import Broker
-from celeriac.runtime.batches import batched
-from celeriac.wire.envelope import decode_envelope
 
 
 class KombuTables(Broker):

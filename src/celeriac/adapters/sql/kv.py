@@ -8,6 +8,9 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.ports.stores import KvEntry
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.sql.by_key import delete_rows, delete_some
 from celeriac.adapters.sql.database import BATCH_ROWS, Row, put
@@ -15,9 +18,6 @@ from celeriac.adapters.sql.dialects import NOW, ORACLE, POSTGRESQL, expiry
 from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import kv
 from celeriac.adapters.sql.statements import array_parameter, fetch, fetch_and_commit, submit
-from celeriac.model.ports import AtomicKvStore
-from celeriac.model.ports.stores import KvEntry
-from celeriac.runtime.batches import batched
 
 _IS_ALIVE = kv.c.expires_at > NOW
 _EXPIRY = NOW + sa.bindparam("ttl_s", type_=kv.c.expires_at.type)

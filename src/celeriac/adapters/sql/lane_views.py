@@ -8,6 +8,8 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from celeriac._core.model.message import MessageState, PeekedMessage
+from celeriac._core.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
 from celeriac.adapters.base.backlog import spread
 from celeriac.adapters.base.lanes import check_lane_names, is_lane_name
 from celeriac.adapters.sql.backlog import read_rows
@@ -27,8 +29,6 @@ from celeriac.adapters.sql.schema import (
     paused_lane,
 )
 from celeriac.adapters.sql.wakeups import SqlWakeups
-from celeriac.model.message import MessageState, PeekedMessage
-from celeriac.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
 
 _COUNTED_MAX = 10_000
 _WAITING = (IN_LANE, DELAYED)

@@ -26,6 +26,8 @@ from typing import Any, NamedTuple
 
 import sqlalchemy as sa
 
+from celeriac._core.model.message import Priority
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.lanes import HEADS_COMPARED
 from celeriac.adapters.base.priorities import LEVELS, priority_level
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
@@ -41,8 +43,6 @@ from celeriac.adapters.sql.schema import (
     paused_queue,
 )
 from celeriac.adapters.sql.statements import StatementReply, fetch, fetch_and_commit, is_pipelined, submit
-from celeriac.model.message import Priority
-from celeriac.runtime.batches import batched
 
 m = message.c
 

@@ -13,15 +13,15 @@ from typing import NamedTuple, TypeAlias
 
 import sqlalchemy as sa
 
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.message import Receipt, Release
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.sql import atomic, failures
 from celeriac.adapters.sql.by_key import delete_some
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import in_state, m, release_or_bury
 from celeriac.adapters.sql.schema import CLAIMED, DEAD, broadcast, cancellation, lease, subscription
-from celeriac.model.attempts import Cause
-from celeriac.model.message import Receipt, Release
-from celeriac.runtime.batches import batched
 
 log = logging.getLogger("celeriac.sql")
 

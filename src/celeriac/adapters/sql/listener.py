@@ -8,14 +8,14 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from typing import Any, NamedTuple
 
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.system.fork import after_fork_each
+from celeriac._core.system.sockets import Wakeup, wait_readable
 from celeriac.adapters.base.options import parse_seconds_option
 from celeriac.adapters.sql import hosts
 from celeriac.adapters.sql.database import Database, is_direct
 from celeriac.adapters.sql.deadlines import WatchedCall
 from celeriac.adapters.sql.statements import LISTENER_LOCK
-from celeriac.runtime.backoff import Backoff
-from celeriac.system.fork import after_fork_each
-from celeriac.system.sockets import Wakeup, wait_readable
 
 log = logging.getLogger("celeriac.sql")
 

@@ -16,6 +16,21 @@ from typing import Any
 import msgspec
 import sqlalchemy as sa
 
+from celeriac._core.model.attempts import after
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.message import (
+    LANE_CHARS_MAX,
+    Ack,
+    Bury,
+    Claim,
+    Delivery,
+    Message,
+    Priority,
+    Receipt,
+    Release,
+    Verdict,
+)
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.lanes import is_lane_name
 from celeriac.adapters.base.priorities import LEVELS, validate_message
@@ -44,21 +59,6 @@ from celeriac.adapters.sql.schema import (
     paused_queue,
 )
 from celeriac.adapters.sql.statements import BulkInsert, array_parameter, fetch, fetch_and_commit, notify, submit
-from celeriac.model.attempts import after
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import (
-    LANE_CHARS_MAX,
-    Ack,
-    Bury,
-    Claim,
-    Delivery,
-    Message,
-    Priority,
-    Receipt,
-    Release,
-    Verdict,
-)
-from celeriac.runtime.batches import batched
 
 CHANNEL = "celeriac"
 """The channel of all notifications of brokers. A payload is one of the following, a queue's or a topic's."""

@@ -19,7 +19,7 @@ from psycopg.pq import ExecStatus, Format, TransactionStatus
 from psycopg.pq.abc import PGresult
 from sqlalchemy import exc as sa_exc
 
-from celeriac.system.sockets import wait_readable, wait_writable
+from celeriac._core.system.sockets import wait_readable, wait_writable
 
 _PREPARED_MAX = 200
 """For one connection. A statement is prepared once for each combination of the types of its values."""

@@ -11,9 +11,9 @@ from weakref import WeakSet, WeakValueDictionary
 
 import sqlalchemy as sa
 
+from celeriac._core.system.fork import WORKER_FORK_HOOKS, after_fork_each
 from celeriac.adapters.sql.deadlines import Watchdog, WatchedCall, current_call
 from celeriac.adapters.sql.dialects import STALL_S
-from celeriac.system.fork import WORKER_FORK_HOOKS, after_fork_each
 
 _WORKER_CONNECTIONS = 2
 """One for the node's loop, and one for its other threads. The listener has a third."""

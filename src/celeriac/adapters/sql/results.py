@@ -20,6 +20,13 @@ import sqlalchemy as sa
 from msgspec.structs import replace
 from sqlalchemy.dialects import postgresql
 
+from celeriac._core.model.errors import BackendRejected
+from celeriac._core.model.message import Record
+from celeriac._core.model.states import PENDING, READY_STATES, SUCCESS
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.records import SAVED_GROUP, RecordHead, encode_failure
+from celeriac._core.wire.result_formats import JSON_ONLY
+from celeriac._core.wire.serialization.serializers import serializer_named
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.sql import chords, schema
 from celeriac.adapters.sql.by_key import delete_some
@@ -27,13 +34,6 @@ from celeriac.adapters.sql.database import BATCH_ROWS, CLEAN_EACH_S, Database, R
 from celeriac.adapters.sql.dialects import BYTES, MOMENT, MYSQL, NEVER, POSTGRESQL, SECONDS, SERIAL, TEXT, name_type
 from celeriac.adapters.sql.rows import columns_of, done_at, record_of
 from celeriac.adapters.sql.statements import BulkInsert, fetch, notify
-from celeriac.model.errors import BackendRejected
-from celeriac.model.message import Record
-from celeriac.model.states import PENDING, READY_STATES, SUCCESS
-from celeriac.runtime.batches import batched
-from celeriac.wire.records import SAVED_GROUP, RecordHead, encode_failure
-from celeriac.wire.result_formats import JSON_ONLY
-from celeriac.wire.serialization.serializers import serializer_named
 
 _GROUP_STATE = "GROUP"
 _ID_CHARS_MAX = 155

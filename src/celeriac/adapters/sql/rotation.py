@@ -13,10 +13,10 @@ from typing import Any, Literal
 
 import sqlalchemy as sa
 
+from celeriac._core.model.ids import random_id
 from celeriac.adapters.sql.dialects import NOW
 from celeriac.adapters.sql.messages import CHANNEL
 from celeriac.adapters.sql.schema import subscription
-from celeriac.model.ids import random_id
 
 Change = Literal["join", "leave", "reset"]
 

@@ -13,15 +13,15 @@ from typing import Any
 
 import msgspec
 
-from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Record
-from celeriac.model.ports import Serializer
-from celeriac.model.states import READY_STATES
-from celeriac.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
-from celeriac.wire.result_formats import ResultFormats, built_in_type
-from celeriac.wire.serialization.compression import compress
-from celeriac.wire.serialization.exception_pickles import keep_carried_record
-from celeriac.wire.serialization.serializers import (
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Serializer
+from celeriac._core.model.states import READY_STATES
+from celeriac._core.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
+from celeriac._core.wire.result_formats import ResultFormats, built_in_type
+from celeriac._core.wire.serialization.compression import compress
+from celeriac._core.wire.serialization.exception_pickles import keep_carried_record
+from celeriac._core.wire.serialization.serializers import (
     JSON,
     PickleSerializer,
     by_content_type,

@@ -16,6 +16,7 @@ import msgspec
 import sqlalchemy as sa
 from sqlalchemy.ext.compiler import compiles
 
+from celeriac._core.model.message import LANE_CHARS_MAX, Message
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing, check_usable, oldest_version
@@ -33,7 +34,6 @@ from celeriac.adapters.sql.dialects import (
     family_of,
     name_type,
 )
-from celeriac.model.message import LANE_CHARS_MAX, Message
 
 log = logging.getLogger("celeriac.sql")
 

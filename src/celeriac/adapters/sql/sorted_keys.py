@@ -7,12 +7,12 @@ from functools import cached_property
 
 import sqlalchemy as sa
 
+from celeriac._core.model.ports import KeyRange, SortedStore
+from celeriac._core.runtime.batches import batched
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.database import BATCH_ROWS, Database
 from celeriac.adapters.sql.schema import task_history as table
 from celeriac.adapters.sql.statements import BulkInsert
-from celeriac.model.ports import KeyRange, SortedStore
-from celeriac.runtime.batches import batched
 
 
 class SqlSortedKeys(SortedStore):

@@ -11,10 +11,10 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import event
 
+from celeriac._core.model.tls import is_tls_option
 from celeriac.adapters.base.errors import StoreMisconfigured, TlsError
 from celeriac.adapters.base.options import refuse_tls_options
 from celeriac.adapters.base.tls import CONTEXT_NAMES, FILE_NAMES, OPTION_NAMES, TlsOptions, parse_tls_options, tls_error
-from celeriac.model.tls import is_tls_option
 
 LIBPQ_DRIVERS = ("psycopg", "psycopg2")
 _LIBPQ_PARAMETER = re.compile(r"ssl[a-z]+|ssl_m(?:in|ax)_protocol_version")

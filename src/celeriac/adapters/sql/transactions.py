@@ -15,6 +15,8 @@ from typing import Any
 import sqlalchemy as sa
 from sqlalchemy import exc as sa_exc
 
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import TaskTransaction, Transactions
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.sql.atomic import AlchemyTransaction
 from celeriac.adapters.sql.database import Database, Row, fit_mysql_row
@@ -22,8 +24,6 @@ from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL, SQLITE, family_of
 from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS, rows_of
 from celeriac.adapters.sql.schema import message
 from celeriac.adapters.sql.wakeups import TransactionNotice
-from celeriac.model.message import Message
-from celeriac.model.ports import TaskTransaction, Transactions
 
 _IDENTITY = {
     POSTGRESQL: "SELECT current_database() || ' ' || extract(epoch FROM pg_postmaster_start_time())",

@@ -9,18 +9,8 @@ from typing import Any
 import sqlalchemy as sa
 from msgspec.structs import replace
 
-from celeriac.adapters.base.priorities import priority_level
-from celeriac.adapters.sql import chords, failures, kv, schema
-from celeriac.adapters.sql.by_key import delete_matching, delete_rows
-from celeriac.adapters.sql.database import Database
-from celeriac.adapters.sql.deadlines import BULK
-from celeriac.adapters.sql.dialects import MYSQL, NEVER, NOW, POSTGRESQL
-from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS, decode_message, m, notifications_of, rows_of
-from celeriac.adapters.sql.results import Results
-from celeriac.adapters.sql.schema import DEAD, DELAYED, FAILED, IN_LANE, PARKED, READY, RETRY
-from celeriac.adapters.sql.statements import BulkInsert, notify
-from celeriac.model.message import Bury, Priority, Record
-from celeriac.model.ports.transfer import (
+from celeriac._core.model.message import Bury, Priority, Record
+from celeriac._core.model.ports.transfer import (
     BackendTransfer,
     BrokerTransfer,
     Inventory,
@@ -31,6 +21,16 @@ from celeriac.model.ports.transfer import (
     StoredMessage,
     Transfer,
 )
+from celeriac.adapters.base.priorities import priority_level
+from celeriac.adapters.sql import chords, failures, kv, schema
+from celeriac.adapters.sql.by_key import delete_matching, delete_rows
+from celeriac.adapters.sql.database import Database
+from celeriac.adapters.sql.deadlines import BULK
+from celeriac.adapters.sql.dialects import MYSQL, NEVER, NOW, POSTGRESQL
+from celeriac.adapters.sql.messages import NO_LANE, ROW_COLUMNS, decode_message, m, notifications_of, rows_of
+from celeriac.adapters.sql.results import Results
+from celeriac.adapters.sql.schema import DEAD, DELAYED, FAILED, IN_LANE, PARKED, READY, RETRY
+from celeriac.adapters.sql.statements import BulkInsert, notify
 
 _PAGE_ROWS = 200
 _WAITING = schema.message.select().where((m.state + 0).in_((IN_LANE, READY, DELAYED, PARKED)))

@@ -14,6 +14,10 @@ from contextlib import suppress
 import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
+from celeriac._core.model.ports import Wakeups
+from celeriac._core.model.server_clock import ServerClock
+from celeriac._core.system.fork import after_fork_each
+from celeriac._core.system.sockets import Wakeup
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.outages import OutageWatch
 from celeriac.adapters.sql.bounds import ScanBounds
@@ -42,10 +46,6 @@ from celeriac.adapters.sql.schema import (
     versions,
 )
 from celeriac.adapters.sql.statements import notify
-from celeriac.model.ports import Wakeups
-from celeriac.model.server_clock import ServerClock
-from celeriac.system.fork import after_fork_each
-from celeriac.system.sockets import Wakeup
 
 PROBE_EACH_S = 1.8
 """Less than the time after which an idle connection is tested with a statement of its own."""

@@ -8,6 +8,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from typing import Any, NamedTuple
 
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import ResultWaits, ResultWatch
+from celeriac._core.model.states import READY_STATES
+from celeriac._core.runtime.backoff import Backoff, PollPacer
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.watch import WatchState
 from celeriac.adapters.sql.database import Database
@@ -15,12 +21,6 @@ from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.dialects import STALL_S
 from celeriac.adapters.sql.listener import Listener
 from celeriac.adapters.sql.results import Results, result_channel
-from celeriac.model.ids import random_id
-from celeriac.model.message import Record
-from celeriac.model.ports import ResultWaits, ResultWatch
-from celeriac.model.states import READY_STATES
-from celeriac.runtime.backoff import Backoff, PollPacer
-from celeriac.system.fork import after_fork_each
 
 _POLL_FIRST_S = 0.01
 _POLL_MAX_S = 0.1

@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 from msgspec.structs import asdict
 
+from celeriac._core.model.message import CountLimits, DeadLetter, Depth, Message, MessageState, PeekedMessage
+from celeriac._core.model.ports import BrokerAdmin
 from celeriac.adapters.base.backlog import make_depth
 from celeriac.adapters.base.failures import decode_error
 from celeriac.adapters.sqlite import lanes
@@ -18,8 +20,6 @@ from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.message import CountLimits, DeadLetter, Depth, Message, MessageState, PeekedMessage
-from celeriac.model.ports import BrokerAdmin
 
 _COUNTED = (
     ("ready", f"ready where queue=q.id and rank in {tuple(lanes.WHOLE_RANKS)}"),

@@ -5,6 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import ResultWaits, ResultWatch, StateBackend
+from celeriac._core.model.ports.adapter import Shortage
+from celeriac._core.model.ports.transfer import BackendTransfer
 from celeriac.adapters.registry import broker_factory
 from celeriac.adapters.sqlite.chords import SqliteChords
 from celeriac.adapters.sqlite.kv import SqliteKv
@@ -13,12 +19,6 @@ from celeriac.adapters.sqlite.probe import probe_file
 from celeriac.adapters.sqlite.results import forget_records, read_records, write_records, write_unless_ready
 from celeriac.adapters.sqlite.sorted_keys import SqliteSortedKeys
 from celeriac.adapters.sqlite.store import StoreHandle, get_sqlite_store
-from celeriac.model.errors import BackendUnavailable
-from celeriac.model.facts import BackendFacts
-from celeriac.model.message import Record
-from celeriac.model.ports import ResultWaits, ResultWatch, StateBackend
-from celeriac.model.ports.adapter import Shortage
-from celeriac.model.ports.transfer import BackendTransfer
 
 
 class SqliteWaits(ResultWaits):

@@ -10,6 +10,17 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from celeriac._core.model.ids import created_at
+from celeriac._core.model.message import WaitingState
+from celeriac._core.model.ports.backlog import (
+    DELAYED_SEARCH_MAX,
+    SEEK_RANGE,
+    Backlog,
+    Change,
+    QueueMeasure,
+    ScannedMessage,
+    ScanStep,
+)
 from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread, text_in_all
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite import messages as messages_sql
@@ -19,17 +30,6 @@ from celeriac.adapters.sqlite.lanes import HAS_LANE, LAST_FRACTION, WHOLE_RANKS
 from celeriac.adapters.sqlite.messages import PackedMessage, QueueIds
 from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.ids import created_at
-from celeriac.model.message import WaitingState
-from celeriac.model.ports.backlog import (
-    DELAYED_SEARCH_MAX,
-    SEEK_RANGE,
-    Backlog,
-    Change,
-    QueueMeasure,
-    ScannedMessage,
-    ScanStep,
-)
 
 _QUEUE = "queue=(select id from queue where name=:queue)"
 _DUE = f"due where {_QUEUE}"

@@ -10,6 +10,12 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.message import Claim, Delivery, Message, Receipt, Settlement, SettleResult
+from celeriac._core.model.ports import Broker, SlotTableFile
+from celeriac._core.model.ports.adapter import Shortage
+from celeriac._core.model.ports.transfer import BrokerTransfer
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.options import DEFAULT_DEAD_EXPIRES_S, DEFAULT_LEASE_S
 from celeriac.adapters.base.priorities import QueueOrder, ordered_priority
@@ -28,12 +34,6 @@ from celeriac.adapters.sqlite.settle import SettleTransaction
 from celeriac.adapters.sqlite.store import StoreHandle, get_sqlite_store
 from celeriac.adapters.sqlite.sweep import SqliteSweeper
 from celeriac.adapters.sqlite.wakeups import SqliteWakeups
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.facts import BrokerFacts
-from celeriac.model.message import Claim, Delivery, Message, Receipt, Settlement, SettleResult
-from celeriac.model.ports import Broker, SlotTableFile
-from celeriac.model.ports.adapter import Shortage
-from celeriac.model.ports.transfer import BrokerTransfer
 
 _WAIT_MIN_S = 0.001
 

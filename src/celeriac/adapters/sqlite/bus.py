@@ -10,13 +10,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.ports import Bus, Subscription
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.sqlite.channels import POLL_INTERVAL_S, wait_for_wakeup
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import BOOT_ID
 from celeriac.adapters.sqlite.store import SqliteStore, StoreHandle
-from celeriac.model.ids import random_id
-from celeriac.model.ports import Bus, Subscription
 
 # A subscriber that has not called `receive` for this long is considered dead.
 _SUBSCRIPTION_TTL_S = 60.0

@@ -16,7 +16,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-from celeriac.system.notifications import ChannelListener, Notifier, is_abandoned, is_private_dir, user_runtime_dir
+from celeriac._core.system.notifications import (
+    ChannelListener,
+    Notifier,
+    is_abandoned,
+    is_private_dir,
+    user_runtime_dir,
+)
 
 # File that holds the database's path, so that the directory of a deleted database can be removed.
 _OWNER = "database"

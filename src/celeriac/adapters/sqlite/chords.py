@@ -16,6 +16,9 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._core.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.ports import ChordStore
+from celeriac._core.model.ports.transfer import StoredChord
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
     DROPS_MAX,
@@ -34,9 +37,6 @@ from celeriac.adapters.base.chords import (
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.kv import ALIVE, Clocks, clocks
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
-from celeriac.model.ports import ChordStore
-from celeriac.model.ports.transfer import StoredChord
 
 # More than one write can add, so that expired rows never accumulate.
 _REMOVE_WITH_EACH_WRITE = 4

@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from celeriac._core.model.message import Claim, Delivery, Receipt
 from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
 from celeriac.adapters.sqlite.messages import UNREADABLE, DamagedRow, decode_message
-from celeriac.model.message import Claim, Delivery, Receipt
 
 # Due messages promoted per claim, so that a flood of them never holds the writer lock for long.
 _PROMOTE_MAX = 256

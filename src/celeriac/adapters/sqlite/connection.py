@@ -18,6 +18,12 @@ from math import inf
 from pathlib import Path
 from typing import Concatenate, ParamSpec, TypeVar
 
+from celeriac._core.model.clock import Clock
+from celeriac._core.model.shield import shield, shielded
+from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.system.files import TRY_EXCLUSIVE, UNLOCK, lock_file, open_or_create
+from celeriac._core.system.machine import network_file_system
 from celeriac.adapters.base.errors import (
     StoreDenied,
     StoreDiskFull,
@@ -29,12 +35,6 @@ from celeriac.adapters.base.locks import ConnectionLock
 from celeriac.adapters.base.versions import ALEMBIC_ADVICE, TableMissing
 from celeriac.adapters.sqlite.driver import ClockedConnection, MachineClock
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep, check_version, migrate
-from celeriac.model.clock import Clock
-from celeriac.model.shield import shield, shielded
-from celeriac.model.urls import mask_url, parse_url
-from celeriac.runtime.backoff import Backoff
-from celeriac.system.files import TRY_EXCLUSIVE, UNLOCK, lock_file, open_or_create
-from celeriac.system.machine import network_file_system
 
 # The sleep grows from a fraction of a typical transaction to an interval that costs almost no CPU.
 _FIRST_SLEEP_S = 0.00005

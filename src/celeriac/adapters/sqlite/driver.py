@@ -7,9 +7,9 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from celeriac.model.clock import Clock
-from celeriac.system import machine
-from celeriac.system.interpreter import HAS_REFERENCE_COUNTS
+from celeriac._core.model.clock import Clock
+from celeriac._core.system import machine
+from celeriac._core.system.interpreter import HAS_REFERENCE_COUNTS
 
 
 class MachineClock:

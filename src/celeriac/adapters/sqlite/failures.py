@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from celeriac._core.model.failures import FailureGroup, FailureLimits, FailureTotals
+from celeriac._core.model.message import DeadLetter
+from celeriac._core.model.ports import FailureStore
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sqlite.admin import read_letters
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.messages import delete_dead
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.failures import FailureGroup, FailureLimits, FailureTotals
-from celeriac.model.message import DeadLetter
-from celeriac.model.ports import FailureStore
 
 _GROUPS = """
 select g.id, g.count, (select min(position) from dead where group_id=g.id), d.position, d.task_id, d.task, d.error,

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from celeriac._core.model.message import MessageState, PeekedMessage
+from celeriac._core.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
 from celeriac.adapters.base.lanes import check_lane_names
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.backlog import first_of_rank
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.lanes import HAS_LANE, WHOLE_RANKS, LaneTurns, fraction_of
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.message import MessageState, PeekedMessage
-from celeriac.model.ports.lanes import Lane, LaneCount, LaneCounts, Lanes
 
 COUNT_MAX = 10_000
 """The most rows that one statement counts."""

@@ -22,12 +22,12 @@ from itertools import starmap
 from operator import attrgetter
 from typing import NamedTuple
 
+from celeriac._core.model.message import Priority
 from celeriac.adapters.base.lanes import HEADS_COMPARED
 from celeriac.adapters.base.priorities import LEVELS, priority_level
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import StateRow
-from celeriac.model.message import Priority
 
 _DIGESTS = 2**49  # a float has this many bits left for the fraction of a rank below 16
 _FIRST_FRACTION = 1 / _DIGESTS

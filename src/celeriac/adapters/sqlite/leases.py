@@ -13,11 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.adapters.sqlite.driver import ClockedConnection
-from celeriac.adapters.sqlite.lanes import ORDERED, LaneHead, LaneTurns, priorities
-from celeriac.system import machine
-from celeriac.system.files import (
+from celeriac._core.system import machine
+from celeriac._core.system.files import (
     TRY_EXCLUSIVE,
     is_range_locked,
     lock_file,
@@ -26,6 +23,9 @@ from celeriac.system.files import (
     read_at,
     write_at,
 )
+from celeriac.adapters.base.errors import StoreUnavailable
+from celeriac.adapters.sqlite.driver import ClockedConnection
+from celeriac.adapters.sqlite.lanes import ORDERED, LaneHead, LaneTurns, priorities
 
 # Regions are aligned to this size, a multiple of every page size in use, so that they can be memory-mapped.
 UNIT_BYTES = 64 * 1024

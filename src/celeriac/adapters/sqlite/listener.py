@@ -17,12 +17,12 @@ from pathlib import Path
 
 import msgspec
 
+from celeriac._core.model.message import Record
+from celeriac._core.model.shield import shield
+from celeriac._core.model.states import READY_STATES, SUCCESS
+from celeriac._core.runtime.backoff import Backoff, PollPacer
+from celeriac._core.system.notifications import DATAGRAMS_ARE_PRIVATE, datagram_receiver, datagram_sender
 from celeriac.adapters.base.watch import WatchState
-from celeriac.model.message import Record
-from celeriac.model.shield import shield
-from celeriac.model.states import READY_STATES, SUCCESS
-from celeriac.runtime.backoff import Backoff, PollPacer
-from celeriac.system.notifications import DATAGRAMS_ARE_PRIVATE, datagram_receiver, datagram_sender
 
 # A datagram must fit the sender's socket buffer. The waiter reads larger results from the database.
 _DATAGRAM_BYTES_MAX = 32 * 1024

@@ -11,6 +11,10 @@ from typing import NamedTuple
 
 import msgspec
 
+from celeriac._core.model.attempts import Cause, after
+from celeriac._core.model.failures import GROUPS_MAX
+from celeriac._core.model.message import Ack, Bury, Message, Receipt, Verdict
+from celeriac._core.model.ports.transfer import StoredMessage
 from celeriac.adapters.base import failures
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.lanes import is_retry_in_lane
@@ -19,10 +23,6 @@ from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.schema import StateRow
-from celeriac.model.attempts import Cause, after
-from celeriac.model.failures import GROUPS_MAX
-from celeriac.model.message import Ack, Bury, Message, Receipt, Verdict
-from celeriac.model.ports.transfer import StoredMessage
 
 _encode = msgspec.msgpack.Encoder().encode
 UNREADABLE = (msgspec.DecodeError, UnicodeDecodeError)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from celeriac._core.model.ports.adapter import NEARLY_FULL_SHARE, Shortage
+from celeriac._core.model.ports.backend import PROBE_KEEP_S, PROBE_KEY
 from celeriac.adapters.base.errors import StoreDenied
 from celeriac.adapters.sqlite.kv import SqliteKv
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.ports.adapter import NEARLY_FULL_SHARE, Shortage
-from celeriac.model.ports.backend import PROBE_KEEP_S, PROBE_KEY
 
 _AMPLE_BYTES = 2**30
 

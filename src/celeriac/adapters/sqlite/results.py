@@ -14,10 +14,10 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
+from celeriac._core.model.message import Record
+from celeriac._core.model.states import READY_STATES
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.driver import ClockedConnection
-from celeriac.model.message import Record
-from celeriac.model.states import READY_STATES
 
 _STEP = 500
 """Rows per transaction, few enough not to keep workers from the writer lock."""

@@ -8,12 +8,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac._core.model.message import Receipt
 from celeriac.adapters.sqlite import kv
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.leases import BOOT_ID
 from celeriac.adapters.sqlite.sweep import running_key
-from celeriac.model.message import Receipt
 
 _PREFIX = "session-"
 _RUNNING_S = 30 * 86400.0

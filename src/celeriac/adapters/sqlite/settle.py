@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from celeriac._core.model.message import Ack, Bury, Claim, Receipt, Record, Release, Settlement
 from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.sqlite import lanes
 from celeriac.adapters.sqlite.claims import NOTHING_CLAIMED, QueueStatus, claim, queue_status
@@ -22,7 +23,6 @@ from celeriac.adapters.sqlite.messages import (
     settle_one,
 )
 from celeriac.adapters.sqlite.results import write_records
-from celeriac.model.message import Ack, Bury, Claim, Receipt, Record, Release, Settlement
 
 
 class SettleTransaction:

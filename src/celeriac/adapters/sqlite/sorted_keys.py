@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from celeriac._core.model.ports import KeyRange, SortedStore
 from celeriac.adapters.sqlite.driver import ClockedConnection
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.ports import KeyRange, SortedStore
 
 _ROWS_PER_INSERT = 32
 """Rows are inserted in groups, because a thread must wait for the GIL after each statement."""

@@ -13,6 +13,10 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.message import Record
+from celeriac._core.system.fork import around_fork
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured
 from celeriac.adapters.base.options import DEFAULT_CONNECT_TIMEOUT_S
 from celeriac.adapters.sqlite.channels import Channels, FileChannels, queue_channel, runtime_dir
@@ -22,10 +26,6 @@ from celeriac.adapters.sqlite.leases import SqliteLeaseOwner
 from celeriac.adapters.sqlite.listener import DatagramSender, SqliteResultListener
 from celeriac.adapters.sqlite.messages import QueueIds
 from celeriac.adapters.sqlite.results import read_records
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
-from celeriac.model.ids import random_id
-from celeriac.model.message import Record
-from celeriac.system.fork import around_fork
 
 _DURABILITIES = ("process", "power")
 

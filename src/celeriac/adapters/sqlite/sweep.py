@@ -13,6 +13,8 @@ from contextlib import suppress
 from math import inf
 from pathlib import Path
 
+from celeriac._core.model.attempts import Cause
+from celeriac._core.system.notifications import is_bound
 from celeriac.adapters.sqlite import chords, kv
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.channels import remove_orphaned_dirs
@@ -28,8 +30,6 @@ from celeriac.adapters.sqlite.leases import (
 from celeriac.adapters.sqlite.results import expire_results
 from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import SqliteStore
-from celeriac.model.attempts import Cause
-from celeriac.system.notifications import is_bound
 
 # Rows of each kind removed per transaction, few enough not to keep workers from the writer lock.
 _EXPIRE_MAX = 500

@@ -7,16 +7,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.adapters.base.priorities import priority_level
-from celeriac.adapters.sqlite import chords, kv
-from celeriac.adapters.sqlite.admin import decode_or_placeholder
-from celeriac.adapters.sqlite.driver import ClockedConnection
-from celeriac.adapters.sqlite.messages import insert_stored
-from celeriac.adapters.sqlite.results import write_records
-from celeriac.adapters.sqlite.schema import table_names
-from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.message import Bury, Priority, Record
-from celeriac.model.ports.transfer import (
+from celeriac._core.model.message import Bury, Priority, Record
+from celeriac._core.model.ports.transfer import (
     BackendTransfer,
     BrokerTransfer,
     Inventory,
@@ -25,6 +17,14 @@ from celeriac.model.ports.transfer import (
     StoredKey,
     StoredMessage,
 )
+from celeriac.adapters.base.priorities import priority_level
+from celeriac.adapters.sqlite import chords, kv
+from celeriac.adapters.sqlite.admin import decode_or_placeholder
+from celeriac.adapters.sqlite.driver import ClockedConnection
+from celeriac.adapters.sqlite.messages import insert_stored
+from celeriac.adapters.sqlite.results import write_records
+from celeriac.adapters.sqlite.schema import table_names
+from celeriac.adapters.sqlite.store import StoreHandle
 
 _PAGE_ROWS = 200
 _MESSAGE = "key, data, attempt, crashes, history, (select name from queue q where q.id=queue)"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from celeriac._core.model.ports import Wakeups
 from celeriac.adapters.sqlite.channels import WakeupListener, queue_channel
 from celeriac.adapters.sqlite.claims import next_due_at
 from celeriac.adapters.sqlite.store import StoreHandle
-from celeriac.model.ports import Wakeups
 
 
 class SqliteWakeups(Wakeups):

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac._core.control.commands import Command
 from celeriac.cli.failure import (
     EXIT_CONFIG,
     EXIT_FAILED,
@@ -28,7 +29,6 @@ from celeriac.cli.remote import (
     remote_group,
     warn_missing_replies,
 )
-from celeriac.control.commands import Command
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -7,13 +7,13 @@ from itertools import pairwise
 
 import click
 
+from celeriac._core.model.urls import mask_url
+from celeriac._settings.adapters import backend_url, broker_url
 from celeriac.app.base import Celeriac
 from celeriac.cli.command import CliCommand, CliGroup
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.remote import DEFAULT_TIMEOUT_S, RemoteOptions, broadcast_command, error_of
-from celeriac.model.urls import mask_url
-from celeriac.settings.adapters import backend_url, broker_url
 from celeriac.utils.graph import Arrow, Drawing
 from celeriac.worker.bootsteps.blueprint import built_in_name, label_of, requirements_of, resolve_steps
 

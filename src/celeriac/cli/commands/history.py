@@ -10,6 +10,7 @@ from typing import Any
 import click
 import msgspec
 
+from celeriac._core.monitoring.history import RunPage, TaskRun
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import paging_options, print_history_hint, print_next_page, read_pages
 from celeriac.cli.command import CliCommand
@@ -18,7 +19,6 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import one_line
-from celeriac.history import RunPage, TaskRun
 
 _STATES = ("SUCCESS", "FAILURE", "RETRY", "REVOKED", "IGNORED", "INTERRUPTED", "SUSPENDED")
 _EPILOG = """

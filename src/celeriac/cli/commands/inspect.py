@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import to_builtins
 
+from celeriac._core.control.commands import Command
+from celeriac._core.model.errors import NotFound
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_FAILED, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output import as_data
@@ -26,8 +28,6 @@ from celeriac.cli.remote import (
     remote_group,
     warn_missing_replies,
 )
-from celeriac.control.commands import Command
-from celeriac.model.errors import NotFound
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -11,6 +11,8 @@ from typing import Any
 
 import click
 
+from celeriac._core.control.move_marks import refuse_marked
+from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac.app.base import Celeriac
 from celeriac.app.migrate import Body, MigrationState, QueuedMessage, migrate_tasks
 from celeriac.cli import params as cli_params
@@ -18,12 +20,10 @@ from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted
-from celeriac.control.move_marks import refuse_marked
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.operations.move.copying import Tally
-from celeriac.operations.move.handover import hand_over_state
-from celeriac.operations.move.run import MoveRefused, StoreMove, Survey, unmark
-from celeriac.operations.move.stores import can_move, has_kombu_tables, name_of
+from celeriac.operations.migrate.copying import Tally
+from celeriac.operations.migrate.handover import hand_over_state
+from celeriac.operations.migrate.run import MoveRefused, StoreMove, Survey, unmark
+from celeriac.operations.migrate.stores import can_move, has_kombu_tables, name_of
 
 _EPILOG = """
 \b

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from celeriac._core.model.errors import CeleriacError
 from celeriac.app.base import Celeriac
 from celeriac.beat.store import ScheduleStore
 from celeriac.cli import params as cli_params
@@ -19,7 +20,6 @@ from celeriac.cli.confirm import confirm
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
 from celeriac.cli.output.text import counted, one_line
-from celeriac.model.errors import CeleriacError
 from celeriac.operations.clearing import StoreClearing
 from celeriac.operations.durable_messages import may_have_waiting_tasks
 

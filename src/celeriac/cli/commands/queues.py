@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac._core.model.shell import quote
 from celeriac.cli import params as cli_params
 from celeriac.cli.admin import open_operations
 from celeriac.cli.bulk import LANE_OPTION, BulkWords, bulk_options, read_selection, run_bulk, warn_of_unreadable
@@ -18,7 +19,6 @@ from celeriac.cli.hand_back import run_hand_back
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted
-from celeriac.model.shell import quote
 from celeriac.operations import DeadLetterFilter, NotFound, Operations, QueueCounts, WaitingFilter
 
 if TYPE_CHECKING:

@@ -14,13 +14,13 @@ import click
 import msgspec
 
 from celeriac import __version__
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.urls import mask_url
+from celeriac._settings.adapters import broker_url, database_file
 from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.model.errors import CeleriacError
-from celeriac.model.urls import mask_url
-from celeriac.settings.adapters import broker_url, database_file
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac._core.model.errors import TimeoutError as ResultTimeoutError
+from celeriac._core.model.progress import progress_of
+from celeriac._core.model.states import PENDING, READY_STATES
 from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand, ignored_option
 from celeriac.cli.failure import EXIT_CONFIG, CommandError
@@ -23,9 +26,6 @@ from celeriac.cli.output.outcome import (
     read_result,
     reason_for_delay,
 )
-from celeriac.model.errors import TimeoutError as ResultTimeoutError
-from celeriac.model.progress import progress_of
-from celeriac.model.states import PENDING, READY_STATES
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

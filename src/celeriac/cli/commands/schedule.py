@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac._core.model.iso import moment_at, parse_iso
+from celeriac._core.rules.options import with_reprs
+from celeriac._core.wire.saferepr import saferepr
 from celeriac.beat import EntryInfo, EntryNotFound, InvalidEntry, Schedules
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, CliGroup, suggest_task, without_none
@@ -17,11 +20,8 @@ from celeriac.cli.failure import EXIT_DATA, EXIT_FAILED, EXIT_USAGE, CommandErro
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, notice, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.core.options import with_reprs
-from celeriac.model.iso import moment_at, parse_iso
 from celeriac.schedules import solar
 from celeriac.schedules.text import describe_schedule
-from celeriac.wire.saferepr import saferepr
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -7,13 +7,13 @@ from pathlib import Path
 
 import click
 
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.urls import mask_url
+from celeriac._core.system.processes import raise_descriptor_limit
+from celeriac._core.system.signals import Signals, set_handler
 from celeriac.adapters.registry import open_server
 from celeriac.cli.command import CliCommand, DeferredRun
 from celeriac.cli.failure import EXIT_CONFIG, EXIT_UNAVAILABLE, CommandError
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.urls import mask_url
-from celeriac.system.processes import raise_descriptor_limit
-from celeriac.system.signals import Signals, set_handler
 
 _EPILOG = """
 \b

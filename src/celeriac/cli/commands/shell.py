@@ -12,10 +12,10 @@ import click
 
 import celeriac
 from celeriac import canvas
+from celeriac._core.model.errors import MissingDependency
+from celeriac._core.model.extras import pip_command
 from celeriac.cli.command import CliCommand, ignored_option
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.model.errors import MissingDependency
-from celeriac.model.extras import pip_command
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.ids import new_seed
+from celeriac._core.monitoring.warning_channels import Announcement, warning_channels
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED, CommandError
 from celeriac.cli.find_app import cwd_in_path
@@ -27,9 +30,6 @@ from celeriac.cli.remote import (
     remote_options,
     warn_missing_replies,
 )
-from celeriac.control.warning_channels import Announcement, warning_channels
-from celeriac.model.errors import CeleriacError
-from celeriac.model.ids import new_seed
 from celeriac.operations import WorkerStatus
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from celeriac.cli.output.as_data import dump
 from celeriac.cli.output.text import counted
 
 if TYPE_CHECKING:
-    from celeriac.settings.upgrade import SettingFinding, SettingsReview, SettingVerdict
+    from celeriac._settings.upgrade import SettingFinding, SettingsReview, SettingVerdict
 
 _EPILOG = """
 \b
@@ -72,7 +72,7 @@ def upgrade() -> None:
 @click.pass_obj
 def settings(invocation: Invocation, /, source: str | None, namespace: str | None, wants_json: bool) -> int:
     """Check the Celery settings in SOURCE: a file, a module, or a class or dict in one. Nothing is modified."""
-    from celeriac.settings.upgrade import detect_namespace, review
+    from celeriac._settings.upgrade import detect_namespace, review
 
     if source is None:
         if not invocation.app_path:
@@ -96,8 +96,8 @@ def settings(invocation: Invocation, /, source: str | None, namespace: str | Non
 
 def _read(source: str) -> Any:
     """Load the module, class or mapping that `source` names, or raise `CommandError`."""
+    from celeriac._settings.sources import resolve
     from celeriac.cli.find_app import cwd_in_path, user_traceback
-    from celeriac.settings.sources import resolve
 
     path, _, attribute = source.partition(":")
     try:

@@ -6,13 +6,13 @@ from contextlib import closing
 
 import click
 
+from celeriac._core.model.shell import quote
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_FAILED
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.task import echo_lines, running_lines, suggest_stack, suggest_workflow
-from celeriac.model.shell import quote
 
 _EPILOG = """
 \b

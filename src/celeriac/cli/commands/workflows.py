@@ -10,6 +10,8 @@ from typing import Any
 import click
 import msgspec
 
+from celeriac._core.model.shell import quote
+from celeriac._core.model.states import PENDING
 from celeriac.cli.admin import paging_options, print_history_hint, print_next_page, read_pages
 from celeriac.cli.command import CliCommand
 from celeriac.cli.failure import EXIT_USAGE, CommandError
@@ -17,8 +19,6 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app, suggest_command
 from celeriac.cli.output import as_data
 from celeriac.cli.output.text import counted, one_line
-from celeriac.model.shell import quote
-from celeriac.model.states import PENDING
 from celeriac.operations import FailedStep, WorkflowGraph, WorkflowPage
 from celeriac.operations.workflow_graph import count_states, state_word
 

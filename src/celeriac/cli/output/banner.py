@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 import click
 from msgspec import Struct
 
+from celeriac._core.model.facts import Durability
+from celeriac._core.model.policy import PoolPolicy
+from celeriac._core.model.urls import mask_url
 from celeriac.cli.output.text import counted
-from celeriac.model.facts import Durability
-from celeriac.model.policy import PoolPolicy
-from celeriac.model.urls import mask_url
 from celeriac.worker.config import WorkerConfig
 
 WIDTH = 80

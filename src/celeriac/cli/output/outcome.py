@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import Struct
 
+from celeriac._core.model.errors import TimeoutError as ResultTimeoutError
+from celeriac._core.model.progress import Progress
+from celeriac._core.model.states import PENDING, READY_STATES, SUCCESS
 from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET
 from celeriac.cli.invocation import suggest_command
 from celeriac.cli.output.as_data import dump
-from celeriac.model.errors import TimeoutError as ResultTimeoutError
-from celeriac.model.progress import Progress
-from celeriac.model.states import PENDING, READY_STATES, SUCCESS
 from celeriac.result.diagnosis import Diagnosis
 
 if TYPE_CHECKING:

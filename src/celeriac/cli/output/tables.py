@@ -11,10 +11,10 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from celeriac._core.model.requirements import Resource
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
 from celeriac.cli.output.text import counted, one_line
-from celeriac.model.requirements import Resource
 from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueLane, QueueStats, TaskMessage, WaitingTask
 
 _MINUTE_S = 60

@@ -10,12 +10,12 @@ import click
 from msgspec import to_builtins
 from msgspec.structs import asdict
 
+from celeriac._core.logs.format import on_one_line
+from celeriac._core.model.iso import moment_at
+from celeriac._core.model.shell import quote
 from celeriac.cli.invocation import suggest_command
 from celeriac.cli.output.tables import format_duration
 from celeriac.cli.output.text import counted
-from celeriac.logs.format import on_one_line
-from celeriac.model.iso import moment_at
-from celeriac.model.shell import quote
 
 if TYPE_CHECKING:
     from celeriac.operations import CurrentRun, JournalEntry, JournalView, LogLine, TaskAttempt, TaskDetails, TaskStack

@@ -7,11 +7,11 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac._core.wire.saferepr import saferepr
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, query
 from celeriac.operations.tasks import TEXT_CHARS_MAX
 from celeriac.result import StreamEvent
-from celeriac.wire.saferepr import saferepr
 
 _EVENTS_MAX = 10_000
 

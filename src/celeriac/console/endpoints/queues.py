@@ -8,13 +8,13 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import asdict
 
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.message import MessageState, WaitingState
+from celeriac._core.monitoring.search import Search
 from celeriac.console.as_data import LISTED_CHARS_MAX, message_to_dict
 from celeriac.console.bulk import BulkStep, answer_bulk
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
-from celeriac.core.search import Search
-from celeriac.model.errors import InvalidArgument
-from celeriac.model.message import MessageState, WaitingState
 from celeriac.operations import WaitingFilter, WaitingPage, WaitingTask
 from celeriac.operations.activity import Period
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.rules.options import with_reprs
+from celeriac._core.wire.saferepr import saferepr
 from celeriac.beat import EntryInfo
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, action, query
-from celeriac.core.options import with_reprs
-from celeriac.model.errors import CeleriacError
 from celeriac.schedules.text import describe_schedule
-from celeriac.wire.saferepr import saferepr
 
 _NEXT_RUNS = 3
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from celeriac._core.model.errors import InvalidArgument, NotFound
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action
-from celeriac.model.errors import InvalidArgument, NotFound
 
 
 @action("task/send")

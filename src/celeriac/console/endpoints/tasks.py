@@ -6,10 +6,10 @@ from typing import Any, Literal
 
 from msgspec.structs import asdict
 
+from celeriac._core.monitoring.history import TaskRun
 from celeriac.console.as_data import LISTED_CHARS_MAX, progress_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, Time, action, query
-from celeriac.history import TaskRun
 from celeriac.operations import TaskStack
 from celeriac.operations.tasks import TEXT_CHARS_MAX
 

@@ -10,12 +10,12 @@ from typing import Annotated, Any
 from msgspec import Meta
 from msgspec.structs import asdict
 
+from celeriac._core.model.errors import BackendError
+from celeriac._core.monitoring.recent_runs import RunCounts
+from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRecord
 from celeriac.console.as_data import progress_to_dict
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Name, action, query
-from celeriac.control.worker_registry import LOST_S, WorkerRecord
-from celeriac.core.recent_runs import RunCounts
-from celeriac.model.errors import BackendError
 from celeriac.operations import ActiveTask, PoolSlots
 from celeriac.operations.workers import PROGRESS_READS_MAX
 

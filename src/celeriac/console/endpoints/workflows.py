@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from celeriac._core.monitoring.history.workflows import WorkflowState
 from celeriac.console.cluster import Cluster
 from celeriac.console.endpoint import Limit, Name, Time, action, query
-from celeriac.history.workflows import WorkflowState
 from celeriac.operations import WorkflowGraph, WorkflowPage
 
 

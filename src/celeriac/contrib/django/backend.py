@@ -19,16 +19,16 @@ from django.conf import settings
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from celeriac._client.protocols import AppLike
+from celeriac._core.model import states
+from celeriac._core.model.errors import BackendError
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.introspection import signature_of
+from celeriac._core.wire.serialization.serializers import JSON
+from celeriac._settings.serializers import app_serializer
 from celeriac._state import get_current_app
 from celeriac.app.decorators import shared_task
 from celeriac.app.task import Task
-from celeriac.client.protocols import AppLike
-from celeriac.model import states
-from celeriac.model.errors import BackendError
-from celeriac.model.ids import random_id
-from celeriac.model.introspection import signature_of
-from celeriac.settings.serializers import app_serializer
-from celeriac.wire.serialization.serializers import JSON
 
 log = logging.getLogger("celeriac.django")
 

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from celeriac.model.errors import ImproperlyConfigured
+from celeriac._core.model.errors import ImproperlyConfigured
 
 log = logging.getLogger("celeriac.worker")
 

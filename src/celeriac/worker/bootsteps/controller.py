@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, Protocol, cast
 
 from msgspec.structs import replace
 
-from celeriac.model.run import Runnable
-from celeriac.model.unsupported import MissingAttributeHints
-from celeriac.runtime.signals import heartbeat_sent
-from celeriac.system.processes import resource_usage
+from celeriac._core.model.run import Runnable
+from celeriac._core.model.unsupported import MissingAttributeHints
+from celeriac._core.runtime.signals import heartbeat_sent
+from celeriac._core.system.processes import resource_usage
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import Autoscaler, PoolScaling, PoolSize
 from celeriac.worker.bootsteps.blueprint import Blueprint, built_in_name, requirements_of

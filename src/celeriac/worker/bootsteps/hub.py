@@ -21,10 +21,10 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-from celeriac.runtime.dispatch import Signal
-from celeriac.runtime.throttle import LogThrottle
-from celeriac.system.processes import exit_code_of
-from celeriac.system.sockets import Wakeup
+from celeriac._core.runtime.dispatch import Signal
+from celeriac._core.runtime.throttle import LogThrottle
+from celeriac._core.system.processes import exit_code_of
+from celeriac._core.system.sockets import Wakeup
 
 log = logging.getLogger("celeriac.worker")
 

@@ -14,11 +14,11 @@ from concurrent import futures
 from functools import partial
 from typing import Any
 
-from celeriac.control.commands import COMMANDS, checked_arguments
-from celeriac.control.messages import Request
-from celeriac.core.engine.events import PrefetchChanged, StopRequested
-from celeriac.core.engine.prefetch import prefetch_count
-from celeriac.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
+from celeriac._core.control.commands import COMMANDS, checked_arguments
+from celeriac._core.control.messages import Request
+from celeriac._core.engine.events import PrefetchChanged, StopRequested
+from celeriac._core.engine.prefetch import prefetch_count
+from celeriac._core.runtime.signals import worker_ready, worker_shutdown, worker_shutting_down
 from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.control.custom import CommandState, CustomCommand

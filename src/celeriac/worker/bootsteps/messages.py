@@ -15,14 +15,14 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
-from celeriac.logs.errors import log_server_error
-from celeriac.model.entities import queue_of
-from celeriac.model.errors import CeleriacError, DecodeError
-from celeriac.model.message import Ack, Bury, Delivery, Message, Receipt, Release, Settlement, Verdict, routing_of
-from celeriac.model.ports import Broker
-from celeriac.runtime.throttle import LogOnce
-from celeriac.wire.headers import decode_mapping
-from celeriac.wire.serialization.serializers import load_body
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.entities import queue_of
+from celeriac._core.model.errors import CeleriacError, DecodeError
+from celeriac._core.model.message import Ack, Bury, Delivery, Message, Receipt, Release, Settlement, Verdict, routing_of
+from celeriac._core.model.ports import Broker
+from celeriac._core.runtime.throttle import LogOnce
+from celeriac._core.wire.headers import decode_mapping
+from celeriac._core.wire.serialization.serializers import load_body
 from celeriac.worker.bootsteps.blueprint import StartStopStep
 
 log = logging.getLogger("celeriac.worker")

@@ -13,16 +13,16 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from celeriac.core.engine.effects import FinalState
-from celeriac.execution.failures import exception_of
-from celeriac.model.errors import ImproperlyConfigured, TaskError
-from celeriac.model.message import Delivery, Head
-from celeriac.model.run import ExceptionInfo, OutcomeSummary, Runnable
-from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
-from celeriac.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
-from celeriac.system.signals import Signals, signal_number
-from celeriac.wire.ipc import DoneFrame
-from celeriac.wire.records import decode_record
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.execution.failures import exception_of
+from celeriac._core.model.errors import ImproperlyConfigured, TaskError
+from celeriac._core.model.message import Delivery, Head
+from celeriac._core.model.run import ExceptionInfo, OutcomeSummary, Runnable
+from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
+from celeriac._core.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
+from celeriac._core.system.signals import Signals, signal_number
+from celeriac._core.wire.ipc import DoneFrame
+from celeriac._core.wire.records import decode_record
 from celeriac.worker.bootsteps.messages import ReceivedMessage
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.snapshot import HeldTask

@@ -10,25 +10,25 @@ from copy import copy
 from functools import partial
 from types import FrameType
 
-from celeriac.execution.chords import DeferredParts
-from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
-from celeriac.execution.coroutines import CoroutineRunner
-from celeriac.execution.step_limits import postponement_s
-from celeriac.execution.timer_thread import timer_thread
-from celeriac.model.clock import SystemClock
-from celeriac.model.context import Run, RunEnvironment
-from celeriac.model.durable import OnRecord
-from celeriac.model.errors import SoftTimeLimitExceeded
-from celeriac.model.inspection import LogTail
-from celeriac.model.message import Record
-from celeriac.model.ports import Clock
-from celeriac.model.run import ChordCounter, ResultPolicy, Runnable
-from celeriac.model.shield import Guard, shield
-from celeriac.model.task_exit import TimeLimitExit
-from celeriac.pools.inspection import Inspector
-from celeriac.wire.ipc import JobFrame
-from celeriac.wire.serialization.encryption import key_ring_in
-from celeriac.wire.serialization.serializers import accepted_serializer
+from celeriac._core.execution.chords import DeferredParts
+from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine
+from celeriac._core.execution.coroutines import CoroutineRunner
+from celeriac._core.execution.step_limits import postponement_s
+from celeriac._core.execution.timer_thread import timer_thread
+from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.context import Run, RunEnvironment
+from celeriac._core.model.durable import OnRecord
+from celeriac._core.model.errors import SoftTimeLimitExceeded
+from celeriac._core.model.inspection import LogTail
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Clock
+from celeriac._core.model.run import ChordCounter, ResultPolicy, Runnable
+from celeriac._core.model.shield import Guard, shield
+from celeriac._core.model.task_exit import TimeLimitExit
+from celeriac._core.pools.inspection import Inspector
+from celeriac._core.wire.ipc import JobFrame
+from celeriac._core.wire.serialization.encryption import key_ring_in
+from celeriac._core.wire.serialization.serializers import accepted_serializer
 
 
 class ProcessEnv:

@@ -24,7 +24,7 @@ With `acks_late=True` and `reject_on_worker_lost=False`, the first crash gives F
 With `keep_failures`, a FAILURE that is not a dead letter is kept as a failure instead of being acknowledged, also in the
 last column. Exceptions in `throws` are not.
 
-Chain successors and callbacks are committed with the outcome; see `celeriac.core.workflow.advance`.
+Chain successors and callbacks are committed with the outcome; see `celeriac._core.rules.workflow.advance`.
 
 Clients see a dead letter as FAILURE. Reviving it makes the task PENDING again.
 """
@@ -40,22 +40,22 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.core.engine.effects import FinalState
-from celeriac.core.engine.plain import is_plain_task
-from celeriac.core.execute import call_hooks, execute, execute_async, raised_outcome, release
-from celeriac.execution.coroutine_interrupts import INTERRUPT_ERRORS, unwrap_interrupt
-from celeriac.execution.coroutines import run_in_thread
-from celeriac.execution.failures import exception_of, failure_record, summarize_error
-from celeriac.execution.hooks import RunHooks
-from celeriac.execution.signals import RunSignals, has_run_receivers
-from celeriac.execution.workflow import fallback_workflow, read_workflow
-from celeriac.logs import tasks as log_tasks
-from celeriac.logs.redirect import UNFINISHED_LINES, flush_unfinished_lines
-from celeriac.model import states
-from celeriac.model.attempts import Cause, attempt_of, cause_of
-from celeriac.model.blobs import BLOB
-from celeriac.model.call import RequestFields
-from celeriac.model.context import (
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.engine.plain import is_plain_task
+from celeriac._core.execution.body import call_hooks, execute, execute_async, raised_outcome, release
+from celeriac._core.execution.coroutine_interrupts import INTERRUPT_ERRORS, unwrap_interrupt
+from celeriac._core.execution.coroutines import run_in_thread
+from celeriac._core.execution.failures import exception_of, failure_record, summarize_error
+from celeriac._core.execution.hooks import RunHooks
+from celeriac._core.execution.signals import RunSignals, has_run_receivers
+from celeriac._core.execution.workflow import fallback_workflow, read_workflow
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.logs.redirect import UNFINISHED_LINES, flush_unfinished_lines
+from celeriac._core.model import states
+from celeriac._core.model.attempts import Cause, attempt_of, cause_of
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.context import (
     LINKS,
     TASK_SCOPED,
     RequestSource,
@@ -65,8 +65,8 @@ from celeriac.model.context import (
     leave_run,
     set_current_run,
 )
-from celeriac.model.durable import COPY_PROPERTY, Duplicate, DurableJob
-from celeriac.model.errors import (
+from celeriac._core.model.durable import COPY_PROPERTY, Duplicate, DurableJob
+from celeriac._core.model.errors import (
     BackendError,
     BackendRejected,
     BackendUnavailable,
@@ -76,23 +76,23 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     OperationalError,
 )
-from celeriac.model.hidden import hides_all
-from celeriac.model.ids import new_seed
-from celeriac.model.message import Bury, Head, Message, Receipt, Record, Release
-from celeriac.model.policy import TaskPolicy
-from celeriac.model.run import ExceptionInfo, JobResult, Outcome, OutcomeSummary, Runnable
-from celeriac.model.shield import Guard
-from celeriac.model.task_exit import reported_error
-from celeriac.model.unfit import UNFIT_PROPERTY
-from celeriac.pools.hosts import SeriesPerformer
-from celeriac.pools.meters import ThreadMeter
-from celeriac.wire.exceptions import format_exception, shown_error
-from celeriac.wire.ipc import JobFrame
-from celeriac.wire.protocol2 import LazyRequest, decode_head, decode_lazily, decode_request
-from celeriac.wire.records import RecordHead
-from celeriac.wire.serialization.models import is_same
-from celeriac.worker.child.atomic import AtomicRun, yields_to_commit
-from celeriac.worker.child.duplicates import answer_duplicate, pass_gate, share_end, share_run
+from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.ids import new_seed
+from celeriac._core.model.message import Bury, Head, Message, Receipt, Record, Release
+from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.run import ExceptionInfo, JobResult, Outcome, OutcomeSummary, Runnable
+from celeriac._core.model.shield import Guard
+from celeriac._core.model.task_exit import reported_error
+from celeriac._core.model.unfit import UNFIT_PROPERTY
+from celeriac._core.pools.hosts import SeriesPerformer
+from celeriac._core.pools.meters import ThreadMeter
+from celeriac._core.wire.exceptions import format_exception, shown_error
+from celeriac._core.wire.ipc import JobFrame
+from celeriac._core.wire.protocol2 import LazyRequest, decode_head, decode_lazily, decode_request
+from celeriac._core.wire.records import RecordHead
+from celeriac._core.wire.serialization.models import is_same
+from celeriac._features.atomic.guard import AtomicRun, yields_to_commit
+from celeriac._features.equal_calls.guard import answer_duplicate, pass_gate, share_end, share_run
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
 from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
@@ -304,7 +304,7 @@ async def _call_deferred(run: Run) -> None:
 
 def _after_thread_calls(env: ProcessEnv, run: Run, result: JobResult) -> JobResult:
     """Stop what an interrupted coroutine has left on other threads. If a call stays, have the process replaced."""
-    from celeriac.execution.thread_calls import stop_thread_calls  # imported lazily: it loads asyncio
+    from celeriac._core.execution.thread_calls import stop_thread_calls  # imported lazily: it loads asyncio
 
     if stop_thread_calls(run):
         return result

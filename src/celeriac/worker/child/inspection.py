@@ -10,13 +10,13 @@ from itertools import islice
 from types import FrameType
 from typing import Any
 
-from celeriac.execution.coroutine_interrupts import InterruptibleCoroutine
-from celeriac.model.context import Run
-from celeriac.model.inspection import Stack, StackFrame, TaskStack
-from celeriac.pools.hosts import Sockets
-from celeriac.pools.inspection import Inspector
-from celeriac.pools.prefork import SlotRef
-from celeriac.runtime.asyncio_internals import awaited_tasks
+from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine
+from celeriac._core.model.context import Run
+from celeriac._core.model.inspection import Stack, StackFrame, TaskStack
+from celeriac._core.pools.hosts import Sockets
+from celeriac._core.pools.inspection import Inspector
+from celeriac._core.pools.prefork import SlotRef
+from celeriac._core.runtime.asyncio_internals import awaited_tasks
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.stacks import STACKS_MAX, make_stack
 
@@ -102,7 +102,7 @@ def _performer(frames: list[FrameType]) -> tuple[int, list[FrameType]] | None:
     return None
 
 
-_PERFORMING_MODULES = ("celeriac.worker.child.execute", "celeriac.execution.thread_calls")
+_PERFORMING_MODULES = ("celeriac.worker.child.execute", "celeriac._core.execution.thread_calls")
 
 
 def _coroutine_stacks(title: str, task: Any, threads: list[list[FrameType]]) -> Iterator[Stack]:

@@ -15,33 +15,33 @@ from typing import NoReturn
 
 from msgspec import Struct
 
-from celeriac.execution.chords import DeferredParts
-from celeriac.execution.preloads import preloads
-from celeriac.logs.capture import capture_logs
-from celeriac.logs.setup import level_of, setup_logs
-from celeriac.model.context import RunEnvironment
-from celeriac.model.errors import (
+from celeriac._core.execution.chords import DeferredParts
+from celeriac._core.execution.preloads import preloads
+from celeriac._core.logs.capture import capture_logs
+from celeriac._core.logs.setup import level_of, setup_logs
+from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.errors import (
     SoftTimeLimitExceeded,
     WorkerTerminate,
 )
-from celeriac.model.policy import GREEN_POOLS, PoolPolicy
-from celeriac.model.ports import Clock
-from celeriac.model.run import Runnable
-from celeriac.model.task_exit import TerminateExit, TimeLimitExit
-from celeriac.pools.custom import BasePool, PoolRunner, perform_in
-from celeriac.pools.executor import MakeRunner
-from celeriac.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets
-from celeriac.pools.pool import facts_of
-from celeriac.pools.prefork import PreforkHost, SlotRef
-from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
-from celeriac.pools.slots import SlotRange
-from celeriac.pools.spawner import SHUTDOWN_SIGNAL
-from celeriac.pools.threads import ThreadsHost
-from celeriac.runtime.event_loop import process_loop
-from celeriac.runtime.signals import worker_process_init, worker_process_shutdown
-from celeriac.system.channels import socket_pair
-from celeriac.system.interpreter import set_gc_threshold
-from celeriac.system.processes import (
+from celeriac._core.model.policy import GREEN_POOLS, PoolPolicy
+from celeriac._core.model.ports import Clock
+from celeriac._core.model.run import Runnable
+from celeriac._core.model.task_exit import TerminateExit, TimeLimitExit
+from celeriac._core.pools.custom import BasePool, PoolRunner, perform_in
+from celeriac._core.pools.executor import MakeRunner
+from celeriac._core.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets
+from celeriac._core.pools.pool import facts_of
+from celeriac._core.pools.prefork import PreforkHost, SlotRef
+from celeriac._core.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac._core.pools.slots import SlotRange
+from celeriac._core.pools.spawner import SHUTDOWN_SIGNAL
+from celeriac._core.pools.threads import ThreadsHost
+from celeriac._core.runtime.event_loop import process_loop
+from celeriac._core.runtime.signals import worker_process_init, worker_process_shutdown
+from celeriac._core.system.channels import socket_pair
+from celeriac._core.system.interpreter import set_gc_threshold
+from celeriac._core.system.processes import (
     EXIT_SOFTWARE,
     die_with_parent,
     has_green_threads,
@@ -49,8 +49,8 @@ from celeriac.system.processes import (
     name_process,
     prefer_for_oom,
 )
-from celeriac.system.signals import Signals, die_of, set_handler
-from celeriac.wire.ipc import JobFrame
+from celeriac._core.system.signals import Signals, die_of, set_handler
+from celeriac._core.wire.ipc import JobFrame
 from celeriac.worker.agents import flush_agents
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.execute import JobSlot, MeteredSlot
@@ -205,7 +205,9 @@ def _process_signals(hostname: str, preload: Callable[[], None] | None) -> Itera
             if preload is not None:
                 preload()
         if "asyncio" in sys.modules and not has_green_threads():
-            from celeriac.execution.thread_calls import track_thread_calls_of_all_loops  # lazily: it loads asyncio
+            from celeriac._core.execution.thread_calls import (
+                track_thread_calls_of_all_loops,  # lazily: it loads asyncio
+            )
 
             track_thread_calls_of_all_loops()
         yield
@@ -257,12 +259,12 @@ def _serve_slots(
         elif env.measures and policy.name not in GREEN_POOLS:  # greenlets share the clock of one thread
             make_runner = partial(MeteredSlot, tasks, env)
         if policy.has_loop:
-            from celeriac.pools.asyncio import AsyncioHost, RunnerFactory
+            from celeriac._core.pools.asyncio import AsyncioHost, RunnerFactory
 
             factory = RunnerFactory(partial(JobSlot, tasks, env), partial(_is_coroutine, _coroutines_of(tasks)))
             host: AsyncioHost | ThreadsHost = AsyncioHost(sockets, slot_range, factory, limits)
         elif policy.name in GREEN_POOLS:
-            from celeriac.pools.green import GreenHost
+            from celeriac._core.pools.green import GreenHost
 
             host = GreenHost(sockets, slot_range, make_runner, limits, policy.name)
         else:

@@ -13,12 +13,10 @@ from functools import partial
 
 from msgspec import Struct
 
-from celeriac.core.engine.settle import failure_of
-from celeriac.core.execute import raised_outcome, release
-from celeriac.core.keys import argument_values, text_of
-from celeriac.core.unfit import as_unfit
-from celeriac.execution.chords import retry_backend_call
-from celeriac.execution.failures import (
+from celeriac._core.engine.settle import failure_of
+from celeriac._core.execution.body import raised_outcome, release
+from celeriac._core.execution.chords import retry_backend_call
+from celeriac._core.execution.failures import (
     failure_record,
     log_outcome,
     require_fit,
@@ -27,13 +25,14 @@ from celeriac.execution.failures import (
     summarize_error,
     writable,
 )
-from celeriac.execution.signals import RunSignals
-from celeriac.execution.workflow import Workflow, read_workflow
-from celeriac.logs import tasks as log_tasks
-from celeriac.model import states
-from celeriac.model.attempts import Cause
-from celeriac.model.call import RequestFields
-from celeriac.model.context import (
+from celeriac._core.execution.signals import RunSignals
+from celeriac._core.execution.workflow import Workflow, read_workflow
+from celeriac._core.limits.keys import argument_values, text_of
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.model import states
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.context import (
     LINKS,
     DeferredStart,
     RequestSource,
@@ -44,9 +43,9 @@ from celeriac.model.context import (
     leave_run,
     set_current_run,
 )
-from celeriac.model.durable import Suspended
-from celeriac.model.equal_calls import CallGate
-from celeriac.model.errors import (
+from celeriac._core.model.durable import Suspended
+from celeriac._core.model.equal_calls import CallGate
+from celeriac._core.model.errors import (
     BackendError,
     BackendUnavailable,
     CeleriacError,
@@ -58,23 +57,24 @@ from celeriac.model.errors import (
     SoftTimeLimitExceeded,
     WorkerTerminate,
 )
-from celeriac.model.handling import call_while_handling
-from celeriac.model.hidden import ENCRYPTED_TEXT, hides_all
-from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Record, Release, Verdict
-from celeriac.model.policy import KeyArgument, TaskPolicy
-from celeriac.model.result_handle import ResultHandle, tuple_if_handle
-from celeriac.model.run import JobResult, Outcome, OutcomeSummary
-from celeriac.model.task_exit import TerminateExit, reported_error
-from celeriac.model.unfit import UnfitCall
-from celeriac.runtime.off_loop import call_with_queries
-from celeriac.system.fork import after_fork
-from celeriac.system.interpreter import RAISE_IN_THREAD_ARGS
-from celeriac.system.processes import exit_forked_task
-from celeriac.wire.exceptions import format_exception, shown_error
-from celeriac.wire.protocol2 import encode_call
-from celeriac.wire.records import ExtendedFields, RecordHead, encode_state, encode_success
-from celeriac.wire.saferepr import saferepr
-from celeriac.wire.serialization.serializers import accepted_serializer
+from celeriac._core.model.handling import call_while_handling
+from celeriac._core.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac._core.model.message import Ack, Bury, ErrorSummary, Message, Record, Release, Verdict
+from celeriac._core.model.policy import KeyArgument, TaskPolicy
+from celeriac._core.model.result_handle import ResultHandle, tuple_if_handle
+from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary
+from celeriac._core.model.task_exit import TerminateExit, reported_error
+from celeriac._core.model.unfit import UnfitCall
+from celeriac._core.rules.unfit import as_unfit
+from celeriac._core.runtime.off_loop import call_with_queries
+from celeriac._core.system.fork import after_fork
+from celeriac._core.system.interpreter import RAISE_IN_THREAD_ARGS
+from celeriac._core.system.processes import exit_forked_task
+from celeriac._core.wire.exceptions import format_exception, shown_error
+from celeriac._core.wire.protocol2 import encode_call
+from celeriac._core.wire.records import ExtendedFields, RecordHead, encode_state, encode_success
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.serializers import accepted_serializer
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.request import has_replaced_hooks
 

@@ -6,16 +6,16 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from celeriac.core.engine.effects import FinalState
-from celeriac.logs import tasks as log_tasks
-from celeriac.model import states
-from celeriac.model.durable import COPY_BYTES, TIMER_S_MAX
-from celeriac.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
-from celeriac.model.message import Ack, Release
-from celeriac.model.ports import AtomicKvStore
-from celeriac.model.run import JobResult, OutcomeSummary, Runnable
-from celeriac.model.ticks import TICK_HEADER, read_tick_headers
-from celeriac.wire.ipc import JobFrame
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.model import states
+from celeriac._core.model.durable import COPY_BYTES, TIMER_S_MAX
+from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
+from celeriac._core.model.message import Ack, Release
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.run import JobResult, OutcomeSummary, Runnable
+from celeriac._core.model.ticks import TICK_HEADER, read_tick_headers
+from celeriac._core.wire.ipc import JobFrame
 
 TICK_BYTES = TICK_HEADER.encode("ascii")
 """Message headers without these bytes do not belong to a periodic task."""

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.runtime.shelves import read_files, read_pickle
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.runtime.shelves import read_files, read_pickle
 
 
 def _items_of_limited_set(_maxlen: int, _expires: float, items: Iterable[object], _minlen: int = 0) -> list[object]:

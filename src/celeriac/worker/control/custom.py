@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from msgspec import Struct
 
-from celeriac.control.commands import Kind
+from celeriac._core.control.commands import Kind
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

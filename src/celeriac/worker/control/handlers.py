@@ -14,28 +14,33 @@ from typing import Any, Protocol
 from msgspec import Struct, to_builtins
 from msgspec.structs import replace
 
-from celeriac.control.commands import BadArguments
-from celeriac.control.revocation import REVOKED_MAX, can_revoke_waiting, make_revoked_due, unclaimed_unfinished_ids
-from celeriac.core.engine.effects import FinalState
-from celeriac.core.engine.events import RateLimitChanged, TasksCancelled, TasksTerminatedToKeep, TimeLimitsChanged
-from celeriac.core.limits import rate_interval_s
-from celeriac.execution.failures import final_record
-from celeriac.logs.errors import log_server_error
-from celeriac.logs.setup import level_of
-from celeriac.model.entities import Exchange, Queue
-from celeriac.model.errors import CeleriacError
-from celeriac.model.inspection import decode_log
-from celeriac.model.message import Head, Message
-from celeriac.model.ports import Backend, Broker, BrokerAdmin
-from celeriac.model.run import Runnable
-from celeriac.model.states import REVOKED
-from celeriac.pools.inspection import InspectedChild
-from celeriac.runtime.recent import RecentSet
-from celeriac.system.processes import resource_usage
-from celeriac.system.readings import resident_bytes_of
-from celeriac.system.signals import signal_number
-from celeriac.wire.protocol2 import decode_head, decode_request
-from celeriac.wire.serialization.encryption import ENCRYPTED
+from celeriac._core.control.commands import BadArguments
+from celeriac._core.control.revocation import (
+    REVOKED_MAX,
+    can_revoke_waiting,
+    make_revoked_due,
+    unclaimed_unfinished_ids,
+)
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.engine.events import RateLimitChanged, TasksCancelled, TasksTerminatedToKeep, TimeLimitsChanged
+from celeriac._core.execution.failures import final_record
+from celeriac._core.limits.definitions import rate_interval_s
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.logs.setup import level_of
+from celeriac._core.model.entities import Exchange, Queue
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.inspection import decode_log
+from celeriac._core.model.message import Head, Message
+from celeriac._core.model.ports import Backend, Broker, BrokerAdmin
+from celeriac._core.model.run import Runnable
+from celeriac._core.model.states import REVOKED
+from celeriac._core.pools.inspection import InspectedChild
+from celeriac._core.runtime.recent import RecentSet
+from celeriac._core.system.processes import resource_usage
+from celeriac._core.system.readings import resident_bytes_of
+from celeriac._core.system.signals import signal_number
+from celeriac._core.wire.protocol2 import decode_head, decode_request
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.config import WorkerApp, WorkerConfig, hidden_in_worker

@@ -14,12 +14,12 @@ from typing import Any, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.control.client import ControlChannel
-from celeriac.control.commands import BadArguments, checked_arguments, find_command
-from celeriac.control.messages import Reply, Request, encode_reply
-from celeriac.core.engine.events import TasksCancelled
-from celeriac.model.errors import AccessDenied, CeleriacError
-from celeriac.runtime.throttle import LogThrottle
+from celeriac._core.control.client import ControlChannel
+from celeriac._core.control.commands import BadArguments, checked_arguments, find_command
+from celeriac._core.control.messages import Reply, Request, encode_reply
+from celeriac._core.engine.events import TasksCancelled
+from celeriac._core.model.errors import AccessDenied, CeleriacError
+from celeriac._core.runtime.throttle import LogThrottle
 from celeriac.worker.control.custom import CUSTOM_COMMANDS, CustomCommand
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.control.revoked import StampsRevoked

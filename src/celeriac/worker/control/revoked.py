@@ -10,14 +10,14 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.control.revocation import REVOKED_MAX
-from celeriac.core.engine.events import TasksCancelled
-from celeriac.core.engine.state import EngineState
-from celeriac.model.errors import CeleriacError
-from celeriac.model.message import Message
-from celeriac.model.ports import OptionalState
-from celeriac.runtime.recent import RecentSet
-from celeriac.wire.protocol2 import decode_stamps
+from celeriac._core.control.revocation import REVOKED_MAX
+from celeriac._core.engine.events import TasksCancelled
+from celeriac._core.engine.state import EngineState
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import OptionalState
+from celeriac._core.runtime.recent import RecentSet
+from celeriac._core.wire.protocol2 import decode_stamps
 
 STAMPS_MAX = 10_000
 """The number of most recently revoked stamp values that are remembered."""

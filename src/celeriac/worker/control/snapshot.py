@@ -12,14 +12,14 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from celeriac.control.queue_age import ready_at
-from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import EngineState, InFlightJob
-from celeriac.model.entities import Exchange, Queue
-from celeriac.model.iso import moment_at
-from celeriac.model.message import Delivery, Head, Message, PeekedMessage, history_of, routing_of
-from celeriac.model.policy import EnginePolicy
-from celeriac.model.urls import parse_url
+from celeriac._core.engine.events import Now
+from celeriac._core.engine.state import EngineState, InFlightJob
+from celeriac._core.model.entities import Exchange, Queue
+from celeriac._core.model.iso import moment_at
+from celeriac._core.model.message import Delivery, Head, Message, PeekedMessage, history_of, routing_of
+from celeriac._core.model.policy import EnginePolicy
+from celeriac._core.model.urls import parse_url
+from celeriac._core.monitoring.queue_age import ready_at
 
 SHOWN_MAX = 2000
 """The maximum number of tasks listed per category, so that frequent requests do not cost megabytes."""

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import msgspec
 
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.runtime.recent import RecentSet
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.runtime.recent import RecentSet
 
 log = logging.getLogger("celeriac.worker")
 

@@ -15,13 +15,13 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.errors import OperationalError
+from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.ports import Bus, Clock
+from celeriac._core.runtime.throttle import LogOnce
+from celeriac._core.system.machine import SYSTEM_NAME, load_average
 from celeriac.events.messages import Event, Origin, encode_events
-from celeriac.logs.errors import log_server_error
-from celeriac.model.errors import OperationalError
-from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.ports import Bus, Clock
-from celeriac.runtime.throttle import LogOnce
-from celeriac.system.machine import SYSTEM_NAME, load_average
 from celeriac.worker.config import EventOptions
 
 log = logging.getLogger("celeriac.worker")

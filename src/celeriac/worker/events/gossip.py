@@ -10,11 +10,11 @@ import threading
 import time
 from collections.abc import Callable, Collection
 
+from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.ports import Bus
 from celeriac.events.messages import Event
 from celeriac.events.receiver import Receiver
 from celeriac.events.state import State, Worker
-from celeriac.model.logical_clock import LogicalClock
-from celeriac.model.ports import Bus
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.observers.base import NodeObserver

@@ -12,9 +12,9 @@ import threading
 import time
 from collections.abc import Sequence
 
-from celeriac.model.message import Claim, Delivery, Release, Settlement
-from celeriac.model.ports import Broker, Clock, Wakeups
-from celeriac.system.sockets import Wakeup
+from celeriac._core.model.message import Claim, Delivery, Release, Settlement
+from celeriac._core.model.ports import Broker, Clock, Wakeups
+from celeriac._core.system.sockets import Wakeup
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Committer, ErrorReporter
 from celeriac.worker.node.consumer import BrokerConsumer, ConsumerEvent
 

@@ -13,19 +13,19 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._core.control.client import ControlChannel
+from celeriac._core.engine.step import new_state
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.errors import AccessDenied, ImproperlyConfigured
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.policy import EnginePolicy, TaskPolicy
+from celeriac._core.model.ports import AtomicKvStore, Backend, Broker, StateBackend
+from celeriac._core.model.run import Runnable
+from celeriac._core.monitoring.counts import QueueCounter
+from celeriac._core.pools.pool import HostedPool
+from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac.adapters.registry import CLIENT_BROKERS
-from celeriac.control.client import ControlChannel
-from celeriac.control.counts import QueueCounter
-from celeriac.core.engine.step import new_state
-from celeriac.logs.errors import log_server_error
-from celeriac.model.clock import SystemClock
-from celeriac.model.errors import AccessDenied, ImproperlyConfigured
-from celeriac.model.facts import BrokerFacts
-from celeriac.model.policy import EnginePolicy, TaskPolicy
-from celeriac.model.ports import AtomicKvStore, Backend, Broker, StateBackend
-from celeriac.model.run import Runnable
-from celeriac.pools.pool import HostedPool
-from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.autoscale import PoolScaling, PoolSize
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.bootsteps.lifecycle import UserComponents

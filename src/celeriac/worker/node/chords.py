@@ -1,6 +1,6 @@
 """Counting, in batches, of the chord header results that children leave to the node.
 
-See `celeriac.execution.chords.DeferredParts` for the results that are left, and why they do not complete a chord.
+See `celeriac._core.execution.chords.DeferredParts` for the results that are left, and why they do not complete a chord.
 """
 
 from __future__ import annotations
@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
-from celeriac.model.attempts import Cause
-from celeriac.model.chords import HeaderResult
-from celeriac.model.errors import BackendError, BackendUnavailable
-from celeriac.model.message import Receipt, Release, Settlement
-from celeriac.model.ports import ChordStore
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.chords import HeaderResult
+from celeriac._core.model.errors import BackendError, BackendUnavailable
+from celeriac._core.model.message import Receipt, Release, Settlement
+from celeriac._core.model.ports import ChordStore
 
 
 class PendingHeaderResults:

@@ -10,11 +10,11 @@ from typing import Any, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.core.engine.effects import FinalState
-from celeriac.core.engine.settle import failure_of
-from celeriac.logs import tasks
-from celeriac.model.attempts import Cause
-from celeriac.model.errors import (
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.engine.settle import failure_of
+from celeriac._core.logs import tasks
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.errors import (
     AccessDenied,
     BackendRejected,
     BrokerRejected,
@@ -22,7 +22,7 @@ from celeriac.model.errors import (
     ImproperlyConfigured,
     OperationalError,
 )
-from celeriac.model.message import (
+from celeriac._core.model.message import (
     Ack,
     Bury,
     Claim,
@@ -36,13 +36,13 @@ from celeriac.model.message import (
     Verdict,
     confirmed,
 )
-from celeriac.model.ports import (
+from celeriac._core.model.ports import (
     Backend,
     Broker,
 )
-from celeriac.model.ports.broker import publish_and_clear
-from celeriac.model.run import Runnable
-from celeriac.model.states import FAILURE, READY_STATES, SUCCESS
+from celeriac._core.model.ports.broker import publish_and_clear
+from celeriac._core.model.run import Runnable
+from celeriac._core.model.states import FAILURE, READY_STATES, SUCCESS
 from celeriac.worker.node.chords import PendingHeaderResults
 from celeriac.worker.node.failures import FailureTrimmer
 

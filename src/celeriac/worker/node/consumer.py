@@ -27,8 +27,8 @@ from typing import Union
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.logs.errors import log_server_error
-from celeriac.model.errors import (
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.errors import (
     AccessDenied,
     BackendRejected,
     BrokerMisconfigured,
@@ -36,21 +36,21 @@ from celeriac.model.errors import (
     SchemaMissing,
     SchemaTooNew,
 )
-from celeriac.model.message import (
+from celeriac._core.model.message import (
     Ack,
     Claim,
     Delivery,
     Receipt,
     Settlement,
 )
-from celeriac.model.ports import (
+from celeriac._core.model.ports import (
     Broker,
     Clock,
     OptionalState,
     Wakeups,
 )
-from celeriac.model.run import Runnable
-from celeriac.runtime.backoff import Backoff
+from celeriac._core.model.run import Runnable
+from celeriac._core.runtime.backoff import Backoff
 from celeriac.worker.health import ConsumerStatus
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS, Commit, Committer, ErrorReporter, log_dropped
 from celeriac.worker.node.deferred import DeferredOutcomes

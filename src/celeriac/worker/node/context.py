@@ -10,14 +10,14 @@ from concurrent.futures import Future
 
 from msgspec.structs import replace
 
-from celeriac.control.worker_registry import Holding, WorkerRecord
-from celeriac.core.engine.deferral import skipped_counts
-from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import EngineState
-from celeriac.model.message import Delivery, Receipt
-from celeriac.model.ports import Backend, Broker, Clock
-from celeriac.model.run import Runnable
-from celeriac.pools.pool import HostedPool
+from celeriac._core.engine.deferral import skipped_counts
+from celeriac._core.engine.events import Now
+from celeriac._core.engine.state import EngineState
+from celeriac._core.model.message import Delivery, Receipt
+from celeriac._core.model.ports import Backend, Broker, Clock
+from celeriac._core.model.run import Runnable
+from celeriac._core.monitoring.worker_registry import Holding, WorkerRecord
+from celeriac._core.pools.pool import HostedPool
 from celeriac.worker.config import WorkerConfig
 from celeriac.worker.control.snapshot import NodeSnapshot, take_snapshot
 from celeriac.worker.ipc import SupervisorSpawner

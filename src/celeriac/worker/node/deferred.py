@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Container, Sequence
 
-from celeriac.model.facts import BrokerFacts
-from celeriac.model.message import Bury, Delivery, Head, Receipt, Release, Settlement
-from celeriac.model.policy import TaskPolicy
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.message import Bury, Delivery, Head, Receipt, Release, Settlement
+from celeriac._core.model.policy import TaskPolicy
 from celeriac.worker.node.committer import ErrorReporter
 
 _COUNT_MAX = 10_000

@@ -6,10 +6,10 @@ import logging
 import math
 import threading
 
-from celeriac.model.errors import ImproperlyConfigured, OperationalError
-from celeriac.model.failures import FailureLimits
-from celeriac.model.ports import Clock, FailureStore
-from celeriac.runtime.throttle import LogOnce, LogThrottle
+from celeriac._core.model.errors import ImproperlyConfigured, OperationalError
+from celeriac._core.model.failures import FailureLimits
+from celeriac._core.model.ports import Clock, FailureStore
+from celeriac._core.runtime.throttle import LogOnce, LogThrottle
 
 log = logging.getLogger("celeriac.worker")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from celeriac.core.engine.state import PoolState
+from celeriac._core.engine.state import PoolState
 
 PAUSE_MIN_S = 0.0007
 """A child finishes dozens of small tasks in this time."""

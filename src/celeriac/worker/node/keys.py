@@ -9,16 +9,16 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from celeriac.control.limit_table import keys_of_message
-from celeriac.core.engine.limiter import LimitState
-from celeriac.core.lanes import LANE_HEADER, ORDER, is_lane_of, rule_lane
-from celeriac.core.limits import LIMIT_COSTS_HEADER, LimitCosts, LimitKeys, checked_cost, limit_costs
-from celeriac.model.blobs import BLOB
-from celeriac.model.facts import BrokerFacts
-from celeriac.model.message import LANE_CHARS_MAX, Message
-from celeriac.model.policy import LaneRule, TaskLimits
-from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serialization.serializers import RUNS_CODE
+from celeriac._core.engine.limiter import LimitState
+from celeriac._core.limits.definitions import LIMIT_COSTS_HEADER, LimitCosts, LimitKeys, checked_cost, limit_costs
+from celeriac._core.limits.lanes import LANE_HEADER, ORDER, is_lane_of, rule_lane
+from celeriac._core.limits.table import keys_of_message
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.message import LANE_CHARS_MAX, Message
+from celeriac._core.model.policy import LaneRule, TaskLimits
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.serialization.serializers import RUNS_CODE
 
 log = logging.getLogger("celeriac.worker")
 

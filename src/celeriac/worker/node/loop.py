@@ -1,6 +1,6 @@
 """The event loop of the node, the worker process that talks to the broker and assigns jobs to children.
 
-`celeriac.core.engine` makes all decisions, and this module carries them out. One thread waits on one selector for the
+`celeriac._core.engine` makes all decisions, and this module carries them out. One thread waits on one selector for the
 children, the main process, the broker's wakeup and the mailbox. Each turn waits, collects events, calls `step`,
 applies the effects and commits, and repeats the last three while the commit produces new events. What happens is
 reported to the observers (`celeriac.worker.observers.base`).
@@ -19,22 +19,22 @@ from math import inf
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
-from celeriac.core.engine import effects as fx
-from celeriac.core.engine import events as ev
-from celeriac.core.engine.events import StopRequested
-from celeriac.core.engine.interrupts import limits_of
-from celeriac.core.engine.state import EngineState, InFlightJob
-from celeriac.core.engine.step import start, step
-from celeriac.execution.failures import final_record
-from celeriac.logs import tasks as log_tasks
-from celeriac.logs.errors import log_server_error
-from celeriac.model.errors import SchemaTooNew
-from celeriac.model.message import Ack, Bury, Delivery, Head, Receipt, Record, Settlement, Verdict, history_of
-from celeriac.model.states import STARTED, SUCCESS
-from celeriac.pools.spawner import Exited, Signalled, Spawned
-from celeriac.runtime.throttle import LogThrottle
-from celeriac.system.processes import EXIT_UNAVAILABLE
-from celeriac.wire.ipc import (
+from celeriac._core.engine import effects as fx
+from celeriac._core.engine import events as ev
+from celeriac._core.engine.events import StopRequested
+from celeriac._core.engine.interrupts import limits_of
+from celeriac._core.engine.state import EngineState, InFlightJob
+from celeriac._core.engine.step import start, step
+from celeriac._core.execution.failures import final_record
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.errors import SchemaTooNew
+from celeriac._core.model.message import Ack, Bury, Delivery, Head, Receipt, Record, Settlement, Verdict, history_of
+from celeriac._core.model.states import STARTED, SUCCESS
+from celeriac._core.pools.spawner import Exited, Signalled, Spawned
+from celeriac._core.runtime.throttle import LogThrottle
+from celeriac._core.system.processes import EXIT_UNAVAILABLE
+from celeriac._core.wire.ipc import (
     DoneFrame,
     FromChild,
     JobFrame,
@@ -45,7 +45,7 @@ from celeriac.wire.ipc import (
     ReturnedFrame,
     WaitingFrame,
 )
-from celeriac.wire.protocol2 import decode_head
+from celeriac._core.wire.protocol2 import decode_head
 from celeriac.worker.child.ticks import TICK_BYTES
 from celeriac.worker.config import hidden_in_worker
 from celeriac.worker.control.responder import ControlRequest

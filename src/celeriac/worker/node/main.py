@@ -10,17 +10,17 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from functools import partial
 
-from celeriac.logs.setup import setup_logs
-from celeriac.model.errors import ImproperlyConfigured, OperationalError, SchemaTooNew
-from celeriac.model.ports import Broker
-from celeriac.model.run import Runnable
-from celeriac.pools.pool import HostedPool, records_needed
-from celeriac.pools.slot_table import RECORD_BYTES, SlotTable
-from celeriac.pools.spawner import Spawner
-from celeriac.system.files import anonymous_file
-from celeriac.system.interpreter import set_gc_threshold
-from celeriac.system.processes import EXIT_UNAVAILABLE, die_with_parent, name_process, raise_descriptor_limit
-from celeriac.system.signals import Signals, set_handler
+from celeriac._core.logs.setup import setup_logs
+from celeriac._core.model.errors import ImproperlyConfigured, OperationalError, SchemaTooNew
+from celeriac._core.model.ports import Broker
+from celeriac._core.model.run import Runnable
+from celeriac._core.pools.pool import HostedPool, records_needed
+from celeriac._core.pools.slot_table import RECORD_BYTES, SlotTable
+from celeriac._core.pools.spawner import Spawner
+from celeriac._core.system.files import anonymous_file
+from celeriac._core.system.interpreter import set_gc_threshold
+from celeriac._core.system.processes import EXIT_UNAVAILABLE, die_with_parent, name_process, raise_descriptor_limit
+from celeriac._core.system.signals import Signals, set_handler
 from celeriac.worker.bootsteps.controller import WorkController
 from celeriac.worker.bootsteps.remote import answer_call
 from celeriac.worker.child.main import map_slot_table

@@ -14,10 +14,10 @@ from queue import Empty, SimpleQueue
 
 from msgspec import Struct
 
-from celeriac.core.engine.state import EngineState
-from celeriac.model.errors import BackendError, ImproperlyConfigured
-from celeriac.model.ports import AtomicKvStore, StateBackend
-from celeriac.wire.ipc import JobFrame
+from celeriac._core.engine.state import EngineState
+from celeriac._core.model.errors import BackendError, ImproperlyConfigured
+from celeriac._core.model.ports import AtomicKvStore, StateBackend
+from celeriac._core.wire.ipc import JobFrame
 from celeriac.worker.child.ticks import OVERLAP_LEASE_S, overlap_lock
 
 _POLL_S = 0.1

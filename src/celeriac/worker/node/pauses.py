@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable
 from math import inf
 
-from celeriac.control.limit_table import LimitTable
-from celeriac.core.engine.events import PausesChanged
-from celeriac.logs.errors import log_server_error
-from celeriac.model.ports import OptionalState, StateBackend
-from celeriac.runtime.throttle import LogOnce
+from celeriac._core.engine.events import PausesChanged
+from celeriac._core.limits.table import LimitTable
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.ports import OptionalState, StateBackend
+from celeriac._core.runtime.throttle import LogOnce
 
 _CHECK_S = 5.0
 _FRESH_S = 1.0

@@ -1,6 +1,6 @@
 """A node's permits for cluster-wide limits.
 
-`core/buckets.py` decides what a bucket allows, and `control/limit_table.py` stores it. A node's places count only while
+`_core/limits/buckets.py` decides what a bucket allows, and `_core/limits/table.py` stores it. A node's places count only while
 it renews its lease, so those of a killed node come back when that ends.
 """
 
@@ -17,19 +17,19 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac.control.limit_table import RECENT_KEYS_MAX, LimitTable, StoredBucket, shown_key
-from celeriac.core import buckets as rules
-from celeriac.core.buckets import Asker, BucketRecord, bucket_id
-from celeriac.core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
-from celeriac.core.engine.events import BucketAnswer, OverridesChanged, PermitsAnswered
-from celeriac.core.limits import check_same_definitions
-from celeriac.logs.errors import log_server_error
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.ids import new_id
-from celeriac.model.policy import TaskLimits, TaskPolicy
-from celeriac.model.ports import AtomicKvStore, Clock, StateBackend
-from celeriac.model.run import Runnable
-from celeriac.runtime.throttle import LogOnce
+from celeriac._core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
+from celeriac._core.engine.events import BucketAnswer, OverridesChanged, PermitsAnswered
+from celeriac._core.limits import buckets as rules
+from celeriac._core.limits.buckets import Asker, BucketRecord, bucket_id
+from celeriac._core.limits.definitions import check_same_definitions
+from celeriac._core.limits.table import RECENT_KEYS_MAX, LimitTable, StoredBucket, shown_key
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.policy import TaskLimits, TaskPolicy
+from celeriac._core.model.ports import AtomicKvStore, Clock, StateBackend
+from celeriac._core.model.run import Runnable
+from celeriac._core.runtime.throttle import LogOnce
 from celeriac.worker.config import WorkerApp
 
 _SWAPS_MAX = 16

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 from msgspec.structs import astuple
 
-from celeriac.core.engine.effects import FinalState
-from celeriac.core.engine.events import OutcomeRefused
-from celeriac.core.engine.state import InFlightJob
-from celeriac.execution.failures import final_record
-from celeriac.model.message import Head, Record, Settlement
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.engine.events import OutcomeRefused
+from celeriac._core.engine.state import InFlightJob
+from celeriac._core.execution.failures import final_record
+from celeriac._core.model.message import Head, Record, Settlement
 from celeriac.worker.node.context import NodeContext
 
 

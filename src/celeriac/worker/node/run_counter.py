@@ -7,11 +7,11 @@ import time
 from collections import Counter
 from collections.abc import Mapping
 
-from celeriac.core.engine.state import InFlightJob
-from celeriac.core.recent_runs import RecentRuns, RunCounts
-from celeriac.model.message import Release
-from celeriac.model.states import FAILURE, REJECTED, RETRY, SKIPPED
-from celeriac.wire.ipc import DoneFrame
+from celeriac._core.engine.state import InFlightJob
+from celeriac._core.model.message import Release
+from celeriac._core.model.states import FAILURE, REJECTED, RETRY, SKIPPED
+from celeriac._core.monitoring.recent_runs import RecentRuns, RunCounts
+from celeriac._core.wire.ipc import DoneFrame
 
 
 def is_at_fault(job: InFlightJob) -> bool:

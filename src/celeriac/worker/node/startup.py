@@ -8,9 +8,8 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from typing import TypeVar
 
-from celeriac.control.move_marks import refuse_marked
-from celeriac.core.options import require_lanes
-from celeriac.model.errors import (
+from celeriac._core.control.move_marks import refuse_marked
+from celeriac._core.model.errors import (
     AccessDenied,
     BrokerRejected,
     ImproperlyConfigured,
@@ -18,16 +17,17 @@ from celeriac.model.errors import (
     OperationalError,
     SchemaTooNew,
 )
-from celeriac.model.facts import BrokerFacts
-from celeriac.model.policy import EnginePolicy
-from celeriac.model.ports import (
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.policy import EnginePolicy
+from celeriac._core.model.ports import (
     Backend,
     Broker,
 )
-from celeriac.model.ports.broker import why_no_failures
-from celeriac.model.run import Runnable
-from celeriac.runtime.backoff import Backoff
-from celeriac.worker.child.atomic import require_atomic_broker
+from celeriac._core.model.ports.broker import why_no_failures
+from celeriac._core.model.run import Runnable
+from celeriac._core.rules.options import require_lanes
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._features.atomic.guard import require_atomic_broker
 from celeriac.worker.config import WorkerApp
 from celeriac.worker.node.permits import require_state_store
 

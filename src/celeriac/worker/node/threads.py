@@ -15,17 +15,17 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.control.client import NO_REPLY_TTL_S, ControlChannel
-from celeriac.control.commands import BadArguments, checked_arguments, find_command
-from celeriac.control.messages import MalformedMessage, Request, control_topic, decode_request
-from celeriac.core.engine.events import LeaseLost, TasksCancelled
-from celeriac.model.errors import AccessDenied, SchemaTooNew
-from celeriac.model.message import Receipt
-from celeriac.model.ports import Broker, Clock, Subscription
-from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.throttle import LogOnce, LogThrottle
-from celeriac.system.signals import signal_number
-from celeriac.system.sockets import Wakeup
+from celeriac._core.control.client import NO_REPLY_TTL_S, ControlChannel
+from celeriac._core.control.commands import BadArguments, checked_arguments, find_command
+from celeriac._core.control.messages import MalformedMessage, Request, control_topic, decode_request
+from celeriac._core.engine.events import LeaseLost, TasksCancelled
+from celeriac._core.model.errors import AccessDenied, SchemaTooNew
+from celeriac._core.model.message import Receipt
+from celeriac._core.model.ports import Broker, Clock, Subscription
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.runtime.throttle import LogOnce, LogThrottle
+from celeriac._core.system.signals import signal_number
+from celeriac._core.system.sockets import Wakeup
 from celeriac.worker.control.custom import CUSTOM_COMMANDS
 from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import StampsRevoked

@@ -7,16 +7,16 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import cache
 from typing import cast
 
-from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
-from celeriac.core.engine.events import Arrival, StopRequested
-from celeriac.core.engine.state import InFlightJob
-from celeriac.model.durable import COPY_BYTES
-from celeriac.model.message import Delivery, Head, Release
-from celeriac.model.run import DiscardReason
-from celeriac.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
-from celeriac.pools.pool import ChildExit
-from celeriac.runtime.throttle import LogThrottle
-from celeriac.wire.ipc import DoneFrame, FromChild
+from celeriac._core.engine.effects import FinalState, InterruptJob, SettleItem
+from celeriac._core.engine.events import Arrival, StopRequested
+from celeriac._core.engine.state import InFlightJob
+from celeriac._core.model.durable import COPY_BYTES
+from celeriac._core.model.message import Delivery, Head, Release
+from celeriac._core.model.run import DiscardReason
+from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
+from celeriac._core.pools.pool import ChildExit
+from celeriac._core.runtime.throttle import LogThrottle
+from celeriac._core.wire.ipc import DoneFrame, FromChild
 from celeriac.worker.node.context import NodeContext
 
 log = logging.getLogger("celeriac.worker")

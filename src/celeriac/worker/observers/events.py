@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from celeriac.core.engine.effects import FinalState, InterruptJob, SettleItem
-from celeriac.core.engine.state import InFlightJob
-from celeriac.execution.failures import exception_of
-from celeriac.model.attempts import Cause
-from celeriac.model.iso import utc_iso
-from celeriac.model.message import Bury, Delivery, Head, Release
-from celeriac.model.run import OutcomeSummary
-from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
-from celeriac.system.signals import signal_number
-from celeriac.wire.ipc import DoneFrame
-from celeriac.wire.saferepr import saferepr
+from celeriac._core.engine.effects import FinalState, InterruptJob, SettleItem
+from celeriac._core.engine.state import InFlightJob
+from celeriac._core.execution.failures import exception_of
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.iso import utc_iso
+from celeriac._core.model.message import Bury, Delivery, Head, Release
+from celeriac._core.model.run import OutcomeSummary
+from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
+from celeriac._core.system.signals import signal_number
+from celeriac._core.wire.ipc import DoneFrame
+from celeriac._core.wire.saferepr import saferepr
 from celeriac.worker.events.emitter import EventEmitter
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.observers.base import NodeObserver

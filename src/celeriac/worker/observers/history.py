@@ -17,28 +17,28 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac.control.queue_age import wait_of
-from celeriac.core.engine.effects import FinalState, SettleItem
-from celeriac.core.engine.state import InFlightJob
-from celeriac.execution.failures import exception_of
-from celeriac.history.runs import CAUSE_TEXTS, INTERRUPTED, TaskRun, WorkflowStep
-from celeriac.history.search import as_history_store
-from celeriac.history.steps import KnownPlaces, following_steps, place_of
-from celeriac.history.workflows import StepEvent, WorkflowPlace
-from celeriac.history.writer import HistoryWriter
-from celeriac.logs.errors import log_server_error
-from celeriac.model.call import RequestFields
-from celeriac.model.derived_ids import is_derived
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured
-from celeriac.model.inspection import decode_log
-from celeriac.model.message import Bury, Delivery, Head, Message, Release
-from celeriac.model.ports import StateBackend
-from celeriac.model.run import OutcomeSummary, Runnable, Usage
-from celeriac.model.states import FAILURE, RECEIVED, SUCCESS
-from celeriac.runtime.throttle import LogOnce
-from celeriac.wire.ipc import DoneFrame
-from celeriac.wire.protocol2 import decode_head, decode_request
-from celeriac.wire.saferepr import saferepr
+from celeriac._core.engine.effects import FinalState, SettleItem
+from celeriac._core.engine.state import InFlightJob
+from celeriac._core.execution.failures import exception_of
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.derived_ids import is_derived
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac._core.model.inspection import decode_log
+from celeriac._core.model.message import Bury, Delivery, Head, Message, Release
+from celeriac._core.model.ports import StateBackend
+from celeriac._core.model.run import OutcomeSummary, Runnable, Usage
+from celeriac._core.model.states import FAILURE, RECEIVED, SUCCESS
+from celeriac._core.monitoring.history.runs import CAUSE_TEXTS, INTERRUPTED, TaskRun, WorkflowStep
+from celeriac._core.monitoring.history.search import as_history_store
+from celeriac._core.monitoring.history.steps import KnownPlaces, following_steps, place_of
+from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPlace
+from celeriac._core.monitoring.history.writer import HistoryWriter
+from celeriac._core.monitoring.queue_age import wait_of
+from celeriac._core.runtime.throttle import LogOnce
+from celeriac._core.wire.ipc import DoneFrame
+from celeriac._core.wire.protocol2 import decode_head, decode_request
+from celeriac._core.wire.saferepr import saferepr
 from celeriac.worker.config import HistoryOptions, WorkerApp, WorkerConfig, hidden_in_worker
 from celeriac.worker.observers.base import NodeObserver
 from celeriac.worker.request import safe_formats

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from celeriac.core.engine.effects import FinalState
-from celeriac.logs.tasks import task_received, task_revoked
-from celeriac.model.message import Delivery, Head
-from celeriac.model.states import REVOKED
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.logs.tasks import task_received, task_revoked
+from celeriac._core.model.message import Delivery, Head
+from celeriac._core.model.states import REVOKED
 from celeriac.worker.observers.base import NodeObserver
 
 

@@ -17,17 +17,17 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac.core.engine.effects import FinalState
-from celeriac.core.engine.state import InFlightJob
-from celeriac.execution.failures import exception_of
-from celeriac.logs.format import on_one_line
-from celeriac.model.message import Bury, Delivery, Head, Release
-from celeriac.model.run import OutcomeSummary, Runnable
-from celeriac.model.states import FAILURE
-from celeriac.runtime.mail import failure_mail_options, send_mail
-from celeriac.runtime.throttle import LogThrottle
-from celeriac.wire.ipc import DoneFrame
-from celeriac.wire.saferepr import saferepr
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.engine.state import InFlightJob
+from celeriac._core.execution.failures import exception_of
+from celeriac._core.logs.format import on_one_line
+from celeriac._core.model.message import Bury, Delivery, Head, Release
+from celeriac._core.model.run import OutcomeSummary, Runnable
+from celeriac._core.model.states import FAILURE
+from celeriac._core.runtime.mail import failure_mail_options, send_mail
+from celeriac._core.runtime.throttle import LogThrottle
+from celeriac._core.wire.ipc import DoneFrame
+from celeriac._core.wire.saferepr import saferepr
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.observers.base import NodeObserver
 

@@ -7,16 +7,16 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
-from celeriac.control.counts import QueueCounts, ReadyAge
-from celeriac.control.metrics import CONTENT_TYPE, queue_families, render
-from celeriac.control.queue_age import wait_of
-from celeriac.core.engine.effects import FinalState
-from celeriac.core.engine.state import EngineState, InFlightJob
-from celeriac.model.message import Delivery, Head
-from celeriac.model.run import DiscardReason
-from celeriac.model.states import FAILURE, RETRY, SUCCESS
-from celeriac.system.readings import resident_bytes_of
-from celeriac.wire.ipc import DoneFrame
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.engine.state import EngineState, InFlightJob
+from celeriac._core.model.message import Delivery, Head
+from celeriac._core.model.run import DiscardReason
+from celeriac._core.model.states import FAILURE, RETRY, SUCCESS
+from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
+from celeriac._core.monitoring.metrics import CONTENT_TYPE, queue_families, render
+from celeriac._core.monitoring.queue_age import wait_of
+from celeriac._core.system.readings import resident_bytes_of
+from celeriac._core.wire.ipc import DoneFrame
 from celeriac.worker.control.snapshot import pool_use
 from celeriac.worker.observers.base import UNREGISTERED, NodeObserver
 

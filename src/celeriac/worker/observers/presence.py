@@ -1,4 +1,4 @@
-"""Renewal of the worker's record in the state store (`celeriac.control.worker_registry`), on a thread of the node."""
+"""Renewal of the worker's record in the state store (`celeriac._core.monitoring.worker_registry`), on a thread of the node."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from celeriac.control.worker_registry import LOST_S, RENEW_S, WorkerRecord, WorkerRegistry, mixed_queues
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured
-from celeriac.model.ports import StateBackend
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac._core.model.ports import StateBackend
+from celeriac._core.monitoring.worker_registry import LOST_S, RENEW_S, WorkerRecord, WorkerRegistry, mixed_queues
 from celeriac.worker.config import WorkerApp
 from celeriac.worker.observers.base import NodeObserver
 

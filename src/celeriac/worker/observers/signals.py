@@ -5,13 +5,13 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack
 
-from celeriac.core.engine.effects import FinalState, InterruptJob
-from celeriac.core.engine.interrupts import limits_of
-from celeriac.core.engine.state import EngineState, InFlightJob
-from celeriac.model.message import Delivery, Head, Message, Receipt
-from celeriac.model.states import REVOKED
-from celeriac.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
-from celeriac.wire.ipc import DoneFrame
+from celeriac._core.engine.effects import FinalState, InterruptJob
+from celeriac._core.engine.interrupts import limits_of
+from celeriac._core.engine.state import EngineState, InFlightJob
+from celeriac._core.model.message import Delivery, Head, Message, Receipt
+from celeriac._core.model.states import REVOKED
+from celeriac._core.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
+from celeriac._core.wire.ipc import DoneFrame
 from celeriac.worker.bootsteps.hub import Hub
 from celeriac.worker.bootsteps.notifier import TaskNotifier
 from celeriac.worker.observers.base import NodeObserver

@@ -14,18 +14,18 @@ from contextlib import suppress
 
 from msgspec import Struct, field
 
-from celeriac.control.queue_age import wait_of
-from celeriac.core.engine.state import InFlightJob
-from celeriac.core.stats import Summary, SummaryTable, add_durations, total_of
-from celeriac.history.stats import StatsWriter
-from celeriac.logs.errors import log_server_error
-from celeriac.model.errors import CeleriacError, ImproperlyConfigured
-from celeriac.model.policy import key_label
-from celeriac.model.ports import StateBackend
-from celeriac.model.run import DiscardReason, Runnable, Usage
-from celeriac.model.states import FAILURE, RETRY, SKIPPED, SUCCESS
-from celeriac.runtime.throttle import LogOnce
-from celeriac.wire.ipc import DoneFrame, FromChild
+from celeriac._core.engine.state import InFlightJob
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac._core.model.policy import key_label
+from celeriac._core.model.ports import StateBackend
+from celeriac._core.model.run import DiscardReason, Runnable, Usage
+from celeriac._core.model.states import FAILURE, RETRY, SKIPPED, SUCCESS
+from celeriac._core.monitoring.history.stats import StatsWriter
+from celeriac._core.monitoring.queue_age import wait_of
+from celeriac._core.monitoring.stats import Summary, SummaryTable, add_durations, total_of
+from celeriac._core.runtime.throttle import LogOnce
+from celeriac._core.wire.ipc import DoneFrame, FromChild
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.node.run_counter import is_at_fault
 from celeriac.worker.observers.base import NodeObserver

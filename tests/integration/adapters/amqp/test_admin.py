@@ -12,13 +12,13 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.adapters.filesystem.backend import FileBackend
+from celeriac.adapters.extra.filesystem.backend import FileBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.cli import main
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement, Verdict
 from support.servers.rabbit import Vhost
 from support.waiting import WAIT_S, eventually
 from support.workers import lines, running

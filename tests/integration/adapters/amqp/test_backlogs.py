@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from celeriac._core.model.message import Ack, Bury, Delivery, Message, Release, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -17,7 +18,6 @@ from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.consumer.front_queues import FRONT_S
-from celeriac.model.message import Ack, Bury, Delivery, Message, Release, Settlement
 from support.servers.rabbit import Vhost
 from support.waiting import SCALE, eventually
 

@@ -12,13 +12,13 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.control.messages import Request, decode_request, encode_request
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.ports import Subscription
 from celeriac.adapters.amqp import bus
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.codec import methods, replies
-from celeriac.control.messages import Request, decode_request, encode_request
 from celeriac.events.messages import decode_events, encode_events
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.ports import Subscription
 from celeriac_conformance.clients import BackgroundCall
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers.rabbit import PATIENT, Vhost

@@ -9,6 +9,7 @@ from functools import partial
 
 import pytest
 
+from celeriac._core.model.message import Ack, Delivery, Message, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.channel import ChannelEvent
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -16,7 +17,6 @@ from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.dispatch import HOLD_PREFIX, hold_queue_name
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.model.message import Ack, Delivery, Message, Settlement
 from support.servers.rabbit import PATIENT, RabbitServer, Vhost
 from support.waiting import SCALE, eventually
 

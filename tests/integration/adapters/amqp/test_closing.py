@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from celeriac._core.model.message import Ack, Delivery, Message, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.model.message import Ack, Delivery, Message, Settlement
 from celeriac_conformance.clients import scale, wait_until
 from support.servers.rabbit import RabbitServer, Vhost
 

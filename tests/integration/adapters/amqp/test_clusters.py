@@ -6,8 +6,8 @@ from contextlib import closing
 
 import pytest
 
+from celeriac._core.model.message import Message
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.model.message import Message
 from support.scenarios import clusters
 from support.scenarios.stage import Stage, empty_stage, inspector
 from support.servers.rabbit_cluster import cluster

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from celeriac._core.model.shield import shield
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -24,7 +25,6 @@ from celeriac.adapters.amqp.codec.frames import Deliver, GetOk, Method
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.model.shield import shield
 from celeriac_conformance.proxy import FaultyProxy
 from support.forking import in_child
 from support.servers.ports import free_port

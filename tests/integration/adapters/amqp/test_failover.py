@@ -9,15 +9,15 @@ from contextlib import closing, suppress
 
 import pytest
 
+from celeriac._core.model.entities import Entities
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.message import Message
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.probe import PROBE_QUEUE
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.rpc.listener import RpcResultListener
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.model.entities import Entities
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Message
 from support.interrupts import interrupted_everywhere
 from support.servers.rabbit import Rabbit, Vhost
 from support.servers.rabbit_relay import NodeRelay

@@ -7,13 +7,13 @@ from collections import Counter
 
 import pytest
 
+from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.entities import Entities, Exchange, Queue
+from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac._core.model.message import Ack, Message, Release, Settlement
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.model.clock import SystemClock
-from celeriac.model.entities import Entities, Exchange, Queue
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
-from celeriac.model.message import Ack, Message, Release, Settlement
 from celeriac.worker.node import consumer
 from celeriac.worker.node.committer import Committer
 from support.waiting import WAIT_S, eventually

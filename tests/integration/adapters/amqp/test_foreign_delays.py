@@ -6,7 +6,7 @@ import uuid
 
 import pytest
 
-from celeriac.model.message import Ack, Message, Release, Settlement
+from celeriac._core.model.message import Ack, Message, Release, Settlement
 from celeriac_conformance.clients import scale, wait_until
 
 BOUND_S = 15.0

@@ -15,6 +15,8 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
+from celeriac._core.model.message import Ack, Message, Release, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.celery_delays import level_declarations
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
@@ -24,8 +26,6 @@ from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.methods import method_frame
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.declare import Declarer
-from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
-from celeriac.model.message import Ack, Message, Release, Settlement
 from celeriac_conformance.clients import scale, wait_until
 from support.mutations import examples, mutated
 from support.servers.rabbit import PATIENT, Vhost

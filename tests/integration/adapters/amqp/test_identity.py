@@ -15,13 +15,13 @@ import pytest
 import redis
 
 from celeriac import Celeriac
+from celeriac._core.model.message import Message
+from celeriac._settings.adapters import make_broker, make_state
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.base import identity
 from celeriac.adapters.base.state import StateStore
 from celeriac.exceptions import TaskRevokedError
-from celeriac.model.message import Message
 from celeriac.operations import FailureFilter
-from celeriac.settings.adapters import make_broker, make_state
 from support.doctor import messages
 from support.reruns import never_rerun
 from support.servers.rabbit import PATIENT, Vhost

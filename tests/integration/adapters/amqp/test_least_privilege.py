@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac, chord
+from celeriac._core.model.entities import Broadcast, Exchange, Queue
 from celeriac.exceptions import AccessDenied, BrokerRejected, BrokerUnavailable, CeleriacError
-from celeriac.model.entities import Broadcast, Exchange, Queue
 from celeriac.operations import FailureFilter
 from support.reruns import never_rerun
 from support.servers.rabbit import PATIENT, RabbitServer, Vhost

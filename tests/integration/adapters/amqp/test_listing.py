@@ -13,6 +13,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from celeriac import Celeriac, exceptions
+from celeriac._core.model.message import Bury, Message, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.publisher import Outgoing
 from celeriac.adapters.amqp.consumer.keep_alive import QueueKeepAlive
@@ -22,7 +23,6 @@ from celeriac.adapters.amqp.declare import transit_queue
 from celeriac.adapters.amqp.messages.tasks import encode_message
 from celeriac.cli import main
 from celeriac.console import console_app
-from celeriac.model.message import Bury, Message, Settlement
 from support.console import serving
 from support.processes import run_python
 from support.reruns import never_rerun

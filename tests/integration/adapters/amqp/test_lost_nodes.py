@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.message import Ack, Delivery, Message, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.errors import CONNECTION_FORCED, has_reply_code
 from celeriac.adapters.amqp.codec import methods
 from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Ack, Delivery, Message, Settlement
 from support.servers.rabbit import Vhost
 from support.servers.rabbit_cluster import cluster
 from support.servers.rabbit_relay import NodeRelay

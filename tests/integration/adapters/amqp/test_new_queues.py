@@ -8,8 +8,8 @@ from functools import partial
 
 import pytest
 
+from celeriac._core.model.message import Bury, Delivery, Message, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.model.message import Bury, Delivery, Message, Settlement
 from support.servers.rabbit import RabbitServer, Vhost
 from support.waiting import SCALE, eventually
 

@@ -7,14 +7,14 @@ from functools import partial
 
 import pytest
 
+from celeriac._core.model.attempts import Cause, after
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.model.attempts import Cause, after
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac_conformance.clients import AdapterSpec, ClientProcess, adapter_path, scale, wait_until
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers.rabbit import PATIENT

@@ -8,11 +8,11 @@ import time
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.entities import Broadcast, Entities, Exchange, Queue
+from celeriac._core.model.errors import BrokerMisconfigured
+from celeriac._core.model.message import Ack, Bury, Message, Release, Routing, Settlement
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.model.entities import Broadcast, Entities, Exchange, Queue
-from celeriac.model.errors import BrokerMisconfigured
-from celeriac.model.message import Ack, Bury, Message, Release, Routing, Settlement
 from support.servers.ports import free_port
 from support.waiting import WAIT_S, eventually
 

@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
+from celeriac._core.model.message import Bury, Message, Settlement
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.consumer.keep_alive import SENTINEL
 from celeriac.adapters.amqp.dead_letters import PARKED
-from celeriac.model.errors import BrokerRejected, BrokerUnavailable
-from celeriac.model.message import Bury, Message, Settlement
 from support.paths import ROOT
 from support.servers.rabbit import Vhost
 from support.servers.vhosts import declare_delays

@@ -16,15 +16,15 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.errors import BackendMisconfigured, BackendUnavailable, Ignore
+from celeriac._core.model.message import Record
+from celeriac._core.wire.records import RecordHead, encode_success
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.rpc import listener as rpc_listener
 from celeriac.adapters.amqp.rpc.backend import RpcBackend
 from celeriac.cli import main
-from celeriac.model.context import RunEnvironment
-from celeriac.model.errors import BackendMisconfigured, BackendUnavailable, Ignore
-from celeriac.model.message import Record
 from celeriac.result import GroupResult
-from celeriac.wire.records import RecordHead, encode_success
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from celeriac_conformance.clients import BackgroundCall

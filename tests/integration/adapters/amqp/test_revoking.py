@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac
-from celeriac.control.revocation import warn_of_unstored_revocation
+from celeriac._core.control.revocation import warn_of_unstored_revocation
 from celeriac.exceptions import TaskRevokedError
 from support.reruns import never_rerun
 from support.scenarios.stage import Stage, empty_stage, inspector

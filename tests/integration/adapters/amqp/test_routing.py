@@ -10,11 +10,11 @@ from collections.abc import Iterator
 import pytest
 
 from celeriac import Broadcast, Celeriac, Exchange, Queue
+from celeriac._core.engine.events import Now
+from celeriac._core.engine.state import EngineState
+from celeriac._core.model.message import Delivery
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import EngineState
 from celeriac.exceptions import BrokerRejected
-from celeriac.model.message import Delivery
 from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
 from celeriac.worker.control.revoked import SetQueues
 from celeriac.worker.control.snapshot import take_snapshot

@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from celeriac import Binding, Broadcast, Exchange, Queue
+from celeriac._core.model.entities import Entities
+from celeriac._core.model.message import Message
 from celeriac.adapters.amqp.celery_delays import DELAY_S_MAX, delay_key, level_declarations, queue_bindings
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -21,8 +23,6 @@ from celeriac.adapters.amqp.delays import DELIVERY, ENTRY, QUEUES
 from celeriac.adapters.amqp.messages.tasks import encode_message
 from celeriac.adapters.amqp.topology import AmqpTopology, Route
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, CeleriacWarning
-from celeriac.model.entities import Entities
-from celeriac.model.message import Message
 from support.servers.rabbit import PATIENT, Vhost
 from support.waiting import SCALE, WAIT_S, eventually
 

@@ -10,10 +10,10 @@ from contextlib import ExitStack, closing
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.errors import NoEffectWarning
+from celeriac._core.model.message import Record
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.exceptions import BrokerMisconfigured, BrokerUnavailable
-from celeriac.model.errors import NoEffectWarning
-from celeriac.model.message import Record
 from support.servers.rabbit import PATIENT
 from support.waiting import eventually, limit_s
 from support.workers import Worker, folder, jobs

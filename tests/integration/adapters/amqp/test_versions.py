@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 
 from celeriac import Celeriac, Queue
+from celeriac._core.model.call import Call
+from celeriac._core.model.entities import Entities
+from celeriac._core.model.message import Ack, Delivery, Message, Settlement
+from celeriac._core.wire.protocol2 import decode_head, encode_call
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.exceptions import BrokerRejected
-from celeriac.model.call import Call
-from celeriac.model.entities import Entities
-from celeriac.model.message import Ack, Delivery, Message, Settlement
-from celeriac.wire.protocol2 import decode_head, encode_call
 from support.brokers import opened
 from support.reruns import never_rerun
 from support.servers.rabbit import PATIENT, Rabbit, Vhost

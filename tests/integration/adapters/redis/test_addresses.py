@@ -9,13 +9,13 @@ import traceback
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.message import Ack, Record, Settlement
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.diagnostics import fetch_notices
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable
-from celeriac.model.message import Ack, Record, Settlement
 from support.servers.redis import Sentinel
 from support.waiting import eventually
 

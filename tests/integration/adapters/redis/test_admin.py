@@ -9,6 +9,9 @@ from datetime import datetime, timedelta, timezone
 
 import pytest
 
+from celeriac._core.model.message import Depth, Message
+from celeriac._core.wire.envelope import encode_envelope, priority_step
+from celeriac._core.wire.records import COMPRESSED_MARK
 from celeriac.adapters.redis import admin as redis_admin
 from celeriac.adapters.redis.admin import RedisAdmin
 from celeriac.adapters.redis.client.scripts import register_script, script
@@ -17,9 +20,6 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.dead_letters import FailureKeys
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag
 from celeriac.adapters.redis.sweep import RedisJanitor
-from celeriac.model.message import Depth, Message
-from celeriac.wire.envelope import encode_envelope, priority_step
-from celeriac.wire.records import COMPRESSED_MARK
 from support.mutations import unreadable_envelope
 
 SEP = "\x06\x16"

@@ -17,18 +17,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from celeriac._core.model import attempts
+from celeriac._core.model.call import Call
+from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
+from celeriac._core.wire.protocol2 import decode_head, encode_call
+from celeriac._core.wire.records import RecordHead, encode_state, encode_success
 from celeriac.adapters.redis import broker as redis_broker
 from celeriac.adapters.redis import leases, writer
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.redis.lease_scripts import StepBatch
-from celeriac.model import attempts
-from celeriac.model.call import Call
-from celeriac.model.clock import SystemClock
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Ack, Claim, Delivery, Message, Record, Release, Settlement
-from celeriac.wire.protocol2 import decode_head, encode_call
-from celeriac.wire.records import RecordHead, encode_state, encode_success
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
 from celeriac_conformance.clients import growing_durations, scale, wait_until

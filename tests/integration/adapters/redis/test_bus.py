@@ -12,17 +12,17 @@ from typing import Any
 import pytest
 import redis
 
+from celeriac._core.control.client import ControlChannel, request_replies, send_request
+from celeriac._core.control.messages import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply, reply_topic
+from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.wire.broadcast import encode_broadcast_envelope
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.redis.bus import RedisBus
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.keys import RedisKeys
-from celeriac.control.client import ControlChannel, request_replies, send_request
-from celeriac.control.messages import CONTROL_TOPIC, Reply, Request, decode_request, encode_reply, reply_topic
-from celeriac.model.clock import SystemClock
-from celeriac.model.logical_clock import LogicalClock
-from celeriac.wire.broadcast import encode_broadcast_envelope
 from celeriac.worker.node.threads import ControlListener, EventQueue
 from celeriac_conformance.proxy import FaultyProxy
 from support.servers.redis import RedisServer

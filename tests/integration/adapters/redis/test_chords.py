@@ -9,16 +9,16 @@ from contextlib import closing
 import pytest
 
 from celeriac import Celeriac, chord
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.execution import chords
+from celeriac._core.model.chords import ChordHeader, HeaderResult
+from celeriac._core.model.context import RunEnvironment
+from celeriac._core.model.errors import BackendUnavailable, ChordError
+from celeriac._core.model.message import Ack, Release
+from celeriac._core.wire.chords import encode_part
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.serialization.serializers import JSON
 from celeriac.adapters.redis.backend import RedisBackend
-from celeriac.core.engine.effects import FinalState
-from celeriac.execution import chords
-from celeriac.model.chords import ChordHeader, HeaderResult
-from celeriac.model.context import RunEnvironment
-from celeriac.model.errors import BackendUnavailable, ChordError
-from celeriac.model.message import Ack, Release
-from celeriac.wire.chords import encode_part
-from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.serialization.serializers import JSON
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
 from celeriac.worker.child.execute import perform
 from support.memory_app import drain, plain_environment

@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
+from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
 from support.brokers import opened
 
 

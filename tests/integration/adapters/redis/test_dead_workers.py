@@ -9,10 +9,10 @@ from functools import partial
 
 import pytest
 
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.message import Ack, Message, Settlement
 from celeriac.adapters.redis import sweep
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Ack, Message, Settlement
 from celeriac_conformance.client_program import AdapterSpec
 from celeriac_conformance.clients import ClientProcess, adapter_path, growing_durations, scale
 from support.waiting import eventually

@@ -10,14 +10,14 @@ from contextlib import contextmanager
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.message import Ack, Record, Settlement
+from celeriac._core.wire.records import RecordHead, encode_state, encode_success
 from celeriac.adapters.base.errors import StoreLoginRefused, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.errors import ServerError, translate_error
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac.model.message import Ack, Record, Settlement
-from celeriac.wire.records import RecordHead, encode_state, encode_success
 from support.waiting import SCALE
 
 RECORD = Record("some-task", "SUCCESS", b'{"status": "SUCCESS", "result": 5, "task_id": "some-task"}', 60.0)

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from celeriac import Binding, Broadcast, Celeriac, Exchange, Queue
+from celeriac._core.model.message import Ack, Message, Settlement
 from celeriac.adapters.redis import diagnostics, exchanges
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.exceptions import BrokerRejected
-from celeriac.model.message import Ack, Message, Settlement
 from support.reruns import never_rerun
 from support.waiting import eventually
 from support.workers import Worker, lines

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from celeriac import Celeriac, chord
+from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac._core.model.message import Ack, Message, Settlement
 from celeriac.adapters.redis import wakeups
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
-from celeriac.model.message import Ack, Message, Settlement
 from support.servers.ports import free_port
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, lines

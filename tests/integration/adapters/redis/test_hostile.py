@@ -8,14 +8,14 @@ import time
 
 import pytest
 
+from celeriac._core.model.chords import HeaderResult
+from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
+from celeriac._core.model.message import Ack, Bury, Claim, Message, Release, Settlement
+from celeriac._core.wire.envelope import encode_envelope
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.redis import diagnostics
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.model.chords import HeaderResult
-from celeriac.model.errors import BrokerMisconfigured, BrokerRejected, ImproperlyConfigured, OperationalError
-from celeriac.model.message import Ack, Bury, Claim, Message, Release, Settlement
-from celeriac.wire.envelope import encode_envelope
 from support.brokers import opened
 from support.mutations import unreadable_envelope
 

@@ -8,6 +8,8 @@ import time
 import pytest
 from redis.exceptions import OutOfMemoryError
 
+from celeriac._core.model.message import Message
+from celeriac._core.wire.envelope import encode_envelope, priority_step
 from celeriac.adapters.redis import sweep
 from celeriac.adapters.redis.admin import RedisAdmin
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -15,8 +17,6 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.adapters.redis.dead_letters import RedisDeadLetters
 from celeriac.adapters.redis.keys import RedisKeys, claim_tag
 from celeriac.adapters.redis.sweep import RedisJanitor, Restorer
-from celeriac.model.message import Message
-from celeriac.wire.envelope import encode_envelope, priority_step
 from support.waiting import eventually
 
 SEP = "\x06\x16"

@@ -12,13 +12,13 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Exchange, Queue
+from celeriac._core.model.entities import Entities
+from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
+from celeriac._core.model.message import Ack, Bury, Claim, Delivery, Message, Release, Settlement, Verdict
+from celeriac._core.model.ports.backlog import Change
+from celeriac._core.wire.envelope import decode_envelope, encode_envelope
 from celeriac.adapters.redis import consumer
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.model.entities import Entities
-from celeriac.model.errors import BrokerRejected, BrokerUnavailable
-from celeriac.model.message import Ack, Bury, Claim, Delivery, Message, Release, Settlement, Verdict
-from celeriac.model.ports.backlog import Change
-from celeriac.wire.envelope import decode_envelope, encode_envelope
 from support.waiting import eventually
 
 OWN = "celeriac:1:"

@@ -6,10 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from celeriac._core.limits.lanes import keyed_lane, lane_within, limit_lane
+from celeriac._core.model.message import Ack, Message, Release, Settlement
+from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.redis import consumer
-from celeriac.core.lanes import keyed_lane, lane_within, limit_lane
-from celeriac.model.message import Ack, Message, Release, Settlement
-from celeriac.wire.envelope import decode_envelope
 from support.waiting import eventually
 
 LANE = limit_lane("t", "")

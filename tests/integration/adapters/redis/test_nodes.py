@@ -9,6 +9,8 @@ from contextlib import closing, suppress
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.message import Ack, Message, Record, Settlement
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.redis import bus, listener
 from celeriac.adapters.redis.backend import RedisBackend
@@ -16,8 +18,6 @@ from celeriac.adapters.redis.client import connection
 from celeriac.adapters.redis.client.cluster import key_slot
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Ack, Message, Record, Settlement
 from support.servers.ports import free_port
 from support.servers.redis import HOST, RedisServer, Sentinel
 from support.waiting import SCALE, eventually

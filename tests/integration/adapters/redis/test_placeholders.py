@@ -7,8 +7,8 @@ import time
 import pytest
 
 from celeriac import Celeriac, durable
-from celeriac.core.lanes import limit_lane, pause_lane
-from celeriac.model.message import Ack, Message, Settlement
+from celeriac._core.limits.lanes import limit_lane, pause_lane
+from celeriac._core.model.message import Ack, Message, Settlement
 from celeriac.testing import start_worker
 from support.waiting import WAIT_S, eventually
 

@@ -8,11 +8,11 @@ import time
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.engine.events import Now
+from celeriac._core.engine.state import EngineState
+from celeriac._core.model.errors import BrokerRejected
+from celeriac._core.model.message import Ack, Message, Settlement
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.core.engine.events import Now
-from celeriac.core.engine.state import EngineState
-from celeriac.model.errors import BrokerRejected
-from celeriac.model.message import Ack, Message, Settlement
 from celeriac.worker.control.handlers import CommandHandlers, ControlTargets
 from celeriac.worker.control.revoked import SetQueues
 from celeriac.worker.control.snapshot import take_snapshot

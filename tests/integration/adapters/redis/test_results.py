@@ -14,13 +14,13 @@ import msgspec
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.message import Ack, Record, Settlement
+from celeriac._core.wire.records import RecordHead, encode_state, encode_success
+from celeriac._core.wire.serialization.serializers import serializer_named
 from celeriac.adapters.redis import listener
 from celeriac.adapters.redis.backend import RedisBackend
-from celeriac.model.errors import BackendUnavailable
-from celeriac.model.message import Ack, Record, Settlement
 from celeriac.serialization import register, unregister
-from celeriac.wire.records import RecordHead, encode_state, encode_success
-from celeriac.wire.serialization.serializers import serializer_named
 from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually
 

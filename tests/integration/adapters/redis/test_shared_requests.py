@@ -11,9 +11,9 @@ from functools import partial
 
 import pytest
 
+from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
+from celeriac._core.model.message import Message
 from celeriac.adapters.redis import sends
-from celeriac.model.errors import BrokerRejected, BrokerUnavailable
-from celeriac.model.message import Message
 from support.forking import in_child
 from support.interrupts import interrupted_everywhere
 from support.reruns import never_rerun

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.model.message import Message, Release, Settlement
 from celeriac.adapters.redis.broker import RedisBroker
-from celeriac.model.message import Message, Release, Settlement
 from support.brokers import opener
 from support.servers.redis import RedisServer
 from support.waiting import eventually

@@ -9,6 +9,9 @@ from contextlib import suppress
 
 import pytest
 
+from celeriac._core.model.chords import ChordHeader, HeaderResult
+from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac._core.model.message import Ack, Message, Settlement
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
@@ -16,9 +19,6 @@ from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.model.chords import ChordHeader, HeaderResult
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
-from celeriac.model.message import Ack, Message, Settlement
 from support.brokers import opened
 from support.servers.ports import free_port
 from support.servers.redis import KVROCKS

@@ -11,10 +11,10 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac import chord
+from celeriac._core.model.message import Ack, Claim, Record, Settlement
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerUnavailable, TimeoutError  # noqa: A004
-from celeriac.model.message import Ack, Claim, Record, Settlement
 from integration.adapters.sql.test_faults import end_connections, message
 from support.databases import clean_url, variants, working
 from support.servers.sql import Pgpool, sql
@@ -190,7 +190,7 @@ def test_the_statements_of_a_task_are_compiled_once(postgres_server, opened):
 
 def test_a_query_at_import_leaves_no_thread_that_keeps_a_worker_from_forking(postgres_server):
     program = (
-        "import sys, threading; from celeriac import Celeriac; from celeriac.system.fork import before_worker_fork;"
+        "import sys, threading; from celeriac import Celeriac; from celeriac._core.system.fork import before_worker_fork;"
         "app = Celeriac(broker=sys.argv[1]); app.send_task('add').state; before_worker_fork();"
         "assert threading.active_count() == 1, threading.enumerate()"
     )

@@ -7,11 +7,11 @@ from contextlib import ExitStack, suppress
 import pytest
 import sqlalchemy as sa
 
+from celeriac._core.model.message import Record
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.dialects import MYSQL_IDLE_S, parse_database_url
 from celeriac.adapters.sql.hosts import hosts_in
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerUnavailable
-from celeriac.model.message import Record
 from celeriac_conformance.proxy import FaultyProxy
 from integration.adapters.sql.test_faults import message
 from support.databases import clean_url

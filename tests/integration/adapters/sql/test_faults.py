@@ -9,11 +9,11 @@ from contextlib import closing
 import pytest
 import sqlalchemy as sa
 
+from celeriac._core.model.chords import ChordHeader, HeaderResult
+from celeriac._core.model.message import Ack, Bury, Claim, Message, Record, Settlement
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
-from celeriac.model.chords import ChordHeader, HeaderResult
-from celeriac.model.message import Ack, Bury, Claim, Message, Record, Settlement
 from celeriac_conformance.chaos.audit.sql import SqlAuditLog
 from support.databases import clean_url, variants
 from support.servers.ports import free_port

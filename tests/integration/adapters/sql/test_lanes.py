@@ -10,9 +10,9 @@ import pytest
 import sqlalchemy as sa
 from msgspec.structs import replace
 
+from celeriac._core.model.message import Ack, Claim, Message, Release, Settlement
 from celeriac.adapters.sql import bounds, lanes
 from celeriac.exceptions import BrokerRejected
-from celeriac.model.message import Ack, Claim, Message, Release, Settlement
 from support.databases import new_url, variants
 from support.reruns import never_rerun
 from support.servers.sql import sql

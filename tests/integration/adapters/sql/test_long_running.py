@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.model.message import Ack, Claim, Message, Record, Settlement
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.model.message import Ack, Claim, Message, Record, Settlement
 from support.databases import new_url, working
 from support.processes import start_python
 from support.servers.sql import PostgresServer, sql

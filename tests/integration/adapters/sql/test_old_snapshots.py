@@ -9,9 +9,9 @@ import psycopg
 import pytest
 import sqlalchemy as sa
 
+from celeriac._core.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement
 from celeriac.adapters.sql import bounds
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement
 from support.databases import clean_url, variants
 from support.servers.sql import sql
 

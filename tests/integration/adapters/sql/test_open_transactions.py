@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import group
+from celeriac._core.model.failures import FailureLimits
+from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
+from celeriac._core.model.ports.backlog import Change
 from celeriac.adapters.sql import atomic, kv
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
-from celeriac.model.failures import FailureLimits
-from celeriac.model.message import Ack, Bury, Message, Release, Settlement
-from celeriac.model.ports.backlog import Change
 from support.databases import clean_url, keep_send_open, variants, working
 from support.servers.sql import sql
 from support.untidy.open_send import UNCOMMITTED_ID

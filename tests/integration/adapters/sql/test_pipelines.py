@@ -10,13 +10,13 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac import Celeriac
+from celeriac._core.model.chords import ChordHeader, HeaderResult
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.message import Ack, Claim, Record, Settlement
+from celeriac._features.equal_calls.debounce import successor_of
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.results import result_channel
 from celeriac.adapters.sql.statements import LISTENER_LOCK
-from celeriac.client.debounce import successor_of
-from celeriac.model.chords import ChordHeader, HeaderResult
-from celeriac.model.ids import random_id
-from celeriac.model.message import Ack, Claim, Record, Settlement
 from integration.adapters.sql.test_faults import message
 from support.servers.sql import Pgpool, sql
 from support.sql_probe import SqlProbe

@@ -8,12 +8,12 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.dialects import oracle
 
+from celeriac._core.model.chords import ChordHeader, HeaderResult
+from celeriac._core.model.context import Context
+from celeriac._core.model.message import Record
 from celeriac.adapters.sql import chords, kv, results, schema
 from celeriac.adapters.sql.database import Database
 from celeriac.exceptions import BackendRejected, ContentDisallowed
-from celeriac.model.chords import ChordHeader, HeaderResult
-from celeriac.model.context import Context
-from celeriac.model.message import Record
 from support.databases import clean_url, variants
 from support.servers.sql import sql
 from support.waiting import WAIT_S

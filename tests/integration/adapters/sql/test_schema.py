@@ -7,6 +7,8 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac import chord
+from celeriac._core.model.chords import ChordHeader
+from celeriac._core.model.message import Message
 from celeriac.adapters.sql import schema
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.broker import SqlBroker
@@ -16,8 +18,6 @@ from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.schema import MIGRATIONS, MigrationStep
 from celeriac.cli.program import run
 from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, BrokerUnavailable, ImproperlyConfigured
-from celeriac.model.chords import ChordHeader
-from celeriac.model.message import Message
 from support.databases import clean_url, variants, working
 from support.processes import start_python
 from support.servers.sql import sql

@@ -14,10 +14,10 @@ import sqlalchemy as sa
 from sqlalchemy import orm
 
 from celeriac import chord
+from celeriac._core.model.message import Message
 from celeriac.adapters.sql.broker import SqlBroker
 from celeriac.adapters.sql.dialects import parse_database_url
 from celeriac.exceptions import BrokerRejected
-from celeriac.model.message import Message
 from support.databases import new_url, variants
 from support.servers.sql import sql
 

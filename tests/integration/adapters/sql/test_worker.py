@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 from celeriac import Celeriac, chord, group
+from celeriac._core.model.message import Message
 from celeriac.exceptions import BackendRejected, TaskRevokedError
-from celeriac.model.message import Message
 from celeriac.result import GroupResult
 from support.databases import clean_url, new_url, variants, working
 from support.servers.sql import PostgresServer, sql

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.model.message import Message
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.message import Message
 from support.brokers import opener
 from support.waiting import SCALE
 
@@ -21,8 +21,8 @@ PRELUDE = """
 import os, sys, time
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.errors import *
-from celeriac.model.message import *
+from celeriac._core.model.errors import *
+from celeriac._core.model.message import *
 
 url = sys.argv[1]
 

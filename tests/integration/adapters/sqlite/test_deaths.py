@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.model.message import Ack, Delivery, Message, Release, Settlement
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.message import Ack, Delivery, Message, Release, Settlement
 from support.waiting import SCALE, eventually
 
 Program = Callable[..., "subprocess.Popen[str]"]

@@ -10,9 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.errors import (
+from celeriac._core.model.errors import (
     BackendMisconfigured,
     BackendRejected,
     BackendUnavailable,
@@ -20,7 +18,9 @@ from celeriac.model.errors import (
     BrokerRejected,
     BrokerUnavailable,
 )
-from celeriac.model.message import Ack, Message, Record, Settlement
+from celeriac._core.model.message import Ack, Message, Record, Settlement
+from celeriac.adapters.sqlite.backend import SqliteBackend
+from celeriac.adapters.sqlite.broker import SqliteBroker
 from support.waiting import SCALE, limit_s
 
 Output = Callable[..., str]

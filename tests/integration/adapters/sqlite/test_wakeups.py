@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.model.message import Ack, Claim, Message, Record, Settlement
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac.adapters.sqlite.channels import FileChannels, remove_orphaned_dirs, runtime_dir
 from celeriac.adapters.sqlite.group_commit import _Batch
-from celeriac.model.message import Ack, Claim, Message, Record, Settlement
 from support.interrupts import interrupted_everywhere
 from support.waiting import SCALE, eventually
 
@@ -334,7 +334,7 @@ def test_a_keyboard_interrupt_anywhere_in_a_publish_leaves_no_lock_behind(
 def test_a_delayed_release_is_promoted_in_time_for_a_waiting_take(broker: SqliteBroker) -> None:
     broker.publish([message("a")])
     (one,) = broker.take(["q"], 1, 0)
-    from celeriac.model.message import Release
+    from celeriac._core.model.message import Release
 
     broker.settle([Settlement(one.receipt, Release(0.2))])
     assert broker.wakeups.next_due_at(["q"]) is not None
@@ -381,7 +381,7 @@ def test_expired_rows_are_swept_in_batches_and_their_space_is_reused(
 
     broker.publish([message("a"), message("b")])
     taken = broker.take(["q"], 9, 0)
-    from celeriac.model.message import Bury
+    from celeriac._core.model.message import Bury
 
     broker.settle([Settlement(one.receipt, Bury("why")) for one in taken])
     broker.admin.cancel(["gone"], keep_s=-1.0)

@@ -24,7 +24,7 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Literal
 
-from celeriac.system.files import EXCLUSIVE, lock_file
+from celeriac._core.system.files import EXCLUSIVE, lock_file
 from support.servers.ports import free_port
 
 HOME = Path(os.environ.get("CELERIAC_SERVERS_DIR") or Path(__file__).parents[4] / ".venvs" / "servers")

@@ -2,8 +2,8 @@
 
 import pytest
 
+from celeriac._core.model.policy import EnginePolicy
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.model.policy import EnginePolicy
 from celeriac.worker.node.build import policy_for_broker
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from celeriac._core.model.errors import BrokerRejected
 from celeriac.adapters.amqp.bus import (
     TOPICS_EXCHANGE,
     BusExchange,
@@ -13,7 +14,6 @@ from celeriac.adapters.amqp.bus import (
     destination_of,
 )
 from celeriac.adapters.amqp.client.errors import copy_error, error_from_reply
-from celeriac.model.errors import BrokerRejected
 
 NAMES = BusOptions.of({})
 EVENTS = BusExchange("celeryev", "topic", True)

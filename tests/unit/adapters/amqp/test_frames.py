@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from celeriac._core.model.errors import BrokerRejected, DecodeError, EncodeError
 from celeriac.adapters.amqp.codec import methods
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import (
@@ -28,7 +29,6 @@ from celeriac.adapters.amqp.codec.replies import (
     GetEmpty,
     read_method,
 )
-from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
 
 FRAME_MAX = 4096
 DELIVERY = bytes.fromhex("003c003c") + b"\x01c" + (7).to_bytes(8, "big") + b"\x00" + b"\x00" + b"\x01q"

@@ -10,6 +10,12 @@ from decimal import Decimal
 import pytest
 from msgspec.structs import replace
 
+from celeriac._core.model.call import Call
+from celeriac._core.model.errors import BrokerRejected, DecodeError
+from celeriac._core.model.message import Message
+from celeriac._core.wire import protocol1, protocol2
+from celeriac._core.wire.headers import UNREADABLE
+from celeriac._core.wire.serialization.json import encode_text
 from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
@@ -22,12 +28,6 @@ from celeriac.adapters.amqp.messages.tasks import (
     decode_message,
     encode_message,
 )
-from celeriac.model.call import Call
-from celeriac.model.errors import BrokerRejected, DecodeError
-from celeriac.model.message import Message
-from celeriac.wire import protocol1, protocol2
-from celeriac.wire.headers import UNREADABLE
-from celeriac.wire.serialization.json import encode_text
 
 HEADERS = b'{"lang":"py","task":"t.add","id":"i1"}'
 

@@ -10,15 +10,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from celeriac._core.model.errors import BackendRejected
+from celeriac._core.model.message import Record
+from celeriac._core.wire.records import RecordHead, decode_record, encode_failure, encode_state, encode_success
+from celeriac._core.wire.serialization.serializers import serializer_named
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.amqp.rpc import listener
 from celeriac.adapters.amqp.rpc.listener import ReplyCache
 from celeriac.adapters.amqp.rpc.replies import ReplyDecoder, encode_reply, fence
-from celeriac.model.errors import BackendRejected
-from celeriac.model.message import Record
-from celeriac.wire.records import RecordHead, decode_record, encode_failure, encode_state, encode_success
-from celeriac.wire.serialization.serializers import serializer_named
 from support.paths import VECTORS
 from support.vectors import raw_bytes
 

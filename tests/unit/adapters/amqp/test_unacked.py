@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from celeriac._core.model.message import Message
 from celeriac.adapters.amqp.consumer.unacked import AmqpConsumer, Fingerprint, QueueFeed, UnackedDelivery, UnackedTable
 from celeriac.adapters.amqp.messages.marks import NO_MARKS
-from celeriac.model.message import Message
 
 
 def delivery_of(headers: bytes) -> UnackedDelivery:

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.system import machine
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.sqlite import kv as sqlite_kv
 from celeriac.adapters.sqlite.backend import SqliteBackend
-from celeriac.system import machine
 
 
 class Clock:

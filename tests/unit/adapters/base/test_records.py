@@ -11,11 +11,11 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
+from celeriac._core.model.message import Record
+from celeriac._core.model.states import FAILURE
+from celeriac._core.wire.records import RecordHead, decode_record, encode_failure, encode_state, encode_success
+from celeriac._core.wire.serialization.serializers import serializer_named
 from celeriac.adapters.base.records import record_of, value_of
-from celeriac.model.message import Record
-from celeriac.model.states import FAILURE
-from celeriac.wire.records import RecordHead, decode_record, encode_failure, encode_state, encode_success
-from celeriac.wire.serialization.serializers import serializer_named
 from support.paths import VECTORS
 from support.vectors import raw_bytes
 

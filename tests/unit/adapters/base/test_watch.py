@@ -2,8 +2,8 @@
 
 import pytest
 
+from celeriac._core.model.message import Record
 from celeriac.adapters.base.watch import WatchState
-from celeriac.model.message import Record
 
 
 @pytest.mark.parametrize(

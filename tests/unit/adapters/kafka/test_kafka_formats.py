@@ -5,8 +5,8 @@ import random
 import pytest
 
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.adapters.kafka.config import KafkaConfig
-from celeriac.adapters.kafka.progress import PartitionState, Report, Span, SpanMap, Unfinished
+from celeriac.adapters.extra.kafka.config import KafkaConfig
+from celeriac.adapters.extra.kafka.progress import PartitionState, Report, Span, SpanMap, Unfinished
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ import uuid
 
 import pytest
 
+from celeriac._core.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable
+from celeriac._core.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement, SettleResult
+from celeriac._core.model.ports import Backend, Broker
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.model.errors import BackendUnavailable, BrokerRejected, BrokerUnavailable
-from celeriac.model.message import Ack, Bury, Claim, Message, Record, Release, Settlement, SettleResult
-from celeriac.model.ports import Backend, Broker
 from support.clock import ManualClock
 
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.model.message import Ack, Message, Settlement
 from celeriac.adapters.sqlite import leases
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.message import Ack, Message, Settlement
 
 
 @pytest.fixture

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.model.message import Record
 from celeriac.adapters.sqlite import results
 from celeriac.adapters.sqlite import results as sqlite_results
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.results import expire_results, write_records
-from celeriac.model.message import Record
 
 _HOUR_S = 3600.0
 

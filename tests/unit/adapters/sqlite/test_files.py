@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.system.readings import Mount, mounts
+from celeriac._core.system.windows.machine import network_file_system
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.sqlite.connection import check_location, database_path
-from celeriac.system.readings import Mount, mounts
-from celeriac.system.windows.machine import network_file_system
 
 MOUNTS = [
     Mount("/", "ext4"),
@@ -34,7 +34,7 @@ MOUNTS = [
     ],
 )
 def test_the_file_system_is_that_of_the_innermost_topmost_mount(path: str, kind: str) -> None:
-    from celeriac.system.posix.machine import file_system_of
+    from celeriac._core.system.posix.machine import file_system_of
 
     assert file_system_of(path, MOUNTS) == kind
 
@@ -50,7 +50,7 @@ def test_on_windows_a_unc_path_is_on_a_share(path: str, is_share: bool) -> None:
 @pytest.mark.posix("reads a table of mounts")
 @pytest.mark.skipif(not mounts(), reason="psutil is missing, or finds no mounts")
 def test_a_network_file_system_is_refused_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from celeriac.system.posix import machine
+    from celeriac._core.system.posix import machine
 
     monkeypatch.setattr(machine, "_NETWORK", frozenset({machine.file_system_of(str(tmp_path), mounts())}))
     with pytest.raises(StoreMisconfigured, match=r"network file system \(\w+\)"):
@@ -67,7 +67,7 @@ def test_the_mounts_include_file_systems_without_a_device_as_network_ones_are() 
 @pytest.mark.posix("reads a table of mounts")
 @pytest.mark.skipif(not mounts(), reason="psutil is missing, or finds no mounts")
 def test_a_local_file_system_is_accepted(tmp_path: Path) -> None:
-    from celeriac.system.posix.machine import file_system_of
+    from celeriac._core.system.posix.machine import file_system_of
 
     assert file_system_of(str(tmp_path), mounts()) not in {"", "nfs"}
     check_location(str(tmp_path / "x.db"))

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from celeriac._core.model.message import Ack, Claim, Message, Release, Settlement
 from celeriac.adapters.sqlite import lane_views, lanes
 from celeriac.adapters.sqlite.broker import SqliteBroker
-from celeriac.model.message import Ack, Claim, Message, Release, Settlement
 
 
 @pytest.fixture

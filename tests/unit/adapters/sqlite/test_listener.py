@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
+from celeriac._core.model.message import Record
 from celeriac.adapters.sqlite.listener import DatagramSender, SqliteResultListener, SqliteWatch
-from celeriac.model.message import Record
 from support.waiting import WAIT_S
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from celeriac.core.engine.events import (
+from celeriac._core.engine.events import (
     ChildDied,
     ChildReady,
     Confirmed,
@@ -21,8 +21,8 @@ from celeriac.core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac.core.engine.step import wake_at
-from celeriac.model.message import Ack, Receipt
+from celeriac._core.engine.step import wake_at
+from celeriac._core.model.message import Ack, Receipt
 
 children = st.integers(1, 4)
 seqs = st.integers(1, 14)

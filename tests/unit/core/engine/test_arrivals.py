@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import FinalState, LogMessage
-from celeriac.model.message import Ack, Bury, ErrorSummary, Receipt
-from celeriac.model.states import FAILURE, REVOKED
+from celeriac._core.engine.effects import FinalState, LogMessage
+from celeriac._core.model.message import Ack, Bury, ErrorSummary, Receipt
+from celeriac._core.model.states import FAILURE, REVOKED
 
 WALL = 1_700_000_000.0
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.children import respawn_delay_s
-from celeriac.core.engine.effects import (
+from celeriac._core.engine.children import respawn_delay_s
+from celeriac._core.engine.effects import (
     ExitNode,
     FinalState,
     InterruptJob,
@@ -17,7 +17,7 @@ from celeriac.core.engine.effects import (
     Settle,
     SpawnChild,
 )
-from celeriac.core.engine.events import (
+from celeriac._core.engine.events import (
     ChildDied,
     ChildReady,
     Confirmed,
@@ -30,10 +30,10 @@ from celeriac.core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac.core.engine.state import FAILURE_PATH_TRIES_MAX, FAILURE_PATH_WAIT_S
-from celeriac.core.engine.step import wake_at
-from celeriac.model.message import Ack, Bury, Receipt, Release
-from celeriac.model.states import FAILURE
+from celeriac._core.engine.state import FAILURE_PATH_TRIES_MAX, FAILURE_PATH_WAIT_S
+from celeriac._core.engine.step import wake_at
+from celeriac._core.model.message import Ack, Bury, Receipt, Release
+from celeriac._core.model.states import FAILURE
 
 KILLED = "signal 9 (SIGKILL)"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import KillChild, RunJobs, SpawnChild
-from celeriac.core.engine.events import (
+from celeriac._core.engine.effects import KillChild, RunJobs, SpawnChild
+from celeriac._core.engine.events import (
     ChildDied,
     Delivered,
     JobFinished,
@@ -15,10 +15,10 @@ from celeriac.core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac.core.engine.state import FAILURE_PATH_TRIES_MAX
-from celeriac.model.attempts import Cause
-from celeriac.model.message import Ack, Bury, ErrorSummary, Receipt, Release
-from celeriac.model.states import FAILURE, RETRY, REVOKED, SUCCESS
+from celeriac._core.engine.state import FAILURE_PATH_TRIES_MAX
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.message import Ack, Bury, ErrorSummary, Receipt, Release
+from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 
 KILLED = "signal 9 (SIGKILL)"
 

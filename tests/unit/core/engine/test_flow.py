@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import RecallJobs, RequestMessages, RunJobs, Settle
-from celeriac.core.engine.events import (
+from celeriac._core.engine.effects import RecallJobs, RequestMessages, RunJobs, Settle
+from celeriac._core.engine.events import (
     Confirmed,
     Delivered,
     JobFinished,
@@ -15,9 +15,9 @@ from celeriac.core.engine.events import (
     PrefetchChanged,
     TasksCancelled,
 )
-from celeriac.core.engine.step import step, wake_at
-from celeriac.model.message import Ack, Receipt, Record, Release
-from celeriac.model.states import REVOKED
+from celeriac._core.engine.step import step, wake_at
+from celeriac._core.model.message import Ack, Receipt, Record, Release
+from celeriac._core.model.states import REVOKED
 
 
 def work_off(node, jobs, each_s):

@@ -7,7 +7,7 @@ from itertools import count, pairwise
 
 import pytest
 
-from celeriac.core.engine.effects import (
+from celeriac._core.engine.effects import (
     BucketRequest,
     ExitNode,
     RecallJobs,
@@ -16,7 +16,7 @@ from celeriac.core.engine.effects import (
     RetireChild,
     SpawnChild,
 )
-from celeriac.core.engine.events import (
+from celeriac._core.engine.events import (
     BucketAnswer,
     ChildDied,
     Confirmed,
@@ -30,10 +30,10 @@ from celeriac.core.engine.events import (
     StopRequested,
     TasksCancelled,
 )
-from celeriac.core.keys import key_of
-from celeriac.core.limits import NO_KEY
-from celeriac.model.message import Ack, Release
-from celeriac.model.policy import KeyArgument, PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
+from celeriac._core.limits.definitions import NO_KEY
+from celeriac._core.limits.keys import key_of
+from celeriac._core.model.message import Ack, Release
+from celeriac._core.model.policy import KeyArgument, PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
 
 GLOBAL = SharedLimit("global", interval_s=0.5)
 TWO = SharedLimit("two", concurrency_max=2)

@@ -7,10 +7,10 @@ from collections import deque
 
 import pytest
 
-from celeriac.core.engine.effects import RecallJobs
-from celeriac.core.engine.events import Delivered, JobFinished, JobsReturned, Tick
-from celeriac.model.message import Ack, Release
-from celeriac.model.policy import PoolPolicy
+from celeriac._core.engine.effects import RecallJobs
+from celeriac._core.engine.events import Delivered, JobFinished, JobsReturned, Tick
+from celeriac._core.model.message import Ack, Release
+from celeriac._core.model.policy import PoolPolicy
 
 BACKLOG = 150
 PREFORK = PoolPolicy("prefork", 1, 1, kills=True)

@@ -4,11 +4,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from celeriac.core.engine.effects import ReleasePermits, RequestPermits
-from celeriac.core.engine.events import BucketAnswer, Delivered, PausesChanged, PermitsAnswered, TasksCancelled
-from celeriac.model.equal_calls import WAITING_PROPERTY
-from celeriac.model.internal_tasks import ACCUMULATE_TASK, ServedTask
-from celeriac.model.policy import PoolPolicy, SharedLimit, TaskLimits, TaskPolicy, Uniqueness
+from celeriac._core.engine.effects import ReleasePermits, RequestPermits
+from celeriac._core.engine.events import BucketAnswer, Delivered, PausesChanged, PermitsAnswered, TasksCancelled
+from celeriac._core.model.equal_calls import WAITING_PROPERTY
+from celeriac._core.model.internal_tasks import ACCUMULATE_TASK, ServedTask
+from celeriac._core.model.policy import PoolPolicy, SharedLimit, TaskLimits, TaskPolicy, Uniqueness
 
 POOLS = (PoolPolicy("prefork", 1, 1), PoolPolicy("asyncio", 1, 10, kills=False), PoolPolicy("batch:store", 1, 10))
 PREFORK_CHILD, ASYNCIO_CHILD, BATCH_CHILD = 1, 2, 3

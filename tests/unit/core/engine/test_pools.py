@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import InterruptJob, LogMessage, RetireChild, SpawnChild
-from celeriac.core.engine.events import (
+from celeriac._core.engine.effects import InterruptJob, LogMessage, RetireChild, SpawnChild
+from celeriac._core.engine.events import (
     ChildDied,
     Delivered,
     JobsReturned,
@@ -14,10 +14,10 @@ from celeriac.core.engine.events import (
     ResizeRequested,
     StopRequested,
 )
-from celeriac.core.engine.step import wake_at
-from celeriac.model.attempts import Cause
-from celeriac.model.message import Receipt, Release
-from celeriac.model.policy import PoolPolicy
+from celeriac._core.engine.step import wake_at
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.message import Receipt, Release
+from celeriac._core.model.policy import PoolPolicy
 
 BOTH = (PoolPolicy("prefork", 2), PoolPolicy("asyncio", 1, 20, kills=False))
 ON_DEMAND = (PoolPolicy("prefork"), PoolPolicy("asyncio", 1, 20, kills=False, on_demand=True))

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from celeriac.core.engine.effects import LogMessage, OutcomeDropped
-from celeriac.core.engine.events import ChildDied, LeaseLost
-from celeriac.model.attempts import Cause
-from celeriac.model.message import Release
+from celeriac._core.engine.effects import LogMessage, OutcomeDropped
+from celeriac._core.engine.events import ChildDied, LeaseLost
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.message import Release
 
 
 def test_the_outcome_of_a_run_that_lost_its_lease_is_reported_as_dropped(driver):

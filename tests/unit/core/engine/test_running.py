@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import (
+from celeriac._core.engine.effects import (
     FinalState,
     InterruptJob,
     KillChild,
@@ -14,7 +14,7 @@ from celeriac.core.engine.effects import (
     Settle,
     SpawnChild,
 )
-from celeriac.core.engine.events import (
+from celeriac._core.engine.events import (
     ChildDied,
     Confirmed,
     JobFinished,
@@ -24,10 +24,10 @@ from celeriac.core.engine.events import (
     TasksCancelled,
     TimeLimitsChanged,
 )
-from celeriac.core.engine.step import wake_at
-from celeriac.model.attempts import Cause
-from celeriac.model.message import Ack, Receipt, Release
-from celeriac.model.states import FAILURE, REVOKED
+from celeriac._core.engine.step import wake_at
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.message import Ack, Receipt, Release
+from celeriac._core.model.states import FAILURE, REVOKED
 
 
 @pytest.fixture

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import ExitNode, InterruptJob, KillChild, LogMessage, RecallJobs, SpawnChild
-from celeriac.core.engine.events import ChildDied, Confirmed, JobsReturned, StopRequested
-from celeriac.core.engine.state import EXIT_WAIT_S, FAILURE_PATH_TRIES_MAX, UNWIND_WAIT_S
-from celeriac.model.attempts import Cause
-from celeriac.model.message import Ack, Receipt, Release
-from celeriac.model.states import FAILURE, RETRY, SUCCESS
+from celeriac._core.engine.effects import ExitNode, InterruptJob, KillChild, LogMessage, RecallJobs, SpawnChild
+from celeriac._core.engine.events import ChildDied, Confirmed, JobsReturned, StopRequested
+from celeriac._core.engine.state import EXIT_WAIT_S, FAILURE_PATH_TRIES_MAX, UNWIND_WAIT_S
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.message import Ack, Receipt, Release
+from celeriac._core.model.states import FAILURE, RETRY, SUCCESS
 
 KILLED = "signal 9 (SIGKILL)"
 ENDS = [(1, "dies"), (1, "goes on"), (2, FAILURE), (2, RETRY), (2, "goes on")]

@@ -2,9 +2,9 @@
 
 import pytest
 
-from celeriac.core.engine.effects import RecordStart
-from celeriac.core.engine.events import ChildDied, Confirmed, StopRequested
-from celeriac.model.message import Ack, Release
+from celeriac._core.engine.effects import RecordStart
+from celeriac._core.engine.events import ChildDied, Confirmed, StopRequested
+from celeriac._core.model.message import Ack, Release
 
 
 @pytest.mark.parametrize("crashes", [0, 1])

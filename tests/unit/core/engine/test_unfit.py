@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from celeriac.core.engine.events import Delivered, JobFinished
-from celeriac.model.message import Bury
-from celeriac.model.states import SKIPPED
+from celeriac._core.engine.events import Delivered, JobFinished
+from celeriac._core.model.message import Bury
+from celeriac._core.model.states import SKIPPED
 
 WAIT_S = 60.0
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.effects import InterruptJob, KillChild, LogMessage, RecallJobs, RetireChild, SpawnChild
-from celeriac.core.engine.events import (
+from celeriac._core.engine.effects import InterruptJob, KillChild, LogMessage, RecallJobs, RetireChild, SpawnChild
+from celeriac._core.engine.events import (
     ChildDied,
     JobResumed,
     JobsReturned,
@@ -14,7 +14,7 @@ from celeriac.core.engine.events import (
     ResizeRequested,
     StopRequested,
 )
-from celeriac.model.policy import PoolPolicy
+from celeriac._core.model.policy import PoolPolicy
 
 
 @pytest.fixture

@@ -12,11 +12,11 @@ from unittest.mock import ANY
 import msgspec
 import pytest
 
-from celeriac.core.engine.effects import FinalState
-from celeriac.model.attempts import Cause
-from celeriac.model.call import Call
-from celeriac.model.context import get_current_run
-from celeriac.model.errors import (
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.call import Call
+from celeriac._core.model.context import get_current_run
+from celeriac._core.model.errors import (
     ContentDisallowed,
     DecodeError,
     EncodeError,
@@ -28,10 +28,10 @@ from celeriac.model.errors import (
     TaskRevokedError,
     WorkerLostError,
 )
-from celeriac.model.message import Ack, Bury, ErrorSummary, Message, Release
-from celeriac.model.result_handle import ResultHandle
-from celeriac.wire.protocol2 import decode_request
-from celeriac.wire.records import decode_record
+from celeriac._core.model.message import Ack, Bury, ErrorSummary, Message, Release
+from celeriac._core.model.result_handle import ResultHandle
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._core.wire.records import decode_record
 from celeriac.worker.child.execute import perform
 from support.sample_task import SampleTask, message_of, run, seat_of
 

@@ -7,13 +7,13 @@ from collections.abc import Iterable
 
 import pytest
 
-from celeriac.core.engine.events import Arrival, ChildReady, Delivered, Event, JobStarted, Now
-from celeriac.core.engine.state import EngineState
-from celeriac.core.engine.step import new_state, start, step
-from celeriac.model.entities import Exchange, Queue
-from celeriac.model.message import Delivery, Head, Message, Receipt
-from celeriac.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
-from celeriac.system.processes import resource_usage
+from celeriac._core.engine.events import Arrival, ChildReady, Delivered, Event, JobStarted, Now
+from celeriac._core.engine.state import EngineState
+from celeriac._core.engine.step import new_state, start, step
+from celeriac._core.model.entities import Exchange, Queue
+from celeriac._core.model.message import Delivery, Head, Message, Receipt
+from celeriac._core.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
+from celeriac._core.system.processes import resource_usage
 from celeriac.worker.control.snapshot import (
     SHOWN_MAX,
     NodeSnapshot,

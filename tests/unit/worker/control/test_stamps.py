@@ -7,11 +7,11 @@ from typing import Any
 import msgspec
 import pytest
 
-from celeriac.control.revocation import REVOKED_MAX
-from celeriac.core.engine.events import TasksCancelled
-from celeriac.core.engine.state import EngineState
-from celeriac.model.message import Message
-from celeriac.model.policy import EnginePolicy
+from celeriac._core.control.revocation import REVOKED_MAX
+from celeriac._core.engine.events import TasksCancelled
+from celeriac._core.engine.state import EngineState
+from celeriac._core.model.message import Message
+from celeriac._core.model.policy import EnginePolicy
 from celeriac.worker.control.revoked import STAMPS_MAX, RevokedStamps, RevokedTasks, StampsRevoked, stamps_of
 
 

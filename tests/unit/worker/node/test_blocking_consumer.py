@@ -9,11 +9,11 @@ import time
 
 import pytest
 
+from celeriac._core.model.clock import SystemClock
+from celeriac._core.model.errors import BrokerUnavailable
+from celeriac._core.model.message import Ack, Message, Settlement
+from celeriac._core.model.ports import Broker, Wakeups
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.model.clock import SystemClock
-from celeriac.model.errors import BrokerUnavailable
-from celeriac.model.message import Ack, Message, Settlement
-from celeriac.model.ports import Broker, Wakeups
 from celeriac.worker.node.blocking_consumer import BlockingConsumer, WakeupAdapter
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import Arrived

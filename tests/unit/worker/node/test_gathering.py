@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac.core.engine.events import Now
-from celeriac.core.engine.step import new_state, start
-from celeriac.model.policy import EnginePolicy, PoolPolicy
+from celeriac._core.engine.events import Now
+from celeriac._core.engine.step import new_state, start
+from celeriac._core.model.policy import EnginePolicy, PoolPolicy
 from celeriac.worker.node.gathering import PAUSE_MAX_S, PAUSE_MIN_S, Gathering
 
 

@@ -8,9 +8,9 @@ import uuid
 import pytest
 from msgspec.structs import replace
 
+from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
+from celeriac._core.model.message import Ack, Bury, Message, Settlement
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.model.errors import BrokerRejected, BrokerUnavailable
-from celeriac.model.message import Ack, Bury, Message, Settlement
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer, Committed
 

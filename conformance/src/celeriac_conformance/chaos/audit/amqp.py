@@ -14,6 +14,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any
 
+from celeriac._core.model.message import Record
+from celeriac._core.model.states import READY_STATES
 from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
@@ -23,8 +25,6 @@ from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
 from celeriac.adapters.amqp.dead_letters import dead_queue
 from celeriac.adapters.amqp.rpc.replies import ReplyDecoder
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
-from celeriac.model.message import Record
-from celeriac.model.states import READY_STATES
 from celeriac_conformance.chaos.audit.base import ClaimEntry, RecordEntry
 
 _MARK = re.compile(r"[a-z0-9-]{4,64}")

@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from celeriac._settings import Settings
 from celeriac.app.base import Celeriac
 from celeriac.result.backend import STORE_CLASSES, ResultStore
-from celeriac.settings import Settings
 from celery.app.base import Celery
 from celery.backends import base  # noqa: F401 - it extends `ResultStore`
 from celery.backends.database.models import Row, Task, TaskSet

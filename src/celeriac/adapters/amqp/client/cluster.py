@@ -16,10 +16,10 @@ import weakref
 from contextlib import closing, suppress
 from typing import Protocol
 
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.amqp.client.probe import PROBE_QUEUE, Health, NodeProbe
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
-from celeriac.system.fork import after_fork_each
 
 log = logging.getLogger("celeriac.amqp")
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.system.sockets import READABLE, Wakeup, new_poller
 from celeriac.adapters.amqp.client.channel import AmqpChannel, PendingReply, log_unexpected
 from celeriac.adapters.amqp.client.credentials import TokenRenewer
 from celeriac.adapters.amqp.client.errors import AmqpError, connection_error, copy_error, error_from_reply
@@ -24,7 +25,6 @@ from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Deliver, Event, FrameParser, Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.locks import NO_TIMEOUT, ConnectionLock
-from celeriac.system.sockets import READABLE, Wakeup, new_poller
 
 
 class ConnectionWakeup:

@@ -17,7 +17,7 @@ import weakref
 from contextlib import suppress
 from typing import Protocol
 
-from celeriac.system.fork import after_fork
+from celeriac._core.system.fork import after_fork
 
 _EXTERNAL_TICK_S = 1.5
 """A connection whose `heartbeat_tick` was called this recently is skipped: its owner calls it about once a second."""

@@ -15,6 +15,8 @@ from itertools import takewhile
 
 from msgspec import Struct
 
+from celeriac._core.model.shield import shielded
+from celeriac._core.system.fork import after_fork, after_fork_each
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.client.errors import AmqpError, ChannelRefused, connection_error, copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -24,8 +26,6 @@ from celeriac.adapters.amqp.codec.frames import BasicReturn, PublisherConfirm
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.model.shield import shielded
-from celeriac.system.fork import after_fork, after_fork_each
 
 # Unconfirmed messages per call: enough to keep the broker busy, few enough to limit the doubt after a connection loss.
 _WINDOW = 1024

@@ -11,6 +11,8 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
+from celeriac._core.model.shield import shielded
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.amqp.client.channel import (
     AmqpChannel,
     MethodCall,
@@ -29,8 +31,6 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.locks import NO_TIMEOUT
-from celeriac.model.shield import shielded
-from celeriac.system.fork import after_fork_each
 
 # A server that is silent for this many heartbeat intervals is considered dead.
 _SILENT_INTERVALS = 2.0

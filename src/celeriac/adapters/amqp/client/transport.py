@@ -11,9 +11,9 @@ import threading
 import time
 from contextlib import nullcontext, suppress
 
+from celeriac._core.system.sockets import shut_down, tune_tcp, wait_readable, wait_writable
 from celeriac.adapters.amqp.client.errors import connection_error
 from celeriac.adapters.base.tls import TlsOptions, handshake_error
-from celeriac.system.sockets import shut_down, tune_tcp, wait_readable, wait_writable
 
 CHUNK_BYTES = 1 << 18
 _SHORT_READ_BYTES = 4096

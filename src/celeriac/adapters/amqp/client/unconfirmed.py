@@ -9,13 +9,13 @@ from contextlib import suppress
 from importlib import import_module
 from math import inf
 
+from celeriac._core.model.shield import shielded
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing, describe_destination
 from celeriac.adapters.amqp.codec.frames import BasicReturn
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
-from celeriac.model.shield import shielded
-from celeriac.system.fork import after_fork_each
 
 log = logging.getLogger("celeriac.amqp")
 

@@ -13,13 +13,13 @@ from typing import Any, cast
 
 from msgspec import Struct
 
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.urls import Url, mask_url, parse_urls
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import load_credential_provider, parse_seconds_option, reject_misspelled_options
 from celeriac.adapters.base.tls import OPTION_NAMES, TlsOptions, parse_tls_options
 from celeriac.adapters.option_table import BROKER_OPTIONS, known_names
 from celeriac.adapters.table import broker_row
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.urls import Url, mask_url, parse_urls
 
 DEFAULT_PORT = 5672
 DEFAULT_TLS_PORT = 5671

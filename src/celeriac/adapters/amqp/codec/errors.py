@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celeriac.model.errors import DecodeError
+from celeriac._core.model.errors import DecodeError
 
 
 class ProtocolError(DecodeError):

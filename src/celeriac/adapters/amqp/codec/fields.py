@@ -8,8 +8,8 @@ from decimal import Decimal
 from struct import Struct, error
 from typing import Any
 
+from celeriac._core.model.errors import EncodeError
 from celeriac.adapters.amqp.codec.errors import ProtocolError
-from celeriac.model.errors import EncodeError
 
 DEPTH_MAX = 64
 """Maximum nesting of tables and arrays, as protection against stack exhaustion."""

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from struct import Struct
 from typing import Any
 
+from celeriac._core.model.errors import EncodeError
 from celeriac.adapters.amqp.codec.fields import encode_short_string, encode_table
-from celeriac.model.errors import EncodeError
 
 PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
 """The first bytes that a client sends."""

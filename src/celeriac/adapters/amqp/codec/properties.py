@@ -8,9 +8,9 @@ from typing import Any
 
 from msgspec import Struct
 
+from celeriac._core.model.errors import EncodeError
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import decode_table, encode_short_string
-from celeriac.model.errors import EncodeError
 
 _HEAD = layout.Struct(">HHQH")
 """Class, weight, body size, flags."""

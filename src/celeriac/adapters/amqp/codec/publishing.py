@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import lru_cache
 from struct import Struct
 
+from celeriac._core.model.errors import BrokerRejected
 from celeriac.adapters.amqp.codec.fields import encode_short_string
 from celeriac.adapters.amqp.codec.frames import OVERHEAD
 from celeriac.adapters.amqp.codec.methods import method_frame
-from celeriac.model.errors import BrokerRejected
 
 _DESTINATIONS_MAX = 1000
 """Maximum number of cached destinations. A process normally publishes to few."""

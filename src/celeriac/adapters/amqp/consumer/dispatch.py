@@ -56,6 +56,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from celeriac._core.model.attempts import CAUSES, Cause, after
+from celeriac._core.model.entities import NAME_BYTES_MAX
+from celeriac._core.model.message import Message, Routing
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.celery_delays import PREFIX, key_before_delay
 from celeriac.adapters.amqp.client.channel import ChannelEnded
@@ -74,9 +77,6 @@ from celeriac.adapters.amqp.dedupe import is_original_copy
 from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import DeathRecord, decode_message
-from celeriac.model.attempts import CAUSES, Cause, after
-from celeriac.model.entities import NAME_BYTES_MAX
-from celeriac.model.message import Message, Routing
 
 log = logging.getLogger("celeriac.amqp")
 

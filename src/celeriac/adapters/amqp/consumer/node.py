@@ -15,6 +15,8 @@ from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 
+from celeriac._core.model.errors import BrokerUnavailable, ImproperlyConfigured, OperationalError
+from celeriac._core.runtime.backoff import Backoff
 from celeriac.adapters.amqp.client.errors import copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
@@ -27,8 +29,6 @@ from celeriac.adapters.amqp.consumer.settle import AmqpSettler
 from celeriac.adapters.amqp.consumer.unacked import QueueFeed, UnackedDelivery
 from celeriac.adapters.base.errors import STORE_ERRORS
 from celeriac.adapters.base.state import BrokerState
-from celeriac.model.errors import BrokerUnavailable, ImproperlyConfigured, OperationalError
-from celeriac.runtime.backoff import Backoff
 
 log = logging.getLogger("celeriac.amqp")
 

@@ -11,6 +11,8 @@ from collections.abc import Mapping
 from datetime import datetime, timezone
 from typing import Any
 
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.model.message import Routing
 from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
@@ -20,8 +22,6 @@ from celeriac.adapters.amqp.messages.deaths import REJECTED, deaths_in, was_reje
 from celeriac.adapters.amqp.messages.headers import json_to_table
 from celeriac.adapters.amqp.messages.tasks import rejected_properties
 from celeriac.adapters.base.errors import StoreMisconfigured
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.message import Routing
 
 log = logging.getLogger("celeriac.amqp")
 

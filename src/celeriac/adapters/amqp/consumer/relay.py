@@ -15,6 +15,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
+from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable, DecodeError, EncodeError
 from celeriac.adapters.amqp.client.errors import ChannelRefused, connection_error
 from celeriac.adapters.amqp.client.publisher import Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -26,7 +27,6 @@ from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTabl
 from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.dedupe import Deduplicator
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
-from celeriac.model.errors import BrokerRejected, BrokerUnavailable, DecodeError, EncodeError
 
 log = logging.getLogger("celeriac.amqp")
 

@@ -14,6 +14,11 @@ from itertools import repeat
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._core.model.attempts import Cause, after, attempt_of, cause_of
+from celeriac._core.model.errors import BrokerRejected, DecodeError, EncodeError
+from celeriac._core.model.message import DeadLetter, Message
+from celeriac._core.model.ticks import read_tick_headers
+from celeriac._core.model.tolerance import get_converter, refuse_or_warn
 from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
@@ -34,11 +39,6 @@ from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import amqp_priority, copy_properties, encode_message
 from celeriac.adapters.amqp.topology import AmqpTopology, Route
 from celeriac.adapters.base.errors import StoreUnavailable
-from celeriac.model.attempts import Cause, after, attempt_of, cause_of
-from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
-from celeriac.model.message import DeadLetter, Message
-from celeriac.model.ticks import read_tick_headers
-from celeriac.model.tolerance import get_converter, refuse_or_warn
 
 _PRIORITY_MAX = 9
 """The highest numeric priority, unless the queue declares a larger maximum."""

@@ -16,6 +16,9 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from celeriac._core.model.attempts import after
+from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac._core.model.message import Ack, Bury, Receipt, Release, Settlement, SettleResult, Verdict
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposition
 from celeriac.adapters.amqp.consumer.rejections import Rejections
 from celeriac.adapters.amqp.consumer.republish import CopyRequest, CopyResult, Republisher
@@ -28,9 +31,6 @@ from celeriac.adapters.amqp.consumer.unacked import (
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo
 from celeriac.adapters.amqp.topology import DelaysRefused
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
-from celeriac.model.attempts import after
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable
-from celeriac.model.message import Ack, Bury, Receipt, Release, Settlement, SettleResult, Verdict
 
 log = logging.getLogger("celeriac.amqp")
 

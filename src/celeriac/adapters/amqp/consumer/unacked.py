@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._core.model.message import Head, Message, Receipt
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent, PendingReply
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.prefetch import QueueLoad
@@ -25,7 +26,6 @@ from celeriac.adapters.amqp.declare import DeadLetterExchange, KnownQueue
 from celeriac.adapters.amqp.messages.headers import normalize_header_order
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
-from celeriac.model.message import Head, Message, Receipt
 
 if TYPE_CHECKING:
     from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -366,7 +366,7 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     is_fetched: bool = False
     """Whether the delivery came from a front queue."""
     history: int = 0
-    """Earlier starts of its task (see `celeriac.model.attempts`)."""
+    """Earlier starts of its task (see `celeriac._core.model.attempts`)."""
     needs_copy: bool = False
     """Whether the task was started here without an outcome. Only a copy can carry that back to the server."""
     is_forwarded: bool = False

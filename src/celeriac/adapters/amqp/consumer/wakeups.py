@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from celeriac._core.model.ports import Wakeups
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.consumer.node import NodeConsumer
 from celeriac.adapters.amqp.delays import DueTimes
 from celeriac.adapters.base.errors import STORE_ERRORS
-from celeriac.model.ports import Wakeups
 
 _POLL_S = 1.0
 """How often a caller that does not listen is told to look for messages."""

@@ -1,4 +1,4 @@
-"""Conversion between broadcast messages (see `celeriac.wire.broadcast`) and the AMQP form that Celery uses for them."""
+"""Conversion between broadcast messages (see `celeriac._core.wire.broadcast`) and the AMQP form that Celery uses for them."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from uuid import uuid4
 import msgspec
 from msgspec.structs import replace
 
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.wire.envelope import from_base64, to_base64
+from celeriac._core.wire.envelope_parts import EnvelopeFields, parse_envelope_lenient
+from celeriac._core.wire.headers import decode_mapping
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties
 from celeriac.adapters.amqp.messages.headers import json_to_table_entries, table_to_json
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.wire.envelope import from_base64, to_base64
-from celeriac.wire.envelope_parts import EnvelopeFields, parse_envelope_lenient
-from celeriac.wire.headers import decode_mapping
 
 RAW_CONTENT_TYPE = "application/x-celeriac"
 """Content type of bus data that is not a broadcast envelope and is sent unchanged."""

@@ -19,15 +19,15 @@ from typing import Any
 import msgspec
 from msgspec import Struct, field
 
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.message import OWN_NAME_START, Head, Message, strip_broker_headers
+from celeriac._core.wire.headers import STANDARD_HEADERS, UNREADABLE, parse_header_timestamp
+from celeriac._core.wire.protocol2 import NO_LINKS, decode_head, decode_head_fields
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import VALUE_BYTES, decode_table
 from celeriac.adapters.amqp.codec.properties import decode_properties
 from celeriac.adapters.amqp.messages.headers import DELIVERY_COUNT, parse_count, table_to_json, to_json_value
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks, parse_app_id
-from celeriac.model.errors import DecodeError
-from celeriac.model.message import OWN_NAME_START, Head, Message, strip_broker_headers
-from celeriac.wire.headers import STANDARD_HEADERS, UNREADABLE, parse_header_timestamp
-from celeriac.wire.protocol2 import NO_LINKS, decode_head, decode_head_fields
 
 _CACHED_MAX = 512
 """The most shapes, and the most header sizes with layouts. Beyond that all are forgotten."""

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 import msgspec
 
+from celeriac._core.model.message import Message
+from celeriac._core.wire.headers import UNREADABLE
 from celeriac.adapters.amqp.codec.fields import SHORT_BYTES_MAX
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks, encode_app_id
 from celeriac.adapters.amqp.messages.segments import SegmentCache
-from celeriac.model.message import Message
-from celeriac.wire.headers import UNREADABLE
 
 _SURROUNDS_MAX = 1000
 

@@ -17,10 +17,10 @@ from typing import Any
 
 import msgspec
 
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.model.iso import parse_iso
+from celeriac._core.wire.serialization.json import TYPE_MARK
 from celeriac.adapters.amqp.codec.fields import encode_table
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.iso import parse_iso
-from celeriac.wire.serialization.json import TYPE_MARK
 
 DELIVERY_COUNT = "x-delivery-count"
 DEATHS = "x-death"

@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.model.message import strip_broker_headers
+from celeriac._core.wire.headers import parse_header_timestamp
 from celeriac.adapters.amqp.messages.headers import json_to_table_entries
-from celeriac.model.errors import DecodeError, EncodeError
-from celeriac.model.message import strip_broker_headers
-from celeriac.wire.headers import parse_header_timestamp
 
 _SEGMENTS_MAX = 1000
 _SEGMENT_BYTES_MAX = 1024

@@ -15,6 +15,10 @@ from typing import Annotated, Any, NamedTuple, Union, cast
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, structs
 
+from celeriac._core.model.errors import BrokerRejected, DecodeError, EncodeError
+from celeriac._core.model.message import PRIORITY_MAX, Message, Priority, Routing, strip_broker_headers
+from celeriac._core.wire.envelope_parts import EnvelopeFields, identity_from_body, identity_from_headers
+from celeriac._core.wire.headers import UNREADABLE, decode_mapping, parse_header_timestamp
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import SHORT_BYTES_MAX, encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
@@ -29,10 +33,6 @@ from celeriac.adapters.amqp.messages.headers import (
     table_to_json,
 )
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
-from celeriac.model.errors import BrokerRejected, DecodeError, EncodeError
-from celeriac.model.message import PRIORITY_MAX, Message, Priority, Routing, strip_broker_headers
-from celeriac.wire.envelope_parts import EnvelopeFields, identity_from_body, identity_from_headers
-from celeriac.wire.headers import UNREADABLE, decode_mapping, parse_header_timestamp
 
 PERSISTENT = 2
 _DEFAULT_MAX_PRIORITY = 10

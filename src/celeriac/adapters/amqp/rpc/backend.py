@@ -15,6 +15,15 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from celeriac._core.model.entities import NAME_BYTES_MAX
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.facts import BackendFacts
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Backend, ResultWaits, ResultWatch
+from celeriac._core.model.states import READY_STATES, SUCCESS
+from celeriac._core.model.tls import find_tls_options
+from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.amqp.client import publisher
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -25,15 +34,6 @@ from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, Stor
 from celeriac.adapters.base.listener import MailboxWatch, ResultMailbox
 from celeriac.adapters.base.options import parse_flag
 from celeriac.adapters.base.tls import parse_tls_options
-from celeriac.model.entities import NAME_BYTES_MAX
-from celeriac.model.errors import BackendUnavailable
-from celeriac.model.facts import BackendFacts
-from celeriac.model.message import Record
-from celeriac.model.ports import Backend, ResultWaits, ResultWatch
-from celeriac.model.states import READY_STATES, SUCCESS
-from celeriac.model.tls import find_tls_options
-from celeriac.model.urls import mask_url, parse_url
-from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 log = logging.getLogger("celeriac.amqp")
 

@@ -18,6 +18,16 @@ from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from celeriac._core.model.errors import BackendRejected
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.message import Record
+from celeriac._core.model.shield import shielded
+from celeriac._core.model.states import SUCCESS
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.runtime.throttle import LogThrottle
+from celeriac._core.system.sockets import wait_readable
+from celeriac._core.wire.records import RecordHead, encode_failure
+from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
@@ -27,16 +37,6 @@ from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.rpc.replies import ReplyDecoder, fence
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected, StoreUnavailable
-from celeriac.model.errors import BackendRejected
-from celeriac.model.ids import random_id
-from celeriac.model.message import Record
-from celeriac.model.shield import shielded
-from celeriac.model.states import SUCCESS
-from celeriac.runtime.backoff import Backoff
-from celeriac.runtime.throttle import LogThrottle
-from celeriac.system.sockets import wait_readable
-from celeriac.wire.records import RecordHead, encode_failure
-from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
 
 log = logging.getLogger("celeriac.results")
 

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from functools import lru_cache
 
+from celeriac._core.model.errors import EncodeError
+from celeriac._core.model.message import Record
+from celeriac._core.wire.records import COMPRESSED_MARK
+from celeriac._core.wire.result_formats import JSON_ONLY, ResultFormats
+from celeriac._core.wire.serialization.serializers import BY_CONTENT_TYPE
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import encode_short_string, encode_table
 from celeriac.adapters.amqp.codec.properties import (
@@ -14,11 +19,6 @@ from celeriac.adapters.amqp.codec.properties import (
 )
 from celeriac.adapters.base.errors import StoreRejected
 from celeriac.adapters.base.records import record_of, value_of
-from celeriac.model.errors import EncodeError
-from celeriac.model.message import Record
-from celeriac.wire.records import COMPRESSED_MARK
-from celeriac.wire.result_formats import JSON_ONLY, ResultFormats
-from celeriac.wire.serialization.serializers import BY_CONTENT_TYPE
 
 _TRANSIENT = 1
 _PERSISTENT = 2

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Literal
 
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.cluster import parse_slots, prefix_slot
 from celeriac.adapters.redis.client.errors import ServerError, check_replies, connection_error, translate_error
@@ -22,7 +23,6 @@ from celeriac.adapters.redis.client.transport import (
     pack,
 )
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.system.fork import after_fork_each
 
 MIN_VERSION = (6, 2)
 """The oldest Redis version that supports every command Celeriac uses."""

@@ -10,10 +10,10 @@ from collections.abc import Iterator, Mapping
 from math import inf
 from typing import NamedTuple
 
+from celeriac._core.runtime.known_servers import share_servers, shared_servers
 from celeriac.adapters.base.errors import StoreUnavailable, TlsError
 from celeriac.adapters.redis.client.errors import connection_error
 from celeriac.adapters.redis.client.url import RedisAddress, hash_tag
-from celeriac.runtime.known_servers import share_servers, shared_servers
 
 Endpoint = tuple[str, int]
 

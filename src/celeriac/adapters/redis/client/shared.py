@@ -9,6 +9,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from celeriac._core.model.shield import shielded
+from celeriac._core.system.fork import after_fork_each
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.locks import ConnectionLock
 from celeriac.adapters.redis.client.cluster import parse_redirect
@@ -17,8 +19,6 @@ from celeriac.adapters.redis.client.errors import ServerError, check_replies, co
 from celeriac.adapters.redis.client.scripts import Script, script_by_sha
 from celeriac.adapters.redis.client.transport import Argument, Command, pack
 from celeriac.adapters.redis.client.url import RedisAddress
-from celeriac.model.shield import shielded
-from celeriac.system.fork import after_fork_each
 
 # A connection used this recently is assumed alive, because checking costs as much as a small command.
 _TRUST_S = 0.02

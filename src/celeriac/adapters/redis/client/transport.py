@@ -12,11 +12,11 @@ from contextlib import suppress
 from enum import Enum
 from typing import Any, Final
 
+from celeriac._core.system.sockets import NATIVE_DONT_WAIT, connect_unix, pack_timeout, tune_tcp, wait_readable
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.tls import TlsOptions, handshake_error, tls_error
 from celeriac.adapters.redis.client import resp
 from celeriac.adapters.redis.client.errors import ServerError, connection_error, translate_error
-from celeriac.system.sockets import NATIVE_DONT_WAIT, connect_unix, pack_timeout, tune_tcp, wait_readable
 
 Argument = bytes | str | int | float
 Command = Sequence[Argument]

@@ -14,6 +14,8 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.urls import Url, mask_url, parse_urls
 from celeriac.adapters.base.errors import StoreMisconfigured
 from celeriac.adapters.base.options import (
     DEFAULT_CONNECT_TIMEOUT_S,
@@ -24,8 +26,6 @@ from celeriac.adapters.base.options import (
 )
 from celeriac.adapters.base.tls import OPTION_NAMES, TlsOptions, parse_tls_options
 from celeriac.adapters.option_table import BACKEND_OPTIONS, BROKER_OPTIONS, known_names
-from celeriac.model.errors import ImproperlyConfigured
-from celeriac.model.urls import Url, mask_url, parse_urls
 
 DEFAULT_PORT = 6379
 SENTINEL_PORT = 26379

@@ -1,4 +1,4 @@
--- Envelope helpers. Celeriac's envelopes begin with a marker (see celeriac.wire.envelope). Other envelopes are parsed
+-- Envelope helpers. Celeriac's envelopes begin with a marker (see celeriac._core.wire.envelope). Other envelopes are parsed
 -- only if they may contain an ETA.
 --@include bad_keys
 --@include clock

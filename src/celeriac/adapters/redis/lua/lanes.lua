@@ -24,7 +24,7 @@
 local BY_AGE = -8e15
 local BY_AGE_END = '-4000000000000000'
 local GIVEN_BACK = -4e15
-local UNKEYED_LIMIT = 'limit::' -- as in core/lanes.py
+local UNKEYED_LIMIT = 'limit::' -- as in _core/limits/lanes.py
 local LISTED_MAX = 1000
 local LANE_NUMBERS = 64 -- reserved at a time. A script takes more microseconds, so the counter does not run ahead.
 

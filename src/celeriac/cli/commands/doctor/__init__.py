@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
+from celeriac._core.model.errors import CeleriacWarning
 from celeriac.cli.command import CliCommand
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
 from celeriac.cli.failure import EXIT_FAILED
@@ -26,7 +27,6 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.as_data import dump
 from celeriac.cli.output.text import counted
-from celeriac.model.errors import CeleriacWarning
 
 if TYPE_CHECKING:
     from celeriac.cli.commands.doctor.app_checks import Loaded

@@ -7,10 +7,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._settings import Settings
+from celeriac._settings.adapters import configured_store_names
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Place
-from celeriac.model.errors import CeleriacError
-from celeriac.settings import Settings
-from celeriac.settings.adapters import configured_store_names
 
 _OUR_FILTER = re.compile(rb"^[^#\n]*celeriac\.contrib(\.| import )alembic", re.MULTILINE)
 _ANY_FILTER = re.compile(rb"""^[^#\n]*\binclude_(name|object)["'\] ]*[=:]""", re.MULTILINE)

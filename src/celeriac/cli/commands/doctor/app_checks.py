@@ -11,6 +11,21 @@ from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from celeriac._core.model.errors import (
+    AccessDenied,
+    BackendUnavailable,
+    BrokerRejected,
+    BrokerUnavailable,
+    CeleriacError,
+)
+from celeriac._core.model.urls import mask_url
+from celeriac._core.rules.options import ADDRESS, nearest, override_route
+from celeriac._settings.adapters import backend_url, broker_url, is_same_server
+from celeriac._settings.default_broker import URL_PARTS, is_used_part
+from celeriac._settings.defaults import SETTINGS
+from celeriac._settings.harmless import is_harmless
+from celeriac._settings.near_misses import find_near_misses
+from celeriac._settings.upgrade import DIFFERENCES, review
 from celeriac.app.base import Celeriac
 from celeriac.cli.commands.doctor.source_checks import (
     NOT_LITERAL,
@@ -24,15 +39,6 @@ from celeriac.cli.commands.doctor.source_checks import (
 from celeriac.cli.failure import EXIT_USAGE, CommandError, to_command_error
 from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation, load_app
-from celeriac.core.options import ADDRESS, nearest, override_route
-from celeriac.model.errors import AccessDenied, BackendUnavailable, BrokerRejected, BrokerUnavailable, CeleriacError
-from celeriac.model.urls import mask_url
-from celeriac.settings.adapters import backend_url, broker_url, is_same_server
-from celeriac.settings.default_broker import URL_PARTS, is_used_part
-from celeriac.settings.defaults import SETTINGS
-from celeriac.settings.harmless import is_harmless
-from celeriac.settings.near_misses import find_near_misses
-from celeriac.settings.upgrade import DIFFERENCES, review
 
 if TYPE_CHECKING:
     from celeriac.app.task import Task

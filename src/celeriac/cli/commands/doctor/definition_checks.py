@@ -8,13 +8,13 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.urls import mask_url
+from celeriac._settings.adapters import broker_url
 from celeriac.app.base import Celeriac
 from celeriac.app.review import review_app
 from celeriac.cli.commands.doctor.app_checks import place_of_task
 from celeriac.cli.commands.doctor.source_checks import Finding, Source
-from celeriac.model.errors import CeleriacError
-from celeriac.model.urls import mask_url
-from celeriac.settings.adapters import broker_url
 from celeriac.worker.bootsteps.notifier import request_classes
 from celeriac.worker.node.startup import make_broker_for
 
@@ -28,8 +28,8 @@ for name in ("ROOT_URLCONF", "WSGI_APPLICATION"):
     if path := getattr(settings, name, None):
         __import__(path if name == "ROOT_URLCONF" else path.rpartition(".")[0])
 from celeriac._state import get_current_app
-from celeriac.model.urls import mask_url
-from celeriac.settings.adapters import broker_url
+from celeriac._core.model.urls import mask_url
+from celeriac._settings.adapters import broker_url
 print("\\n{_MARK}" + mask_url(broker_url(get_current_app().conf, for_writing=True)))
 """
 """Starts as the site's web process does, and prints where that would send tasks."""

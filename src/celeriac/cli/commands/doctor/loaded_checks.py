@@ -9,13 +9,13 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.wire.serialization.serializers import BY_CONTENT_TYPE, SERIALIZERS, is_built_in, load_body
+from celeriac._settings.adapters import backend_url, result_formats
+from celeriac._settings.serializers import accepted_content, app_serializer
 from celeriac.app.base import Celeriac
 from celeriac.cli.commands.doctor.app_checks import place_of_task
 from celeriac.cli.commands.doctor.source_checks import Finding, Place, Source
-from celeriac.model.errors import CeleriacError
-from celeriac.settings.adapters import backend_url, result_formats
-from celeriac.settings.serializers import accepted_content, app_serializer
-from celeriac.wire.serialization.serializers import BY_CONTENT_TYPE, SERIALIZERS, is_built_in, load_body
 
 _BODY = ([1, "ä"], {"key": [None, 1.5]}, {"callbacks": None, "errbacks": None, "chain": None, "chord": None})
 _RECORD = {"status": "SUCCESS", "result": [1, "ä"], "traceback": None, "children": [], "task_id": "id"}

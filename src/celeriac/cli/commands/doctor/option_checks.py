@@ -8,18 +8,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.introspection import is_plain_data
+from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
+from celeriac._core.model.tolerance import get_converter
+from celeriac._core.rules.options import advice_on_name, nearest_option
+from celeriac._settings.adapters import find_ineffective_options, make_entities
+from celeriac._settings.harmless import is_harmless
 from celeriac.app.base import Celeriac
 from celeriac.app.task import Task
 from celeriac.app.task_options import find_ineffective_task_options
 from celeriac.cli.commands.doctor.app_checks import place_of_task
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
-from celeriac.core.options import advice_on_name, nearest_option
-from celeriac.model.errors import CeleriacError
-from celeriac.model.introspection import is_plain_data
-from celeriac.model.options import OPTIONS, TASK_OPTIONS
-from celeriac.model.tolerance import get_converter
-from celeriac.settings.adapters import find_ineffective_options, make_entities
-from celeriac.settings.harmless import is_harmless
 
 _PRIORITY_MAX = 9
 """The highest priority that every queue accepts."""

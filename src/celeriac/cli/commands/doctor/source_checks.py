@@ -14,9 +14,9 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
-from celeriac.core.options import advice_on_call_option, nearest
-from celeriac.model.options import CALL_OPTIONS, TASK_OPTIONS
-from celeriac.settings.defaults import OLD_NAMES, SETTINGS
+from celeriac._core.model.options import CALL_OPTIONS, TASK_OPTIONS
+from celeriac._core.rules.options import advice_on_call_option, nearest
+from celeriac._settings.defaults import OLD_NAMES, SETTINGS
 
 Level = Literal["error", "warning", "note"]
 NOT_LITERAL: Any = object()

@@ -6,12 +6,12 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from celeriac._core.model.entities import Entities
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.policy import TaskPolicy
+from celeriac._settings.adapters import backend_url, broker_url, make_entities, make_state
 from celeriac.app.base import Celeriac
 from celeriac.cli.commands.doctor.source_checks import Finding, Level, Source
-from celeriac.model.entities import Entities
-from celeriac.model.errors import CeleriacError
-from celeriac.model.policy import TaskPolicy
-from celeriac.settings.adapters import backend_url, broker_url, make_entities, make_state
 
 _RABBITMQ_SCHEMES = frozenset({"amqp", "amqps", "pyamqp", "librabbitmq"})
 

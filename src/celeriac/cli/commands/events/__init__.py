@@ -9,6 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac._core.logs.setup import LogOptions, report_fatal_error, setup_logs
+from celeriac._core.system.signals import Signals, set_handler
+from celeriac._core.wire.serialization.serializers import JSON
 from celeriac.cli.command import CliCommand, DeferredRun
 from celeriac.cli.daemon import daemon_options, daemonize
 from celeriac.cli.failure import EXIT_USAGE, CommandError
@@ -16,9 +19,6 @@ from celeriac.cli.find_app import cwd_in_path
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.params import LEVEL
 from celeriac.events.messages import Event
-from celeriac.logs.setup import LogOptions, report_fatal_error, setup_logs
-from celeriac.system.signals import Signals, set_handler
-from celeriac.wire.serialization.serializers import JSON
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

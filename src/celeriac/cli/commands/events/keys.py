@@ -9,9 +9,9 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.system.terminal import keyboard
 from celeriac.events.state import State, Task
-from celeriac.model.errors import CeleriacError
-from celeriac.system.terminal import keyboard
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

@@ -11,12 +11,12 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
+from celeriac._core.model.states import FAILURE, RETRY, REVOKED, STARTED, SUCCESS
 from celeriac.cli.commands.events.keys import KeyCommands, reading_keys
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.tables import count, format_duration, make_display, shorten, table
 from celeriac.events.dumper import one_line
 from celeriac.events.state import State, Task
-from celeriac.model.states import FAILURE, RETRY, REVOKED, STARTED, SUCCESS
 
 _STYLES = {SUCCESS: "green", STARTED: "cyan", FAILURE: "red", RETRY: "yellow", REVOKED: "magenta"}
 _AROUND = 7

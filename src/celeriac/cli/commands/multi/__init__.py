@@ -13,6 +13,10 @@ from pathlib import Path
 
 import click
 
+from celeriac._core.logs.setup import file_name_of
+from celeriac._core.system.daemons import change_owner
+from celeriac._core.system.processes import is_running, send_signal
+from celeriac._core.system.signals import Signals, signal_number
 from celeriac.cli.command import CliCommand, check_command
 from celeriac.cli.commands.multi.arguments import MultiNode, parse_nodes
 from celeriac.cli.commands.worker import worker
@@ -27,10 +31,6 @@ from celeriac.cli.failure import (
 )
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.pidfile import running_pid
-from celeriac.logs.setup import file_name_of
-from celeriac.system.daemons import change_owner
-from celeriac.system.processes import is_running, send_signal
-from celeriac.system.signals import Signals, signal_number
 
 _EPILOG = """
 \b

@@ -7,9 +7,9 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from celeriac._core.logs.setup import file_name_of
 from celeriac.cli.failure import EXIT_USAGE, CommandError
 from celeriac.cli.node_name import node_name
-from celeriac.logs.setup import file_name_of
 
 _PIDFILE = "/var/run/celery/%n.pid"
 _LOGFILE = "/var/log/celery/%n%I.log"

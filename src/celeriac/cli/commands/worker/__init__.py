@@ -19,6 +19,14 @@ import click
 from msgspec import structs
 
 from celeriac import __version__
+from celeriac._core.model.policy import GREEN_POOLS, MAIN_POOLS
+from celeriac._core.runtime.patching import maybe_patch_concurrency, patch_suspended
+from celeriac._core.runtime.restart import remember_launch, restart_process, was_restarted
+from celeriac._core.system.processes import is_root
+from celeriac._core.system.signals import Signals, block, set_handler
+from celeriac._core.wire.serialization.serializers import RUNS_CODE
+from celeriac._settings.adapters import backend_url, broker_url, database_file
+from celeriac._settings.pools import parse_pool_names
 from celeriac.app.worker_options import queues_of, spawns_all
 from celeriac.cli import params as cli_params
 from celeriac.cli.command import CliCommand, DeferredRun, ignored_option, without_none
@@ -32,14 +40,6 @@ from celeriac.cli.node_name import node_name
 from celeriac.cli.output.banner import BannerFacts, format_banner
 from celeriac.cli.pidfile import remove_pidfiles
 from celeriac.cli.user_options import user_values
-from celeriac.model.policy import GREEN_POOLS, MAIN_POOLS
-from celeriac.runtime.patching import maybe_patch_concurrency, patch_suspended
-from celeriac.runtime.restart import remember_launch, restart_process, was_restarted
-from celeriac.settings.adapters import backend_url, broker_url, database_file
-from celeriac.settings.pools import parse_pool_names
-from celeriac.system.processes import is_root
-from celeriac.system.signals import Signals, block, set_handler
-from celeriac.wire.serialization.serializers import RUNS_CODE
 from celeriac.worker.config import UNREACHABLE, UNREACHABLE_HINT, WorkerConfig, with_pools_of
 from celeriac.worker.launcher import fork_launcher
 from celeriac.worker.preloads import with_preloads

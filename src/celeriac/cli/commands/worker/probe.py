@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec import Struct
 
+from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
+from celeriac._core.model.facts import Durability
+from celeriac._core.model.ports import Broker
+from celeriac._core.system.daemons import unpatched_fork
+from celeriac._core.system.processes import CAN_FORK, exit_code, reap, send_signal
+from celeriac._core.system.signals import Signals
 from celeriac.cli.failure import EXIT_SOFTWARE, EXIT_UNAVAILABLE, CommandError, to_command_error
-from celeriac.model.errors import BackendUnavailable, BrokerUnavailable, CeleriacError, LoginRefused
-from celeriac.model.facts import Durability
-from celeriac.model.ports import Broker
-from celeriac.system.daemons import unpatched_fork
-from celeriac.system.processes import CAN_FORK, exit_code, reap, send_signal
-from celeriac.system.signals import Signals
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac

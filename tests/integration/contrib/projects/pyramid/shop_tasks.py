@@ -1,6 +1,6 @@
 from pyramid.threadlocal import get_current_request
 
-from celeriac.app.open_transactions import TransactionCheck
+from celeriac._features.durable.open_transactions import TransactionCheck
 from celeriac.contrib.pyramid import celery_app
 
 events = []

@@ -6,8 +6,8 @@ from typing import Any
 
 from django.core.management.commands import flush
 
+from celeriac._core.runtime.django_tests import is_testing
 from celeriac.adapters.sql.django import empty_tables
-from celeriac.runtime.django_tests import is_testing
 
 
 class Command(flush.Command):  # type: ignore[misc]

@@ -1,0 +1,283 @@
+"""The async producer: one thread per process that publishes the messages of all event loops in batches.
+
+Each loop submits its coroutines' messages once per iteration, and gets one callback per published batch. Concurrent
+senders therefore share a transaction, and none of them blocks its loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import queue
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from celeriac._client.loops import copy_error
+from celeriac._client.retry_policy import RETRY_CUTOFF_FRACTION, PublishRetries
+from celeriac._core.model.blobs import PublishTarget
+from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
+from celeriac._core.model.message import Message
+
+_PENDING_MAX = 8192
+"""The maximum number of pending sends per loop. Further senders wait for capacity."""
+_BYTES_MAX = 64 * 1024 * 1024
+"""The maximum size of pending bodies per loop, so that a broker outage cannot exhaust memory."""
+_BATCH_MAX = 1024
+"""The maximum number of sends per publish, so that other users of the broker get a turn."""
+_IDLE_S = 10.0
+"""The thread exits after this long without messages."""
+_CLOSE_S = 5.0
+"""How long `close` waits for pending publishes."""
+
+
+class _PendingSend:
+    """One send of a coroutine: usually a single message, or all first messages of a workflow."""
+
+    __slots__ = ("began_at", "buffer", "due_at", "error", "future", "messages", "retries", "retry", "will_retry")
+
+    def __init__(
+        self, messages: Sequence[Message], retries: PublishRetries, future: asyncio.Future[None], buffer: _LoopBuffer
+    ) -> None:
+        self.messages = messages
+        self.retries = retries
+        self.future = future
+        self.buffer = buffer
+        self.error: BaseException | None = None
+        self.will_retry = False
+        self.retry = 0
+        self.began_at = 0.0
+        self.due_at = 0.0
+
+    def fail(self, error: BaseException, now: float) -> None:
+        """Record a failed attempt, and either schedule a retry or keep the error for the sender."""
+        retries = self.retries
+        self.will_retry = False
+        if retries.allows(error, self.retry):
+            self.due_at = now + retries.pause_s(self.retry)
+            self.retry += 1
+            self.will_retry = self.due_at - self.began_at <= retries.timeout_s * RETRY_CUTOFF_FRACTION
+        self.error = None if self.will_retry else copy_error(error)
+        if isinstance(self.error, BrokerUnavailable):  # its text has the cause
+            self.error.__cause__ = None
+
+
+class _LoopBuffer:
+    """The pending sends of one event loop. Used only on that loop's thread, and does not keep the loop alive."""
+
+    def __init__(self, submit: Callable[[list[_PendingSend]], None]) -> None:
+        self._submit = submit
+        self._buffered: list[_PendingSend] = []
+        """The sends made in the current iteration of the loop."""
+        self._pending_count = 0
+        self._bytes = 0
+        self._queue: deque[asyncio.Future[None]] = deque()
+        """The senders that wait for capacity, in arrival order."""
+
+    async def send(self, loop: asyncio.AbstractEventLoop, messages: Sequence[Message], retries: PublishRetries) -> None:
+        """Queue the messages and wait until the broker has accepted them."""
+        while self._pending_count >= _PENDING_MAX or self._bytes >= _BYTES_MAX:
+            await self._wait_for_capacity(loop)
+        self._pending_count += 1
+        self._bytes += _size(messages)
+        future: asyncio.Future[None] = loop.create_future()
+        buffered = self._buffered
+        buffered.append(_PendingSend(messages, retries, future, self))
+        if len(buffered) == 1:
+            # Runs after the callbacks that are ready now, so their sends join this batch.
+            loop.call_soon(self._flush)
+        await future
+
+    def _flush(self) -> None:
+        sends = self._buffered
+        self._buffered = []
+        self._submit(sends)
+
+    async def _wait_for_capacity(self, loop: asyncio.AbstractEventLoop) -> None:
+        waiting: asyncio.Future[None] = loop.create_future()
+        self._queue.append(waiting)
+        try:
+            await waiting
+        except asyncio.CancelledError:
+            if waiting.cancelled():
+                with suppress(ValueError):  # `_admit` has already skipped and removed it
+                    self._queue.remove(waiting)
+            else:
+                self._admit(1)  # pass the capacity on to the next sender
+            raise
+
+    def _admit(self, count: int) -> None:
+        while self._queue and count > 0:
+            waiting = self._queue.popleft()
+            if not waiting.done():
+                waiting.set_result(None)
+                count -= 1
+
+    def answer(self, sends: Sequence[_PendingSend]) -> None:
+        """Resolve the futures of finished sends and release their capacity."""
+        for pending in sends:
+            self._pending_count -= 1
+            self._bytes -= _size(pending.messages)
+            if pending.future.done():  # cancelled
+                continue
+            if pending.error is None:
+                pending.future.set_result(None)
+            else:
+                pending.future.set_exception(pending.error)
+        if self._queue:
+            self._admit(_PENDING_MAX - self._pending_count)
+
+
+def _size(messages: Sequence[Message]) -> int:
+    return sum(len(message.body) for message in messages)
+
+
+class AsyncProducer:
+    """A producer for the coroutines of all event loops in this process.
+
+    It publishes on its own thread, which runs only while there is something to send.
+
+    Args:
+        open_broker: Returns the process's open broker. May block.
+        on_sent: Called with the published messages. Must not raise.
+    """
+
+    def __init__(
+        self,
+        open_broker: Callable[[], PublishTarget],
+        on_sent: Callable[[Sequence[Message]], None] = lambda _messages: None,
+    ) -> None:
+        self._open_broker = open_broker
+        self._on_sent = on_sent
+        self._buffers: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopBuffer] = weakref.WeakKeyDictionary()
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+        self._arriving: queue.SimpleQueue[list[_PendingSend]] = queue.SimpleQueue()
+        self._retrying: list[_PendingSend] = []
+        """The sends that wait for a retry. Used only by the publishing thread."""
+
+    async def send(self, messages: Sequence[Message], retries: PublishRetries) -> None:
+        """Wait until the broker has accepted all messages, without blocking the event loop.
+
+        If the call is cancelled, the messages may or may not be sent. A caller gets only the errors of its own
+        messages.
+
+        Raises:
+            BrokerUnavailable: The broker was still unavailable after all retries.
+            BrokerRejected: The broker refused a message.
+            BrokerMisconfigured: The broker's URL or options are invalid.
+        """
+        loop = asyncio.get_running_loop()
+        buffer = self._buffers.get(loop)
+        if buffer is None:
+            buffer = _LoopBuffer(self._submit)
+            self._buffers[loop] = buffer
+        await buffer.send(loop, messages, retries)
+
+    def _submit(self, sends: list[_PendingSend]) -> None:
+        now = time.monotonic()
+        for pending in sends:
+            pending.began_at = now
+        with self._lock:
+            self._arriving.put(sends)
+            if self._thread is None:
+                self._thread = threading.Thread(target=self._run, name="celeriac-async-producer", daemon=True)
+                self._thread.start()
+
+    def close(self) -> None:
+        """Wait a bounded time for pending publishes. The producer remains usable afterwards."""
+        with self._lock:
+            thread = self._thread
+            if thread is not None:
+                self._arriving.put([])
+        if thread is not None and thread is not threading.current_thread():
+            thread.join(_CLOSE_S)
+
+    def _run(self) -> None:
+        while True:
+            sends, ends = self._next()
+            if sends:
+                self._publish(sends)
+            if ends:
+                with self._lock:
+                    if self._arriving.empty() and not self._retrying:
+                        self._thread = None
+                        return
+
+    def _next(self) -> tuple[list[_PendingSend], bool]:
+        """Return the sends to publish now, and whether the thread may then exit because it is idle or being closed."""
+        now = time.monotonic()
+        wait_s = min((pending.due_at for pending in self._retrying), default=now + _IDLE_S) - now
+        sends: list[_PendingSend] = []
+        closes = False
+        try:
+            if wait_s > 0:
+                sends += self._arriving.get(timeout=wait_s)
+                closes = not sends
+            while len(sends) < _BATCH_MAX:
+                arrival = self._arriving.get_nowait()
+                sends += arrival
+                closes = closes or not arrival
+        except queue.Empty:
+            pass
+        if self._retrying:
+            now = time.monotonic()
+            sends += [pending for pending in self._retrying if pending.due_at <= now]
+            self._retrying = [pending for pending in self._retrying if pending.due_at > now]
+        return sends, closes or not sends
+
+    def _publish(self, sends: list[_PendingSend]) -> None:
+        for pending in sends:
+            pending.will_retry = False
+        # Cancelled sends have no waiter and need not be published.
+        sent = [pending for pending in sends if not pending.future.cancelled()]
+        for start in range(0, len(sent), _BATCH_MAX):
+            self._publish_batch(sent[start : start + _BATCH_MAX])
+        answers: dict[_LoopBuffer, list[_PendingSend]] = {}
+        for pending in sends:
+            if pending.will_retry:
+                self._retrying.append(pending)
+            else:
+                answers.setdefault(pending.buffer, []).append(pending)
+        for buffer, loop_sends in answers.items():
+            try:
+                loop_sends[0].future.get_loop().call_soon_threadsafe(buffer.answer, loop_sends)
+            except RuntimeError:  # the loop is closed, so nothing waits on it
+                continue
+
+    def _publish_batch(self, sends: Sequence[_PendingSend]) -> None:
+        error = self._try_publish(sends)
+        if error is None:
+            return
+        now = time.monotonic()
+        if len(sends) == 1 or isinstance(error, BrokerUnavailable):
+            for pending in sends:
+                pending.fail(error, now)
+            return
+        if isinstance(error, BrokerRejected) and error.refused is not None:
+            end = 0
+            for pending in sends:
+                begin = end
+                end = end + len(pending.messages)
+                if any(begin <= index < end for index in error.refused):
+                    pending.fail(error, now)
+                else:
+                    self._on_sent(pending.messages)
+            return
+        # One message was refused and nothing was stored. Publish each send alone to find out which.
+        for pending in sends:
+            if not isinstance(error, BrokerUnavailable):
+                error = self._try_publish((pending,))
+            if error is not None:
+                pending.fail(error, now)
+
+    def _try_publish(self, sends: Sequence[_PendingSend]) -> BaseException | None:
+        messages = [message for pending in sends for message in pending.messages]
+        try:
+            self._open_broker().publish(messages)
+        except BaseException as exc:  # noqa: BLE001 - raised where it is waited for
+            return exc
+        self._on_sent(messages)
+        return None

@@ -1,0 +1,281 @@
+"""Preparing and encoding the message of a call, and recording the call as a child of the running task."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._client.embedded_calls import passed_argument, with_models
+from celeriac._client.encrypted_calls import embeds_encrypted, is_encrypted_run
+from celeriac._client.errbacks import check_errbacks
+from celeriac._client.hidden import with_hidden
+from celeriac._client.lanes import scheduled_as_served, with_lane
+from celeriac._client.maps import map_options, routed_as
+from celeriac._client.options import MAP_TASKS, publish_retries_for_call, resolve_options_by_name
+from celeriac._client.other_brokers import BROKER_CHOICES, producer_for
+from celeriac._client.overrides import with_lineage, with_signatures
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._client.resolved import ResolvedOptions
+from celeriac._client.retry_policy import PublishRetries
+from celeriac._client.signals import before_publish, has_publish_receivers
+from celeriac._core.model.call import Call
+from celeriac._core.model.context import Context, get_current_run, get_worker_run, peek_run
+from celeriac._core.model.dumped import PassedResult
+from celeriac._core.model.durable import SENT_PROPERTY
+from celeriac._core.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY, SendStamp
+from celeriac._core.model.errors import EncodeError
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.hidden import ALL_HIDDEN
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.internal_tasks import INTERNAL_TASKS
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import Serializer
+from celeriac._core.model.shield import shield
+from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.rules.options import override_route
+from celeriac._core.rules.prepare import prepare
+from celeriac._core.runtime.off_loop import call_with_queries
+from celeriac._core.wire.protocol2 import encode_call
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._settings.serializers import accepted_content, app_serializer
+
+
+class EncodedCall(Struct, frozen=True, gc=False):
+    """The message of a call, with what is needed to publish it."""
+
+    message: Message
+    retries: PublishRetries
+    """The retry policy of the publish."""
+    ignores_result: bool
+    on_published: Callable[[], None] | None
+    """The function to call once the message is published, if a signal has a receiver."""
+    expires: datetime | None = None
+
+
+def make_call(
+    app: AppLike,
+    resolved: ResolvedOptions,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+    task: TaskLike | None,
+    *,
+    is_sent: bool = True,
+    stamp: SendStamp | None = None,
+) -> EncodedCall:
+    """Prepare and encode one call without sending it.
+
+    The caller publishes the message with `MessageProducer.send`, then calls `record_child`. `task` is None if the
+    task is known only by name. `is_sent` is False for a message that runs eagerly, which causes no publish signals.
+    `stamp` replaces the one that a call of a unique or debounced task gets by default.
+    """
+    defaults = resolved.send
+    parent = None
+    on_published = None
+    is_in_task = peek_run() is not None
+    if is_in_task:
+        parent = _calling_request()
+        # A time limit raised here would be mistaken for an encoding error.
+        shield.mine.enter()
+    try:
+        if defaults.task in MAP_TASKS:
+            options = map_options(app, defaults.task, kwargs, options)
+        elif options and options.get("route_name"):
+            explicit_options = override_route(defaults.for_call(options).own, options)
+            options = routed_as(app, options["route_name"], args, kwargs, explicit_options)
+        routed_options = options
+        if not defaults.router.is_static:
+            routed_options = defaults.routed(args, kwargs, options, task)
+        now = 0.0  # the clock is read only for a call that may have a start time or an expiry
+        placed_options = routed_options
+        if routed_options:
+            now = app._celeriac.times.wall()
+            placed_options = app._celeriac.times.placed(routed_options)
+        elif defaults.is_timed:
+            now = app._celeriac.times.wall()
+        call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
+        if call.task in INTERNAL_TASKS:
+            call = scheduled_as_served(call)
+        call, serializer = _for_serializer(app, resolved, call)
+        if is_sent and has_publish_receivers():
+            call, on_published = before_publish(app, call, resolved.protocol, routed_options.get("retry_policy"))
+        if resolved.is_stamped:
+            call = _stamped(app, resolved, call, stamp)
+        if resolved.policy.lane or resolved.policy.limits or "order_key" in options or "fair_key" in options:
+            call = with_lane(app, resolved.policy, call, options, is_sent)
+        message = encode_call(call, serializer, resolved.protocol)
+        if call.confirm_publish is not None and is_sent:
+            message = _with_confirm_option(producer_for(app, options).facts(), message, call.confirm_publish)
+    finally:
+        if is_in_task:
+            shield.mine.leave()
+    return _ready_to_publish(resolved, call, message, options, on_published)
+
+
+def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendStamp | None) -> Call:
+    """Add what workers need to compare a call with others that have its id or equal arguments."""
+    policy = resolved.policy
+    if policy.is_durable:
+        call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
+    if not policy.compares_calls:
+        return call
+    stamp = stamp or SendStamp(
+        new_id(), app._celeriac.times.wall(), is_transactional=app._celeriac.producer.is_in_transaction()
+    )
+    properties: dict[str, Any] = {**call.properties, STAMP_PROPERTY: stamp.encode()}
+    if policy.limits is not None and policy.debounce is not None and not stamp.is_debounced_by_sender:
+        properties[WAITING_PROPERTY] = True
+    return replace(call, properties=properties)
+
+
+def _with_confirm_option(facts: BrokerFacts, message: Message, confirm_publish: bool) -> Message:
+    if facts.confirms_are_optional:
+        return replace(message, confirm_publish=confirm_publish)
+    if not confirm_publish:
+        warn_no_effect(
+            f"call option 'confirm_publish' has no effect: the {facts.name} broker always waits for its store"
+        )
+    return message
+
+
+def _calling_request() -> Context | None:
+    """Return the request of the task that a worker is running here, if any."""
+    run = get_worker_run()
+    return None if run is None else run.context
+
+
+def _for_serializer(app: AppLike, resolved: ResolvedOptions, call: Call) -> tuple[Call, Serializer]:
+    """Check what a call embeds, choose its serializer, convert its models, and mask the arguments that are hidden."""
+    if call.errbacks:  # only signatures: nodes belong to a workflow, which its sender has checked
+        check_errbacks(app, (getattr(errback, "node", None) for errback in call.errbacks))
+    is_map = call.task in MAP_TASKS
+    if resolved.models is not None or resolved.check_positions or call.callbacks or call.errbacks or is_map:
+        call = with_models(app, resolved, call)
+    embeds_calls = call.callbacks or call.errbacks or call.chain or is_map
+    if embeds_calls and embeds_encrypted(app, call):
+        call = replace(call, serializer="encrypted")
+    serializer = resolved.serializer
+    if call.serializer != serializer.name:
+        serializer = app_serializer(app.conf, call.serializer)
+    if serializer.content_type == ENCRYPTED:
+        call = with_hidden(ALL_HIDDEN, call)
+    elif resolved.policy.hidden is not None:
+        call = with_hidden(resolved.policy.hidden, call)
+    return call, serializer
+
+
+def _too_large(call: Call, size_bytes: int, bytes_max: int) -> EncodeError:
+    contents = f"the arguments of {call.task}"
+    advice = "store large data elsewhere and pass a reference"
+    if call.chain or call.chord is not None:
+        contents += " and the later steps of its workflow"
+        advice += ", use a durable task for a long sequence"
+    return EncodeError(
+        f"{contents} are {size_bytes} bytes encoded, over the limit of {bytes_max} (setting task_body_bytes_max): "
+        f"{advice}, or raise the limit"
+    )
+
+
+def _ready_to_publish(
+    resolved: ResolvedOptions,
+    call: Call,
+    message: Message,
+    options: Mapping[str, Any],
+    on_published: Callable[[], None] | None,
+) -> EncodedCall:
+    """Check the size of a call's message, and add the options that apply after encoding."""
+    bytes_max = resolved.send.body_bytes_max
+    if bytes_max is not None and len(message.body) > bytes_max:
+        raise _too_large(call, len(message.body), bytes_max)
+    retries = resolved.retries
+    if options and ("retry" in options or "retry_policy" in options):
+        retries = publish_retries_for_call(options, retries)
+    ignores_result = resolved.policy.ignore_result if call.ignore_result is None else call.ignore_result
+    return EncodedCall(message, retries, ignores_result, on_published, call.expires)
+
+
+def record_child(result: object, resolved: ResolvedOptions, options: Mapping[str, Any]) -> None:
+    """Record a sent task as a child of the running task, if any, unless `trail` or `add_to_parent` is off."""
+    run = get_worker_run()
+    if run is not None and resolved.trail and options.get("add_to_parent", True):
+        run.context.children.append(result)
+
+
+def make_follow_ups(
+    app: AppLike, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
+) -> Sequence[Message]:
+    """Return the messages of a follow-up call, which the worker commits with the outcome of the current run.
+
+    This is one message, unless a custom `apply_async` or `send_task` sends a different number. Raises the errors of
+    those methods.
+    """
+    task = app.tasks.get(name)
+    run = get_current_run()
+    resolved = resolve_options_by_name(app, name) if task is None else task._celeriac.resolved()
+    if run is not None and is_encrypted_run(run):
+        options["serializer"] = "encrypted"  # it carries this run's result and the rest of its workflow
+    if args and type(args[0]) is PassedResult:
+        args = (passed_argument(args[0], resolved, options), *args[1:])
+    has_custom_send = (
+        resolved.own_apply_async or resolved.own_send_task or not options.keys().isdisjoint(BROKER_CHOICES)
+    )
+    is_eager = run is not None and run.context.is_eager
+    if not (has_custom_send or is_eager or resolved.names_shadow) and resolved.models is None:
+        return (_as_published(make_call(app, resolved, args, kwargs, options, task)),)
+    if not has_custom_send or resolved.always_eager or is_eager:
+        return (make_message(app, name, args, kwargs, options, is_sent=not is_eager),)
+    send = partial(app.send_task, name) if task is None else task.apply_async
+    options = with_signatures(app, options)
+    if (parent := _calling_request()) is not None:
+        options = with_lineage(options, parent)
+    options["add_to_parent"] = False
+    collect = partial(app._celeriac.producer.collect_messages, lambda: send(args, dict(kwargs), **options))
+    return call_with_queries(collect)
+
+
+def make_message(
+    app: AppLike, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], *, is_sent: bool
+) -> Message:
+    """Build the message for a call by name without sending it. Raises only the errors of `Task.apply_async`.
+
+    If `is_sent`, a worker commits the message later. All publish signals are sent now, while its run is current.
+    """
+    resolved = resolve_options_by_name(app, name)
+    task = app.tasks.get(name)
+    if task is not None and resolved.names_shadow and not options.get("shadow"):
+        options["shadow"] = task.shadow_name(args, kwargs, with_signatures(app, options))
+    if not is_sent and not app.conf["task_eager_serializes"]:
+        from celeriac._core.wire.local import local_message  # imported lazily: rarely needed
+
+        return local_message(prepare_eager_call(app, resolved, args, kwargs, options, task), accepted_content(app.conf))
+    return _as_published(make_call(app, resolved, args, kwargs, options, task, is_sent=is_sent))
+
+
+def _as_published(encoded: EncodedCall) -> Message:
+    """Send the signals that follow a publish now, and return the message, which a worker commits later."""
+    if encoded.on_published is not None:
+        encoded.on_published()
+    return encoded.message
+
+
+def prepare_eager_call(
+    app: AppLike,
+    resolved: ResolvedOptions,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    options: Mapping[str, Any],
+    task: TaskLike | None,
+) -> Call:
+    """Check and complete a call that runs in this process. Raises the errors of `Task.apply_async`."""
+    send = resolved.send
+    routed = send.routed(args, kwargs, options, task)
+    call = prepare(send, args, kwargs, routed, parent=_calling_request(), now=app._celeriac.times.wall(), new_id=new_id)
+    call = with_models(app, resolved, call)
+    call = with_lane(app, resolved.policy, call, options, is_sent=False)
+    return call if resolved.policy.hidden is None else with_hidden(resolved.policy.hidden, call)

@@ -1,0 +1,110 @@
+"""The reading of a task's options.
+
+The decorator, `register_task`, `task_annotations` and assignments all set attributes of the task or of its class.
+`explicit_option` is the one function that reads them.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from celeriac._client.limits import has_limit
+from celeriac._client.protocols import TaskLike
+from celeriac._core.limits.definitions import check_concurrency, key_arguments
+from celeriac._core.model.introspection import is_plain_data
+from celeriac._core.model.options import ADDED_OPTIONS, OPTIONS
+from celeriac._core.model.tolerance import follows_celery, refuse_or_warn
+from celeriac._core.rules.durations import seconds_of
+from celeriac._settings.pools import check_task_pool
+
+
+def explicit_option(task: TaskLike, name: str) -> Any:
+    """Return an option set on the task or its classes, or None, without falling back to the settings.
+
+    A program for Celery may use the name of an option that Celery lacks. So with the compatibility package, a method,
+    a property or an invalid value is not that option, and is not evaluated.
+    """
+    if name not in ADDED_OPTIONS or not follows_celery():
+        try:
+            return object.__getattribute__(task, name)
+        except AttributeError:
+            return None
+    value = inspect.getattr_static(task, name, None)
+    if value is None or not is_plain_data(value) or _error_of(task, name, value):
+        return None
+    return value
+
+
+def is_own_option(task: TaskLike, name: str) -> bool:
+    """Return whether a task has an option from its decorator, `register_task` or the body of its own class."""
+    return name in vars(task.__class__) or name in getattr(task, "__task_options__", ())
+
+
+def check_added_options(task: TaskLike) -> None:
+    """Raise TypeError or ValueError for an invalid value of an option that Celery lacks.
+
+    With the compatibility package, only warn, and only of a value in the decorator, which may be meant as the option.
+    """
+    for name in sorted(ADDED_OPTIONS):
+        value = explicit_option(task, name)
+        if value is None:
+            value = _passed_value(task, name)
+        error = None if value is None else _error_of(task, name, value)
+        if error is not None:
+            refuse_or_warn(error, f"it is only an attribute of the task {task.name}")
+
+
+def _passed_value(task: TaskLike, name: str) -> Any:
+    value = vars(type(task)).get("__task_options__", {}).get(name)
+    if name not in vars(task) and is_plain_data(value):
+        return value
+    return None
+
+
+def _error_of(task: TaskLike, name: str, value: Any) -> Exception | None:
+    option = OPTIONS[name]
+    if not option.kind:
+        return None
+    try:
+        _CHECKS[option.kind](task, name, value)
+    except (TypeError, ValueError) as error:
+        return error if str(error).startswith(name) else type(error)(f"{name}: {error}")
+    if option.needs and explicit_option(task, option.needs) is None:
+        return ValueError(f"{name} needs {option.needs}; set that too, or remove {name}")
+    return None
+
+
+def _check_flag(_task: TaskLike, name: str, value: Any) -> None:
+    if not isinstance(value, bool):
+        raise TypeError(f"{name}={value!r} is neither True nor False")
+
+
+def _check_scope(_task: TaskLike, _name: str, value: Any) -> None:
+    if value not in ("worker", "global"):
+        raise ValueError(f"{value!r} is not a scope; use 'worker' or 'global'")
+
+
+def _check_positive_duration(_task: TaskLike, _name: str, value: Any) -> None:
+    if not seconds_of(value):
+        raise ValueError("0 is not a positive duration; use None to run every call")
+
+
+def _check_limits(task: TaskLike, name: str, value: Any) -> None:
+    """Refuse only a value in the decorator. A class may have an attribute of this name for another purpose."""
+    if value is _passed_value(task, name) and value and not has_limit(value):
+        raise ValueError(f"{name}={value!r} has no Limit; write limits=[Limit('name', rate='10/m')]")
+
+
+_CHECKS: Mapping[str, Callable[[TaskLike, str, Any], object]] = {
+    "concurrency": lambda _task, _name, value: check_concurrency(value),
+    "duration": lambda _task, _name, value: seconds_of(value),
+    "flag": _check_flag,
+    "limits": _check_limits,
+    "parameters": lambda task, _name, value: key_arguments(task.run, value),
+    "pool": lambda _task, _name, value: check_task_pool(value),
+    "positive_duration": _check_positive_duration,
+    "scope": _check_scope,
+}
+"""By `Option.kind`, the function that raises TypeError or ValueError for an invalid value."""

@@ -1,0 +1,184 @@
+"""Dumping of the arguments of a call, and of the calls embedded in its message: later steps, callbacks, map items.
+
+A worker receives them as plain data and cannot know their original types, so the first sender has to dump them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac._client.options import MAP_TASKS, resolve_options_by_name
+from celeriac._client.protocols import AppLike
+from celeriac._client.resolved import ResolvedOptions
+from celeriac._core.model.call import Call
+from celeriac._core.model.canvas import NODES, Chord, Group, Leaf, Node, parts_of
+from celeriac._core.model.dumped import PassedResult
+from celeriac._core.model.durable import NOTIFY_TASK
+from celeriac._core.model.errors import EncodeError
+from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.wire.arguments import TaskModels
+from celeriac._core.wire.serialization.models import holds_model
+from celeriac._core.wire.serialization.serializers import is_pickle, serializer_named
+from celeriac._core.wire.serialization.unset import without_marks
+
+_ERROR_ARGUMENTS = 3
+"""The request, the exception and the traceback, which precede the arguments of an error callback that takes them."""
+_RELAYS = (NOTIFY_TASK, ACCUMULATE_TASK)
+"""The built-in tasks that only pass a result on."""
+_ARRAYS = (list, tuple)
+
+
+def dump_workflow(app: AppLike, workflow: Node) -> Node:
+    """Return a workflow with the arguments of its later steps dumped. Raises EncodeError if one would not arrive equal."""
+    if not _needs_preparing(app, (workflow,)):
+        return workflow
+    first = workflow
+    while parts := parts_of(first):
+        first = parts[0]
+    carrier = _serializer_of(app, first) if isinstance(first, Leaf) else app.conf["task_serializer"]
+    return _Embedded(app, carrier).dump(workflow, follows=False)
+
+
+def with_models(app: AppLike, resolved: ResolvedOptions, call: Call) -> Call:
+    """Return a call in the form that is sent. Raises like `TaskModels.plain`."""
+    if resolved.check_positions is not None:
+        resolved.check_positions(call.args, call.kwargs)
+    if call.callbacks or call.errbacks:
+        call = _with_dumped_links(app, call)
+    if call.task in MAP_TASKS:
+        return replace(call, kwargs=_dump_map(app, call.task, call.kwargs, call.serializer))
+    if resolved.models is None:
+        return call
+    dump = resolved.models.dump_arguments if resolved.by_name else resolved.models.plain
+    args, kwargs = dump(call.args, call.kwargs, call.serializer)
+    return replace(call, args=args, kwargs=kwargs)
+
+
+def passed_argument(result: PassedResult, resolved: ResolvedOptions, options: Mapping[str, Any]) -> Any:
+    """Return the form in which a step with these options gets the result before it. Raises EncodeError."""
+    serializer = serializer_named(options.get("serializer") or resolved.serializer.name)
+    builds_models = resolved.models is not None and resolved.models.takes_models_first
+    if is_pickle(serializer) or (builds_models and holds_model(result.value)):
+        return result.value  # the step's own codec checks the classes
+    data = result.dump(result.value, serializer)
+    if builds_models or resolved.send.task in _RELAYS:
+        return data
+    return without_marks(data)
+
+
+def _models_of(app: AppLike, name: str) -> TaskModels | None:
+    task = app.tasks.get(name)
+    models = None if task is None else task._celeriac.models()
+    return models if models is not None and models.has_parameters else None
+
+
+def _may_shift_keys(app: AppLike, name: str) -> bool:
+    task = app.tasks.get(name)
+    return task is not None and task._celeriac.hides_signature and bool(task._celeriac.policy.key_arguments)
+
+
+def _needs_preparing(app: AppLike, nodes: Sequence[Any]) -> bool:
+    """Return whether a task in these workflows may have arguments to dump or to check."""
+    names = set()
+    pending = [*nodes]
+    for node in pending:
+        if isinstance(node, Leaf):
+            names.add(node.task)
+            pending += node.links + node.errlinks
+        elif isinstance(node, NODES):
+            pending += parts_of(node)
+    return any(name in MAP_TASKS or _models_of(app, name) or _may_shift_keys(app, name) for name in names)
+
+
+def _with_dumped_links(app: AppLike, call: Call) -> Call:
+    """A link that is a plain mapping comes from a message, so it has been dumped."""
+    callbacks = [getattr(link, "node", link) for link in call.callbacks or ()]
+    errbacks = [getattr(link, "node", link) for link in call.errbacks or ()]
+    if not _needs_preparing(app, callbacks + errbacks):
+        return call
+    embedded = _Embedded(app, call.serializer)
+    return replace(
+        call,
+        callbacks=[embedded.dump(link) if isinstance(link, NODES) else link for link in callbacks] or None,
+        errbacks=[embedded.dump_errback(link) if isinstance(link, NODES) else link for link in errbacks] or None,
+    )
+
+
+class _Embedded:
+    """The workflows within a message whose serializer is `carrier`."""
+
+    def __init__(self, app: AppLike, carrier: str) -> None:
+        self._app = app
+        self._carrier = carrier
+
+    def dump(self, node: Node, *, follows: bool = True) -> Node:
+        """`follows` says whether the node is sent later, with a result before its arguments."""
+        if isinstance(node, Leaf):
+            return self._with_links(self._dump_leaf(node, leading=1) if follows else node)
+        if isinstance(node, Group):
+            return replace(node, members=tuple(self.dump(member, follows=follows) for member in node.members))
+        if isinstance(node, Chord):
+            return replace(node, header=self.dump(node.header, follows=follows), body=self.dump(node.body))
+        steps = (self.dump(step, follows=follows or index > 0) for index, step in enumerate(node.steps))
+        return replace(node, steps=tuple(steps))
+
+    def dump_errback(self, node: Node) -> Node:
+        task = self._app.tasks.get(node.task) if isinstance(node, Leaf) else None
+        if isinstance(node, Leaf) and task is not None and task._celeriac.takes_errors(node):
+            return self._with_links(self._dump_leaf(node, leading=_ERROR_ARGUMENTS))
+        return self.dump(node)
+
+    def _with_links(self, leaf: Leaf) -> Leaf:
+        if not (leaf.links or leaf.errlinks):
+            return leaf
+        links = tuple(map(self.dump, leaf.links))
+        return replace(leaf, links=links, errlinks=tuple(map(self.dump_errback, leaf.errlinks)))
+
+    def _dump_leaf(self, leaf: Leaf, leading: int) -> Leaf:
+        if leaf.task in MAP_TASKS:
+            return replace(leaf, kwargs=_dump_map(self._app, leaf.task, leaf.kwargs, _serializer_of(self._app, leaf)))
+        unknown = [] if leaf.immutable else [None] * leading
+        if _may_shift_keys(self._app, leaf.task):
+            self._app.tasks[leaf.task]._celeriac.require_unshifted_keys([*unknown, *leaf.args], leaf.kwargs)
+        models = _models_of(self._app, leaf.task)
+        if models is None:
+            return leaf
+        leaf_serializer = _serializer_of(self._app, leaf)
+        loses_pickle = is_pickle(serializer_named(leaf_serializer)) and not is_pickle(serializer_named(self._carrier))
+        if loses_pickle and holds_model((leaf.args, dict(leaf.kwargs))):
+            raise EncodeError(
+                f"{leaf.task} uses pickle, but its arguments are first embedded in a {self._carrier} message, which "
+                "turns models into mappings; give the first task serializer='pickle', too"
+            )
+        args, kwargs = models.dump_arguments([*unknown, *leaf.args], leaf.kwargs, leaf_serializer)
+        return replace(leaf, args=tuple(args[len(unknown) :]), kwargs=kwargs)
+
+
+def _dump_map(app: AppLike, map_name: str, kwargs: Mapping[str, Any], serializer: str) -> Mapping[str, Any]:
+    """Return the keyword arguments of a map with its items, and the arguments of its signature, dumped."""
+    signature = kwargs.get("task")
+    items = kwargs.get("it")
+    if not (isinstance(signature, Mapping) and isinstance(items, _ARRAYS)):
+        return kwargs
+    models = _models_of(app, str(signature.get("task")))
+    is_starred = map_name != "celery.map"
+    calls = items if is_starred else [(item,) for item in items]
+    if models is None or not calls or not all(isinstance(args, _ARRAYS) for args in calls):
+        return kwargs
+    dumped = [models.dump_arguments(args, {}, serializer)[0] for args in calls]
+    unknown = [] if signature.get("immutable") else [None] * len(calls[0])
+    own_args, own_kwargs = models.dump_arguments(
+        [*unknown, *(signature.get("args") or ())], signature.get("kwargs") or {}, serializer
+    )
+    return {
+        **kwargs,
+        "task": {**signature, "args": own_args[len(unknown) :], "kwargs": own_kwargs},
+        "it": dumped if is_starred else [item for (item,) in dumped],
+    }
+
+
+def _serializer_of(app: AppLike, leaf: Leaf) -> str:
+    return str(leaf.options.get("serializer") or resolve_options_by_name(app, leaf.task).serializer.name)

@@ -1,0 +1,66 @@
+"""Which calls are encrypted because of other calls: a message carries the arguments of its callbacks and later steps."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+from celeriac._client.options import MAP_TASKS, resolve_options_by_name
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.call import Call
+from celeriac._core.model.canvas import NODES, Leaf, Node, apply_partial, parts_of
+from celeriac._core.model.context import Run
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._core.wire.signatures import node_of
+from celeriac._settings import Settings
+
+
+def is_encrypted_run(run: Run | None) -> bool:
+    """Return whether the message of a run was encrypted. So must be all that continues its workflow."""
+    fields = None if run is None else run.context.fields
+    return fields is not None and fields.content_type == ENCRYPTED
+
+
+def has_encrypted_task(app: AppLike, nodes: Iterable[Node]) -> bool:
+    """Return whether any task of these workflows is encrypted, including callbacks and the task of a map."""
+    pending = list(nodes) if app.conf.derived(_may_encrypt) else []
+    for node in pending:
+        name = node.options.get("serializer")
+        if isinstance(node, Leaf):
+            name = name or resolve_options_by_name(app, node.task).serializer.name
+            pending += (*node.links, *node.errlinks)
+            if node.task in MAP_TASKS and node.kwargs.get("task"):
+                pending.append(_as_node(node.kwargs["task"]))
+        else:
+            pending += parts_of(node)
+        if name in {"encrypted", ENCRYPTED}:
+            return True
+    return False
+
+
+def embeds_encrypted(app: AppLike, call: Call) -> bool:
+    """Return whether a call carries the arguments of an encrypted task: a callback, a later step, or the task of a map."""
+    if call.serializer == "encrypted" or not app.conf.derived(_may_encrypt):
+        return False
+    inner = (call.kwargs["task"],) if call.task in MAP_TASKS and call.kwargs.get("task") else ()
+    nodes = [*map(_as_node, (*inner, *(call.callbacks or ()), *(call.errbacks or ())))]
+    for step in call.chain or ():
+        with suppress(DecodeError):  # a malformed step is reported when its turn comes
+            nodes.append(_as_node(step))
+    return has_encrypted_task(app, nodes)
+
+
+def as_encrypted(node: Node) -> Node:
+    """Return a workflow whose first messages are encrypted. Workers then encrypt the others."""
+    return apply_partial(node, options={"serializer": "encrypted"})
+
+
+def _may_encrypt(conf: Settings) -> bool:
+    """Also true if only the keys are missing, so that sending fails instead of embedding arguments in the clear."""
+    return bool(conf["encryption_keys"]) or "encrypted" in conf["accept_content"]
+
+
+def _as_node(signature: object) -> Node:
+    node = getattr(signature, "node", signature)
+    return node if isinstance(node, NODES) else node_of(node)

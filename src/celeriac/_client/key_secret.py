@@ -1,0 +1,104 @@
+"""The secret with which the digests of lane, limit and unique keys are keyed (`_core/limits/keys.py`).
+
+It must outlast a rotation of `encryption_keys`, or one tenant would have two lanes. So it is derived from the first key
+that an app ever used, and the state store keeps a copy of it encrypted with each key that has been in the list since.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import cache, partial
+from typing import cast
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, DecodeError, ImproperlyConfigured
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.shield import shield
+from celeriac._core.wire.serialization.encryption import EncryptedSerializer
+from celeriac._settings import Settings
+from celeriac._settings.serializers import key_ring_names
+
+_DIGEST_KEY_CHARS_MIN = 32
+_COPY_KEY = "digest-secret:"
+
+
+def key_secret(conf: Settings) -> bytes:
+    """Return the secret, which is empty without encryption. The first call in a process may read the state store.
+
+    Raises:
+        ImproperlyConfigured: A setting is invalid.
+        BrokerUnavailable: The state store cannot be reached.
+    """
+    return secret_reader(conf)()
+
+
+def secret_reader(conf: Settings) -> Callable[[], bytes]:
+    """Return `key_secret` as a function, without opening a store. Raises ImproperlyConfigured."""
+    return conf.derived(_make_reader)
+
+
+def has_key_secret(conf: Settings) -> bool:
+    """Return whether digests are keyed, and so the values of keys must not be shown."""
+    return bool(conf["encryption_digest_key"] or conf["encryption_keys"])
+
+
+def copy_secret_to_new_keys(app: AppLike) -> None:
+    """Store the secret for each key during a rotation, which might end before a call needs it. Workers do so at start."""
+    if len(app.conf["encryption_keys"] or ()) > 1:
+        with suppress(BrokerUnavailable):  # the next use or start does it
+            key_secret(app.conf)
+        app._celeriac.state_store.close()  # the process is about to fork
+
+
+def _make_reader(conf: Settings) -> Callable[[], bytes]:
+    digest_key = conf["encryption_digest_key"]
+    if digest_key:
+        if not isinstance(digest_key, (str, bytes)) or len(digest_key) < _DIGEST_KEY_CHARS_MIN:
+            raise ImproperlyConfigured(
+                f"setting encryption_digest_key: expected a secret of at least {_DIGEST_KEY_CHARS_MIN} characters, "
+                "such as a key for encryption_keys"
+            )
+        return cache(partial(_derived_from, digest_key))
+    if conf["encryption_keys"]:
+        return cache(partial(_read_secret, conf))
+    return bytes
+
+
+def _read_secret(conf: Settings) -> bytes:
+    key_ring_names(conf)  # checks the keys
+    keys = conf["encryption_keys"]
+    shield.mine.enter()  # a time limit must not interrupt the store's connection
+    try:
+        return _shared_secret(cast("AppLike", conf.owner)._celeriac.state_store.open("the digests of keys"), keys)
+    except BackendUnavailable as exc:
+        raise BrokerUnavailable(f"cannot read the secret for the digests of keys: {exc}") from exc
+    except ImproperlyConfigured as exc:
+        if type(exc) is not ImproperlyConfigured:  # a store is named, but cannot be used
+            raise
+        return _derived_from(keys[0])  # without a state store, no digest is kept that a rotation could split
+    finally:
+        shield.mine.leave()
+
+
+def _shared_secret(store: AtomicKvStore, keys: Sequence[str | bytes]) -> bytes:
+    """Return the secret that one of the keys decrypts, or else a new one. Store a copy for each key that has none."""
+    ciphers = {
+        _COPY_KEY + _derived_from(key, purpose=b"celeriac name").hex(): EncryptedSerializer([key]) for key in keys
+    }
+    readable: dict[str, bytes] = {}
+    for name, copy in zip(ciphers, store.get_many(list(ciphers)), strict=True):
+        with suppress(DecodeError):  # it is written again
+            if copy is not None:
+                readable[name] = bytes.fromhex(ciphers[name].loads(copy))
+    secret = next(iter(readable.values()), _derived_from(keys[0]))
+    for name in ciphers.keys() - readable.keys():
+        store.set(name, ciphers[name].dumps(secret.hex()), None)
+    return secret
+
+
+def _derived_from(key: str | bytes, purpose: bytes = b"celeriac digests") -> bytes:
+    """Return a hash of a key, so that what holds the result cannot decrypt."""
+    from hashlib import blake2b  # few programs encrypt
+
+    return blake2b(key.encode() if isinstance(key, str) else key, digest_size=32, person=purpose).digest()

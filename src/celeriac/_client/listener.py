@@ -1,0 +1,226 @@
+"""The result listener: one thread that waits for results on behalf of coroutines and callbacks.
+
+The thread starts with the first subscription and exits after a while without any. A subscription costs one table entry,
+and no thread or file descriptor.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from celeriac._client.loops import DeferredCall, copy_error, dispatch_calls
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import ResultWatch
+from celeriac._core.model.shield import shield
+from celeriac._core.model.states import PENDING, READY_STATES
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+_WAIT_S = 5.0
+"""The longest single wait in a backend. The thread exits if there are no subscriptions afterwards."""
+_END_S = 5.0
+"""How long `close` waits for the thread, which may be reading from a slow backend."""
+
+RecordCallback = Callable[["Record | None", "BaseException | None"], object]
+"""A callback that receives either a record or the error that ended the wait."""
+StallCallback = Callable[[frozenset[str]], object]
+"""A callback that receives the ids of tasks whose results have been awaited in vain for some seconds."""
+
+
+class ResultSubscription:
+    """A subscription to the record of one task.
+
+    Args:
+        task_id: The id of the task.
+        loop: The event loop on which `callback` runs, or None for the listener's thread.
+        callback: Receives a record or an error.
+        follows: Whether to deliver intermediate states as well as the final one.
+    """
+
+    __slots__ = ("callback", "follows", "id", "loop", "quiet_waits", "seen")
+
+    def __init__(
+        self, task_id: str, loop: AbstractEventLoop | None, callback: RecordCallback, follows: bool = False
+    ) -> None:
+        self.id = task_id
+        self.loop = loop
+        self.callback = callback
+        self.follows = follows
+        self.seen = PENDING
+        """The last state received."""
+        self.quiet_waits = 0
+        """How many waits of the listener have ended without any record since this was added."""
+
+
+class ResultListener:
+    """A listener that waits for records and delivers them to subscriptions.
+
+    Args:
+        open_watch: Returns a watch on the open backend. May block.
+        on_stall: Called once for the subscriptions that have lasted through a whole wait without any record.
+    """
+
+    def __init__(self, open_watch: Callable[[], ResultWatch], on_stall: StallCallback = lambda _ids: None) -> None:
+        self._on_stall = on_stall
+        self._open_watch = open_watch
+        self._lock = threading.Lock()
+        self._subscriptions: dict[str, list[ResultSubscription]] = {}
+        self._last: dict[str, Record] = {}
+        """The latest record of each subscribed id, for subscriptions that are added later."""
+        self._watch: ResultWatch | None = None
+        self._thread: threading.Thread | None = None
+
+    def __len__(self) -> int:
+        """Return the number of subscribed task ids."""
+        return len(self._subscriptions)
+
+    def add(self, subscriptions: Sequence[ResultSubscription]) -> None:
+        """Register subscriptions without blocking."""
+        guard = shield.mine
+        guard.enter()
+        try:
+            with self._lock:
+                calls = self._add_locked(subscriptions)
+        finally:
+            guard.leave()
+        if calls:
+            dispatch_calls(
+                (subscription.loop, (subscription.callback, (record, None))) for subscription, record in calls
+            )
+
+    def _add_locked(self, subscriptions: Sequence[ResultSubscription]) -> list[tuple[ResultSubscription, Record]]:
+        """Register subscriptions and return those that must get a known record at once, with that record."""
+        subscriptions_by_id = self._subscriptions
+        new = []
+        calls: list[tuple[ResultSubscription, Record]] = []
+        for subscription in subscriptions:
+            waiting = subscriptions_by_id.get(subscription.id)
+            if waiting is None:
+                subscriptions_by_id[subscription.id] = [subscription]
+                new.append(subscription.id)
+                continue
+            waiting.append(subscription)
+            record = self._last.get(subscription.id)
+            if record is not None:
+                subscription.seen = record.state
+                if subscription.follows:
+                    calls.append((subscription, record))
+        if self._thread is None:
+            self._start_locked()
+        elif new and self._watch is not None:
+            self._watch.add(new)
+        return calls
+
+    def _start_locked(self) -> None:
+        self._thread = threading.Thread(target=self._run, name="celeriac-results", daemon=True)
+        self._thread.start()
+
+    def drop(self, subscriptions: Sequence[ResultSubscription]) -> None:
+        """Remove subscriptions. Those that have received a final record are already removed."""
+        guard = shield.mine
+        guard.enter()
+        try:
+            with self._lock:
+                self._drop_locked(subscriptions)
+        finally:
+            guard.leave()
+
+    def _drop_locked(self, subscriptions: Sequence[ResultSubscription]) -> None:
+        unwatched_ids: list[str] = []
+        for subscription in subscriptions:
+            waiting = self._subscriptions.get(subscription.id)
+            if waiting is None or subscription not in waiting:
+                continue
+            waiting.remove(subscription)
+            if not waiting:
+                unwatched_ids.append(subscription.id)
+                del self._subscriptions[subscription.id]
+                self._last.pop(subscription.id, None)
+        if unwatched_ids and self._watch is not None:
+            self._watch.discard(unwatched_ids)
+
+    def close(self) -> None:
+        """Fail all subscriptions with BackendUnavailable and stop the thread. A later `add` starts a new one."""
+        thread = self._thread
+        self._fail(BackendUnavailable("the app was closed while waiting for results; wait again to reconnect"))
+        with self._lock:
+            if self._watch is not None:
+                self._watch.wake()
+        if thread is not None and thread is not threading.current_thread():
+            thread.join(_END_S)
+
+    def _run(self) -> None:
+        watch: ResultWatch | None = None
+        try:
+            watch = self._open_watch()
+            with self._lock:
+                goes_on = bool(self._subscriptions)
+                if goes_on:
+                    self._watch = watch
+                    watch.add(list(self._subscriptions))
+                else:  # closed, or all subscriptions were dropped
+                    self._thread = None
+            while goes_on:
+                goes_on = self._dispatch_once(watch)
+        except BaseException as exc:  # noqa: BLE001 - raised again where it is waited for
+            with self._lock:
+                self._thread = None
+                self._watch = None
+            self._fail(exc)
+        finally:
+            if watch is not None:
+                watch.close()
+
+    def _dispatch_once(self, watch: ResultWatch) -> bool:
+        """Wait once and deliver the records that arrived. Return False if the thread should exit."""
+        records = watch.wait(_WAIT_S)
+        if not records:
+            self._report_stalls()
+        calls_due: list[tuple[AbstractEventLoop | None, DeferredCall]] = []
+        with self._lock:
+            finished_ids: list[str] = []
+            for record in records:
+                is_last = record.state in READY_STATES
+                waiting = self._subscriptions.get(record.id, ())
+                for subscription in waiting:
+                    subscription.seen = record.state
+                    if is_last or subscription.follows:
+                        calls_due.append((subscription.loop, (subscription.callback, (record, None))))
+                if is_last:
+                    finished_ids.append(record.id)
+                    self._subscriptions.pop(record.id, None)
+                    self._last.pop(record.id, None)
+                elif waiting:
+                    self._last[record.id] = record
+            if finished_ids:
+                watch.discard(finished_ids)
+            goes_on = bool(self._subscriptions or records)
+            if not goes_on:
+                self._thread = None
+                self._watch = None
+        dispatch_calls(calls_due)
+        return goes_on
+
+    def _report_stalls(self) -> None:
+        with self._lock:
+            oldest = [waiting[0] for waiting in self._subscriptions.values()]
+        for subscription in oldest:
+            subscription.quiet_waits += 1
+        # The first of the waits may have been nearly over.
+        if stalled := frozenset(subscription.id for subscription in oldest if subscription.quiet_waits == 2):
+            self._on_stall(stalled)
+
+    def _fail(self, error: BaseException) -> None:
+        with self._lock:
+            waiting = [subscription for subscriptions in self._subscriptions.values() for subscription in subscriptions]
+            if self._watch is not None:
+                self._watch.discard(list(self._subscriptions))
+            self._subscriptions.clear()
+            self._last.clear()
+        dispatch_calls(
+            (subscription.loop, (subscription.callback, (None, copy_error(error)))) for subscription in waiting
+        )

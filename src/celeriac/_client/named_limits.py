@@ -1,0 +1,210 @@
+"""`Limit`, and what a running call can change in its buckets."""
+
+from __future__ import annotations
+
+import logging
+import warnings
+from collections import defaultdict
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import KW_ONLY, dataclass
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+from celeriac._client.blocking import run_in_thread
+from celeriac._client.protocols import AppLike
+from celeriac._core.limits import buckets as rules
+from celeriac._core.limits.buckets import BucketRecord
+from celeriac._core.limits.definitions import (
+    NO_KEY,
+    check_concurrency,
+    check_rate,
+    checked_cost,
+    limit_costs,
+    limit_keys,
+    parameter_names,
+)
+from celeriac._core.limits.keys import Key
+from celeriac._core.limits.table import LimitTable
+from celeriac._core.model.context import get_current_run, get_worker_run, limited_calls
+from celeriac._core.model.errors import BackendError, BrokerUnavailable, NoEffectWarning
+from celeriac._core.model.policy import TaskLimits, key_label
+from celeriac._core.rules.durations import seconds_of
+from celeriac._core.wire.headers import aware
+
+log = logging.getLogger("celeriac.client")
+
+_NAME_CHARS_MAX = 100
+
+
+@dataclass(frozen=True)
+class Limit:
+    """A limit that holds for all workers, and for all tasks and durable steps that have it in their option `limits`.
+
+    Args:
+        name: Up to 100 printable characters. Limits with the same name are one limit, also in other processes.
+        rate: The most starts: a number per second, or text such as ``"500/m"``. Starts are spread evenly.
+        max_concurrency: The most runs at once.
+        by: The name of a parameter, or a tuple of names. The limit then holds separately for each value.
+        cost: The name of a parameter whose value is what a call costs, such as its estimated tokens. `rate` then counts
+            that unit instead of starts: each call postpones the next one by its cost.
+
+    Raises:
+        ValueError: An argument is invalid, or neither `rate` nor `max_concurrency` is given.
+    """
+
+    name: str
+    _: KW_ONLY
+    rate: str | float | None = None
+    max_concurrency: int | None = None
+    by: str | Sequence[str] | None = None
+    cost: str | None = None
+
+    def __post_init__(self) -> None:
+        name: object = self.name
+        if not (isinstance(name, str) and name.strip() and name.isprintable() and len(name) <= _NAME_CHARS_MAX):
+            raise ValueError(
+                f"Limit: the name {name!r:.120} is not text of 1 to {_NAME_CHARS_MAX} printable characters"
+            )
+        if self.rate is None and self.max_concurrency is None:
+            raise ValueError(f"limit {name!r} limits nothing; give it a rate, a max_concurrency or both")
+        try:
+            if self.rate is not None:
+                check_rate(self.rate)
+            check_concurrency(self.max_concurrency)
+            parameter_names(self.by)
+            _check_cost_name(self.cost, self.rate)
+        except ValueError as exc:
+            raise ValueError(f"limit {name!r}: {exc}") from None
+
+    def correct(self, cost: float, /) -> None:
+        """Replace what the running task or step was charged with its true cost. The difference moves the next start.
+
+        It has no effect in eager mode or a plain call. If the state store fails, it logs a warning and returns.
+
+        Args:
+            cost: The whole cost, not the difference. In a batch task it is that of all items together.
+
+        Raises:
+            TypeError, ValueError: It is not a number from 0, or the limit has no `cost`.
+            RuntimeError: The running task or step does not have this limit.
+        """
+        if self.cost is None:
+            raise ValueError(f"limit {self.name!r} counts starts, so there is nothing to correct; give it a cost")
+        total = checked_cost(cost, f"limit {self.name!r}: the corrected cost")
+        calls = _running_calls(self.name, "correct")
+        charged = sum(call.costs[self.name] for call in calls)
+        with _tolerating_outage(self.name, "correction"):
+            for digest, members in _by_key(self.name, calls).items():
+                estimate = sum(call.costs[self.name] for call in members)
+                share = total * (estimate / charged if charged else len(members) / len(calls))
+                members[0].adjust(self.name, digest, partial(rules.corrected, difference=share - estimate))
+                for call in members:
+                    call.costs[self.name] = share / len(members)
+
+    async def acorrect(self, cost: float, /) -> None:
+        """Like `correct`, without blocking the event loop."""
+        await run_in_thread(partial(self.correct, cost))
+
+    def hold(self, duration: float | timedelta | str, /) -> None:
+        """Let no task or step start under this limit for a time, on any worker. It never shortens an earlier hold.
+
+        With `by`, it holds only the key of the running call. Eager mode and outages are treated as in `correct`.
+
+        Args:
+            duration: Seconds, a timedelta, or the text of a ``Retry-After`` header, which may be a date.
+
+        Raises:
+            ValueError: It is none of these, or is negative.
+            RuntimeError: The running task or step does not have this limit.
+        """
+        calls = _running_calls(self.name, "hold")
+        try:
+            hold_s = _hold_s(duration, calls[0].app._celeriac.times.wall() if calls else 0.0)
+        except ValueError as exc:
+            raise ValueError(f"limit {self.name!r}: hold: {exc}") from None
+        with _tolerating_outage(self.name, "hold"):
+            for digest, members in _by_key(self.name, calls).items():
+                members[0].adjust(self.name, digest, partial(rules.with_hold, hold_s=hold_s))
+
+    async def ahold(self, duration: float | timedelta | str, /) -> None:
+        """Like `hold`, without blocking the event loop."""
+        await run_in_thread(partial(self.hold, duration))
+
+
+class LimitedCall:
+    """One attempt of a task or a step under named limits. Raises like `limit_costs`."""
+
+    def __init__(
+        self, app: AppLike, limits: TaskLimits, args: Sequence[Any], kwargs: Mapping[str, Any], *, is_eager: bool
+    ) -> None:
+        self.app = app
+        self.is_eager = is_eager
+        self.limits = {limit.name: limit for limit in limits.shared}
+        self.costs = dict(limit_costs(limits, args, kwargs))
+        """What it has been charged so far."""
+        self._read_keys = partial(limit_keys, limits, args, kwargs)
+
+    def key(self, name: str) -> Key:
+        """Return its key under a limit. That may read the secret of digests from the store."""
+        return self._read_keys().get(key_label(self.limits[name].by), NO_KEY)
+
+    def table(self) -> LimitTable:
+        """Open the stored limits."""
+        return LimitTable(self.app._celeriac.state_store.open("a cluster-wide limit"))
+
+    def adjust(self, name: str, digest: str, change: Callable[[BucketRecord, float], BucketRecord]) -> None:
+        """See `LimitTable.adjust_bucket`."""
+        self.table().adjust_bucket(self.limits[name], digest, change, self.app._celeriac.times.wall())
+
+
+def _running_calls(name: str, method: str) -> list[LimitedCall]:
+    """Return the calls that have taken a turn of a limit for the calling code: a step, a batch's items or a task."""
+    calls: list[LimitedCall] = [call for call in limited_calls.get() or () if name in call.limits]
+    run = get_worker_run()
+    if not calls and run is not None:
+        if run.limited_call is None or name not in run.limited_call.limits:
+            raise RuntimeError(
+                f"limit {name!r}: {method}() belongs in a task, or the function of a step, that has it in limits=[...]"
+            )
+        if run.durable is None or not run.durable.is_replaying:
+            calls = [run.limited_call]
+    elif not calls and get_current_run() is None:
+        text = f"limit {name!r}: {method}() has no effect, because no task is running in this thread"
+        warnings.warn(text, NoEffectWarning, stacklevel=3)
+    return [call for call in calls if not call.is_eager]
+
+
+def _by_key(name: str, calls: Sequence[LimitedCall]) -> Mapping[str, list[LimitedCall]]:
+    groups: defaultdict[str, list[LimitedCall]] = defaultdict(list)
+    for call in calls:
+        groups[call.key(name).digest].append(call)
+    return groups
+
+
+@contextmanager
+def _tolerating_outage(name: str, change: str) -> Generator[None]:
+    """Log an error of the store. Raising it would discard an answer that the caller has paid for."""
+    try:
+        yield
+    except (BackendError, BrokerUnavailable) as exc:
+        log.warning("A %s of the limit %r is lost, because the state store fails: %s", change, name, exc)
+
+
+def _hold_s(duration: object, now: float) -> float:
+    if isinstance(duration, str):
+        from email.utils import parsedate_to_datetime  # imported lazily: rarely needed
+
+        with suppress(ValueError):
+            return seconds_of(float(duration))
+        with suppress(ValueError, OverflowError):
+            return max(0.0, aware(parsedate_to_datetime(duration)).timestamp() - now)
+    return seconds_of(duration)
+
+
+def _check_cost_name(cost: object, rate: object) -> None:
+    if cost is not None and not (isinstance(cost, str) and cost):
+        raise ValueError(f"cost: {cost!r} is not the name of a parameter, as in cost='tokens'")
+    if cost is not None and rate is None:
+        raise ValueError("cost counts against a rate, not against max_concurrency; give it a rate")

@@ -1,0 +1,55 @@
+"""The options of a call in the form that overrides of `apply_async` and `send_task` receive, which is Celery's.
+
+An override may store them, and have another process send the call. So they hold no workflow nodes, and nothing is left to
+what only this process knows: the task's declaration, or the task that is running.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import copy
+from typing import Any
+
+from celeriac._client.protocols import AppLike
+from celeriac._client.resolved import ResolvedOptions
+from celeriac._core.model.canvas import NODES
+from celeriac._core.model.context import Context
+from celeriac._core.rules.options import LINK_OPTIONS, UNSET_DELIVERY, override_route
+
+_UNSET = {
+    **UNSET_DELIVERY,
+    **dict.fromkeys(("task_id", "link", "link_error", "queue", "time_limit", "soft_time_limit")),
+}
+
+
+def with_signatures(app: AppLike, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options with a signature in place of each workflow node."""
+    return {name: copy_as_signatures(app, value) if name in LINK_OPTIONS else value for name, value in options.items()}
+
+
+def copy_as_signatures(app: AppLike, value: Any) -> Any:
+    """Return a node or a signature, or a list of them, as signatures that a hook may change."""
+    if isinstance(value, (list, tuple)):
+        return [copy_as_signatures(app, item) for item in value]
+    return app._celeriac.signature_of_node(value) if isinstance(value, NODES) else copy(value)
+
+
+def with_declared_options(resolved: ResolvedOptions, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options of a call with those of its task, and with None for the usual ones that neither gives."""
+    defaults = resolved.send.for_call(options)
+    declared = {**defaults.own, "ignore_result": resolved.policy.ignore_result}
+    if defaults.router.is_static:  # otherwise these defaults would overrule the answer of a router
+        declared.update({name: defaults.options.get(name) for name in ("serializer", "priority", "expires")})
+    lane = resolved.policy.lane
+    if options.get("order_key") is not None or (lane is not None and lane.is_ordered):
+        declared["priority"] = None  # an ordered call ignores a default priority, but refuses its own
+    return {**_UNSET, **override_route(declared, options)}
+
+
+def with_lineage(options: Mapping[str, Any], parent: Context) -> dict[str, Any]:
+    """Return the options of a call that follows from the run of `parent`, with the ids of its parent and its root."""
+    return {
+        **options,
+        "parent_id": options.get("parent_id") or parent.id,
+        "root_id": options.get("root_id") or parent.root_id or parent.id,
+    }

@@ -1,0 +1,708 @@
+"""The message producer of a process, with publish retries and batches. `send_target_of` says where a send goes.
+
+The broker is opened on the first send. The producer is thread-safe. A forked child shares no broker, lock or origin
+with its parent.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import platform
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar, Token
+from enum import Enum, auto
+from math import inf
+from typing import TYPE_CHECKING, TypeVar
+
+from celeriac._client.opening import OpenAttempts
+from celeriac._client.retry_policy import NO_RETRIES, RETRY_CUTOFF_FRACTION, PublishRetries
+from celeriac._core.control.move_marks import refuse_moved_broker
+from celeriac._core.model.blobs import PublishTarget
+from celeriac._core.model.context import TASK_SCOPED
+from celeriac._core.model.errors import BrokerRejected, BrokerUnavailable
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.message import Message, confirmed
+from celeriac._core.model.ports import Broker, ImplicitTransactions
+from celeriac._core.model.shield import shield
+from celeriac._core.runtime.alchemy import is_asynchronous, unscoped
+from celeriac._core.runtime.django_threads import on_query_thread, uses_django
+from celeriac._core.system.fork import after_fork, after_fork_each
+from celeriac._core.system.processes import retain_heap
+
+if TYPE_CHECKING:
+    from celeriac._client.async_producer import AsyncProducer
+    from celeriac._settings.adapters import BrokerAddress
+
+T = TypeVar("T")
+
+_generations = itertools.count(0, 1 << 20)
+"""Spaced so widely that a generation plus a settings version never equals another generation."""
+
+_ADDRESSES_MAX = 64
+"""The number of other brokers to which a process stays connected."""
+
+_MARK_INTERVAL_S = 30.0
+"""How long a sender relies on having seen that ``celeriac migrate`` has not moved its broker."""
+
+
+class SendTarget(Enum):
+    """Where a send goes."""
+
+    BROKER = auto()
+    """To the broker, now. If the caller is in an implicit transaction, such as Django's, the broker joins that."""
+    BATCH = auto()
+    """Into the caller's batch, which is published when it ends."""
+    TRANSACTION = auto()
+    """Into the caller's batch, which is stored in a transaction when it ends."""
+    REFUSED = auto()
+    """Nowhere, because it belongs to a transaction that it can no longer join."""
+
+
+_TRANSACTIONAL = (SendTarget.TRANSACTION, SendTarget.REFUSED)
+
+
+def send_target_of(batch: Batch | None, savepoint: object = None) -> SendTarget:
+    """Return where a send goes. `savepoint` is the caller's `ImplicitTransactions.current`. The first row decides.
+
+    | The caller's batch | Target |
+    |---|---|
+    | There is none. | BROKER |
+    | It began outside the caller's savepoint, which may roll back before the batch ends. | BROKER |
+    | It is open, and has a `transaction` or belongs to an atomic body. | TRANSACTION |
+    | It is open. | BATCH |
+    | It has ended with its atomic body, which has not committed. | REFUSED |
+    | It has ended, as a thread may find that was started inside it. | BROKER |
+    """
+    if batch is None:
+        return SendTarget.BROKER
+    if batch.implicit is not None and savepoint not in (None, batch.savepoint):
+        return SendTarget.BROKER
+    if batch.is_open:
+        is_transactional = batch.transaction is not None or batch.awaits_commit
+        return SendTarget.TRANSACTION if is_transactional else SendTarget.BATCH
+    return SendTarget.REFUSED if batch.awaits_commit else SendTarget.BROKER
+
+
+def _raise_if_refused(target: SendTarget) -> None:
+    if target is SendTarget.REFUSED:
+        raise BrokerRejected(
+            "a thread of an atomic task sends a task after the body has ended, and the transaction has not "
+            "committed; wait for the thread before the body ends, or send the task from the body"
+        )
+
+
+class Batch:
+    """Messages that are published together when the `with` block ends.
+
+    Threads and coroutines started inside the block add to the batch while it is open. Afterwards they publish at once.
+    """
+
+    def __init__(
+        self,
+        sender: MessageProducer,
+        outer: Batch | None,
+        transaction: object = None,
+        implicit: ImplicitTransactions | None = None,
+        savepoint: object = None,
+    ) -> None:
+        self.sender = sender
+        self.transaction = transaction
+        """The caller's database transaction in which the messages are stored, if any."""
+        self.implicit = implicit if transaction is None else None
+        """The implicit transactions that its messages would join, if any."""
+        self.savepoint = savepoint
+        """Their `current` value when the batch began."""
+        self.is_open = True
+        self.awaits_commit = False
+        """Whether it belongs to an atomic body whose transaction has not committed."""
+        self.outer = outer
+        self.retries = NO_RETRIES
+        self.on_published: list[Callable[[], None]] = []
+        """The functions to call once the broker has accepted the messages."""
+        self._lock = threading.Lock()
+        self._messages: list[Message] = []
+        self._elsewhere: dict[MessageProducer, Batch] = {}
+
+    def add(
+        self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]] = ()
+    ) -> bool:
+        """Add messages, or return False if they go to the broker. Raises BrokerRejected if they are refused."""
+        savepoint = self.implicit and self.implicit.current()
+        with self._lock:
+            # The usual case needs no call, because every member of a group is added here.
+            if not self.is_open or savepoint is not None:
+                target = send_target_of(self, savepoint)
+                _raise_if_refused(target)
+                if target is SendTarget.BROKER:
+                    return False
+            self._messages.extend(messages)
+            self.on_published += on_published
+            self.retries = retries
+            return True
+
+    def add_elsewhere(
+        self,
+        sender: MessageProducer,
+        message: Message,
+        retries: PublishRetries,
+        on_published: Callable[[], None] | None,
+    ) -> bool:
+        """Add a message for another broker. Return False, without adding it, if the batch has ended."""
+        with self._lock:
+            if not self.is_open:
+                return False
+            if sender not in self._elsewhere:
+                self._elsewhere[sender] = Batch(sender, None)
+            return self._elsewhere[sender].add((message,), retries, () if on_published is None else (on_published,))
+
+    def take_elsewhere(self) -> Collection[Batch]:
+        """Remove the messages for other brokers, and return them as one batch for each."""
+        if not self._elsewhere:
+            return ()
+        with self._lock:
+            batches = self._elsewhere.values()
+            self._elsewhere = {}
+            return batches
+
+    def send_elsewhere(self) -> None:
+        """Publish the messages for other brokers that were added so far."""
+        for batch in self.take_elsewhere():
+            batch.sender.send_batch(batch)
+
+    def holds(self, task_ids: Collection[str]) -> bool:
+        """Return whether the batch is open and contains one of the tasks."""
+        with self._lock:
+            is_elsewhere = any(batch.holds(task_ids) for batch in self._elsewhere.values())
+            return self.is_open and (is_elsewhere or any(message.id in task_ids for message in self._messages))
+
+    def collect(self, call: Callable[..., object], *args: object) -> None:
+        """Run ``call(*args)`` and add the messages that it sends."""
+        token = _batch.set(self)
+        try:
+            call(*args)
+        finally:
+            _batch.reset(token)
+
+    def take(self) -> tuple[list[Message], list[Callable[[], None]]]:
+        """Remove and return the messages that were added so far, and their `on_published` functions."""
+        with self._lock:
+            contents = self._messages, self.on_published
+            self._messages = []
+            self.on_published = []
+            return contents
+
+    def end(self) -> list[Message]:
+        """Close the batch and return its messages."""
+        with self._lock:
+            self.is_open = False
+            return self._messages
+
+
+class AtomicBatch(Batch):
+    """The messages of an atomic body and of the threads that have a copy of its context.
+
+    They are stored in the body's transaction when it returns. `transaction` is None if that is an implicit one, which the
+    sends of the body's own thread join at once.
+    """
+
+    def __init__(self, sender: MessageProducer, transaction: object) -> None:
+        super().__init__(sender, _batch.get(), transaction, sender.transactions())
+        self.awaits_commit = True
+
+    @contextmanager
+    def collecting(self) -> Iterator[None]:
+        """Collect the messages of a block, and store them unless it raises."""
+        token = _batch.set(self)
+        try:
+            yield
+        finally:
+            _batch.reset(token)
+            self.end()
+        self.sender.send_batch(self)
+
+
+_batch: ContextVar[Batch | None] = ContextVar("celeriac_batch", default=None)
+TASK_SCOPED.append(_batch)
+
+current_batch: Callable[[], Batch | None] = _batch.get
+"""Return the caller's innermost batch, regardless of its producer."""
+
+
+class BatchBlock:
+    """The context manager behind ``with app.batch():`` and ``async with app.batch():``.
+
+    Messages that the thread or coroutine sends inside the block are published together at its end. If the block raises,
+    nothing is sent. A nested batch joins the outer one, unless it has a `transaction`.
+    """
+
+    def __init__(self, sender: MessageProducer, transaction: object = None) -> None:
+        self._sender = sender
+        self._transaction = transaction
+        self._entered: list[tuple[Batch, Token[Batch | None]] | None] = []
+
+    def _end(self, error: object) -> Batch | None:
+        entered = self._entered.pop()
+        if entered is None:
+            return None
+        batch, token = entered
+        _batch.reset(token)
+        if error is not None:
+            batch.end()
+            return None
+        return batch
+
+    def __enter__(self) -> None:
+        self._entered.append(self._sender.begin_batch(self._transaction))
+
+    def __exit__(self, kind: object, error: object, trace: object) -> None:
+        batch = self._end(error)
+        if batch is not None:
+            self._sender.send_batch(batch)
+
+    async def __aenter__(self) -> None:
+        self._entered.append(await self._sender.abegin_batch(self._transaction))
+
+    async def __aexit__(self, kind: object, error: object, trace: object) -> None:
+        batch = self._end(error)
+        if batch is not None:
+            await self._sender.asend_batch(batch)
+
+
+class BlobOffloadingBroker:
+    """A broker wrapper that moves large bodies to the blob store before publishing."""
+
+    def __init__(self, broker: Broker, offload_bodies: Callable[[Sequence[Message]], Sequence[Message]]) -> None:
+        self._broker = broker
+        self._offload_bodies = offload_bodies
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Publish as `Broker.publish` does. Also raises BackendUnavailable if the blob store cannot be reached."""
+        self._broker.publish(self._offload_bodies(messages))
+
+
+class MessageProducer:
+    """The producer of one app's messages in this process.
+
+    Args:
+        make_broker: Returns a new broker that is not yet open.
+        transactions: Returns the transactions that this broker joins by itself, if there are such.
+        make_other: Returns a new producer for an address, or None if this one serves it, as in a sandbox.
+    """
+
+    def __init__(
+        self,
+        make_broker: Callable[[], Broker],
+        transactions: Callable[[], ImplicitTransactions | None] = lambda: None,
+        make_other: Callable[[BrokerAddress], MessageProducer | None] = lambda _: None,
+    ) -> None:
+        self._make_other = make_other
+        self._make_broker = make_broker
+        self.transactions = transactions
+        self.generation: int
+        """A number, unique among all producers, that changes on fork and on close to invalidate cached options."""
+        self.on_sending: Callable[[], None] | None = None
+        """An optional hook called before each publish. Its exceptions propagate to the sender."""
+        self.on_sent: Callable[[Sequence[Message]], None] | None = None
+        """An optional hook called with the published messages. It must not raise."""
+        self.offload_bodies: Callable[[Sequence[Message]], Sequence[Message]] | None = None
+        """An optional function that replaces large bodies with references. It applies to subsequent sends."""
+        retain_heap()
+        self._reset()
+        _instances.add(self)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._attempts = OpenAttempts()
+        self._broker: Broker | None = None
+        self._facts: BrokerFacts | None = None
+        self._mark_due_at = -inf
+        self.origin = f"gen{os.getpid()}@{platform.node()}"
+        self.generation = next(_generations)
+        self._async_producer: AsyncProducer | None = None
+        self._others: list[tuple[BrokerAddress, MessageProducer | None]] = []  # options are not hashable
+        self._others_lock = threading.Lock()
+
+    def broker(self) -> Broker:
+        """Return this process's broker, opening it if necessary.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            BrokerMisconfigured: The broker's URL or options are invalid.
+        """
+        broker = self._broker
+        if broker is None:
+            called_at = time.monotonic()
+            with self._lock:
+                broker = self._broker
+                if broker is None:
+                    broker = self._make_broker()
+                    self._attempts.run(broker.open, called_at)
+                    self._broker = broker
+        return broker
+
+    def checked_broker(self, *, has_transaction: bool = False) -> Broker:
+        """Return the broker for a send. Raises as `broker` does, and BrokerMisconfigured if it was moved."""
+        broker = self.broker()
+        now = time.monotonic()
+        if now >= self._mark_due_at:
+            try:
+                refuse_moved_broker(broker)
+            except BrokerUnavailable:
+                self._mark_due_at = now + _MARK_INTERVAL_S
+                # The send would wait for the same server again, unless it has the caller's connection.
+                if not has_transaction and self.open_transaction() is None:
+                    raise
+            else:
+                self._mark_due_at = now + _MARK_INTERVAL_S
+        return broker
+
+    def at(self, address: BrokerAddress) -> MessageProducer:
+        """Return the producer for an address, which may be this one. Does not connect."""
+        with self._others_lock:
+            for other_address, other in self._others:
+                if other_address == address:
+                    return other or self
+            other = self._make_other(address)
+            self._others.append((address, other))
+        self._close_others(kept=_ADDRESSES_MAX)
+        return other or self
+
+    def _close_others(self, kept: int) -> None:
+        with self._others_lock:
+            oldest = [self._others.pop(0) for _ in range(len(self._others) - kept)]
+        for _, other in oldest:
+            if other is not None:
+                other.close()
+
+    def unopened_broker(self) -> Broker:
+        """Return a broker that need not be open, to read its attributes. Raises BrokerMisconfigured."""
+        return self._broker or self._make_broker()
+
+    def facts(self) -> BrokerFacts:
+        """Return the facts of the broker without connecting to it. Raises BrokerMisconfigured."""
+        facts = self._facts or self.unopened_broker().facts
+        self._facts = facts
+        return facts
+
+    def send(self, message: Message, retries: PublishRetries, on_published: Callable[[], None] | None = None) -> None:
+        """Publish a message, or add it to the caller's open batch. Call `on_published` once the broker has it.
+
+        Raises:
+            BrokerUnavailable: The broker was still unavailable after all retries.
+            BrokerRejected: The broker refused the message.
+            BrokerMisconfigured: The broker's URL or options are invalid, or it was moved.
+        """
+        batch = current_batch()
+        if batch is not None:
+            if batch.sender is not self:
+                batch = self._own_batch()
+            if batch is not None and batch.add((message,), retries, () if on_published is None else (on_published,)):
+                return
+        began_at = time.monotonic()
+        # `_attempt` is inlined here because every message takes this path.
+        guard = shield.mine
+        guard.inside += 1
+        try:
+            try:
+                if guard.pending_interrupt is not None:
+                    guard.raise_if_sent()
+                broker = self._broker
+                if broker is None or began_at >= self._mark_due_at:
+                    broker = self.checked_broker()
+                if self.on_sending is not None:
+                    self.on_sending()
+                if self.offload_bodies is None:
+                    broker.publish((message,))
+                else:
+                    broker.publish(self.offload_bodies((message,)))
+            finally:
+                guard.inside -= 1
+                if guard.pending_interrupt is not None:
+                    guard.out()
+        except retries.errors as exc:
+            self._retry_publish([message], retries, exc, began_at)
+        else:
+            if self.on_sent is not None:
+                self.on_sent((message,))
+        if on_published is not None:
+            on_published()
+
+    def send_through(
+        self, other: MessageProducer, message: Message, retries: PublishRetries, on_published: Callable[[], None] | None
+    ) -> None:
+        """Publish a message on the broker of `other`, at once or when the caller's batch ends. Raises as `send` does."""
+        batch = self._own_batch()
+        if send_target_of(batch) in _TRANSACTIONAL:
+            raise BrokerRejected(
+                f"connection: {message.task} goes to another broker, which a rollback cannot undo; send it after the "
+                "commit"
+            )
+        if batch is None or not batch.add_elsewhere(other, message, retries, on_published):
+            other.send(message, retries, on_published)
+
+    def send_many(
+        self, messages: Sequence[Message], retries: PublishRetries, on_published: Sequence[Callable[[], None]] = ()
+    ) -> None:
+        """Publish messages in one request, or add them to the caller's open batch. Raises as `send` does."""
+        if not messages:
+            return
+        if current_batch() is not None:
+            batch = self._own_batch()
+            if batch is not None and batch.add(messages, retries, on_published):
+                return
+        self._publish(list(messages), retries)
+        _call_all(on_published)
+
+    def send_now(self, message: Message, retries: PublishRetries) -> None:
+        """Publish a message at once, even inside a batch, and always confirmed. Raises as `send` does."""
+        if send_target_of(self._own_batch(), self._savepoint()) in _TRANSACTIONAL:
+            raise BrokerRejected(
+                f"transaction: {message.task} has to be published at once, which a rollback cannot undo; do this after "
+                "the commit"
+            )
+        self._publish([confirmed(message)], retries)
+
+    async def sending(self, call: Callable[[], T], *, is_overridden: bool = False) -> T:
+        """Run `call`, publish its messages together without blocking the event loop, and return its result.
+
+        Inside a batch, the messages join that batch. If `call` raises, nothing is sent. Publishing raises as `send`
+        does. If `call` passes the user's override of a method, it runs where that can use the caller's Django connections.
+        """
+        if is_overridden and uses_django():
+            return await on_query_thread(call)
+        entered = await self.abegin_batch()
+        if entered is None:
+            return call()
+        batch, token = entered
+        try:
+            result = call()
+        except BaseException:
+            batch.end()
+            raise
+        finally:
+            _batch.reset(token)
+        await self.asend_batch(batch)
+        return result
+
+    async def run_sync(self, call: Callable[[], T]) -> T:
+        """Run a blocking `call` that sends or prepares a send, on the thread that has the coroutine's transaction."""
+        import asyncio  # loaded already: this runs on a loop
+
+        transactions = self.transactions()
+        if transactions is None:
+            return await asyncio.to_thread(call)
+        return await transactions.run_sync(call)
+
+    def open_transaction(self) -> ImplicitTransactions | None:
+        """Return `transactions()` if the caller is in one of them, else None."""
+        transactions = self.transactions()
+        if transactions is None or transactions.current() is None:
+            return None
+        return transactions
+
+    def is_in_transaction(self) -> bool:
+        """Return whether a rollback could undo what the caller publishes now."""
+        return send_target_of(self._own_batch()) in _TRANSACTIONAL or self._savepoint() is not None
+
+    def publishes_at_once(self) -> bool:
+        """Return whether workers can see the caller's message as soon as `send` has returned."""
+        return send_target_of(self._own_batch()) is SendTarget.BROKER and self._savepoint() is None
+
+    def _savepoint(self) -> object:
+        implicit = self.transactions()
+        return implicit and implicit.current()
+
+    def collect_messages(self, call: Callable[[], object]) -> list[Message]:
+        """Run `call` and return the messages that it sends, without publishing them. They count as published.
+
+        Messages for other brokers are published now.
+        """
+        batch = Batch(self, _batch.get())
+        try:
+            batch.collect(call)
+        finally:
+            messages = batch.end()
+        batch.send_elsewhere()
+        _call_all(batch.on_published)
+        return messages
+
+    def _make_async_producer(self) -> AsyncProducer:
+        from celeriac._client.async_producer import AsyncProducer  # deferred: it imports asyncio
+
+        with self._lock:
+            if self._async_producer is None:
+                self._async_producer = AsyncProducer(self._prepare_target, self._notify_sent)
+            return self._async_producer
+
+    def is_unsent(self, task_ids: Collection[str]) -> bool:
+        """Return whether one of the tasks is still in the caller's open batch."""
+        batch = self._own_batch()
+        return batch is not None and batch.holds(task_ids)
+
+    def begin_batch(self, transaction: object = None) -> tuple[Batch, Token[Batch | None]] | None:
+        """Start collecting the caller's messages. Return the batch and its context token, or None if one is open."""
+        implicit = self.transactions()
+        return self._begin_batch(transaction, implicit, implicit and implicit.current())
+
+    async def abegin_batch(self, transaction: object = None) -> tuple[Batch, Token[Batch | None]] | None:
+        """Like `begin_batch`, for a coroutine, whose implicit transaction is on another thread."""
+        implicit = self.transactions()
+        return self._begin_batch(transaction, implicit, implicit and await implicit.run_sync(implicit.current))
+
+    def _begin_batch(
+        self, transaction: object, implicit: ImplicitTransactions | None, savepoint: object
+    ) -> tuple[Batch, Token[Batch | None]] | None:
+        batch = self._own_batch()
+        if batch is not None and transaction is None:
+            target = send_target_of(batch, savepoint)
+            _raise_if_refused(target)
+            if target is not SendTarget.BROKER:
+                return None
+        batch = Batch(self, _batch.get(), transaction, implicit, savepoint)
+        return batch, _batch.set(batch)
+
+    def send_batch(self, batch: Batch) -> None:
+        """Close a batch and publish its messages."""
+        messages = batch.end()
+        batch.send_elsewhere()
+        if not messages:
+            return
+        if batch.transaction is None:
+            self._publish(messages, batch.retries)
+        else:
+            self._publish_in(batch.transaction, messages)
+        _call_all(batch.on_published)
+
+    async def asend_batch(self, batch: Batch) -> None:
+        """Close a batch and publish its messages without blocking the event loop."""
+        messages = batch.end()
+        for other in batch.take_elsewhere():
+            await other.sender.asend_batch(other)
+        if batch.transaction is not None:
+            await self._asend_in_transaction(batch, messages)
+        elif messages and self.transactions() is not None:
+            await self.run_sync(lambda: self.send_batch(batch))
+        elif messages:
+            await (self._async_producer or self._make_async_producer()).send(messages, batch.retries)
+            _call_all(batch.on_published)
+
+    async def _asend_in_transaction(self, batch: Batch, messages: Sequence[Message]) -> None:
+        if not is_asynchronous(batch.transaction):
+            self.send_batch(batch)  # the caller's connection must stay on the caller's thread
+        elif messages:
+            if self._broker is None or time.monotonic() >= self._mark_due_at:
+                await self.run_sync(self._transaction_writer)
+            await unscoped(batch.transaction).run_sync(self._publish_in, messages)
+            _call_all(batch.on_published)
+
+    def close(self) -> None:
+        """Wait for pending asynchronous sends, then close the broker. The next send opens a new one."""
+        self._close_others(kept=0)
+        if self._async_producer is not None:
+            self._async_producer.close()
+        with self._lock:
+            broker = self._broker
+            self._broker = None
+            self._facts = None
+            self._mark_due_at = -inf
+            self.generation = next(_generations)
+        if broker is not None:
+            broker.close()
+
+    def _own_batch(self) -> Batch | None:
+        batch = _batch.get()
+        while batch is not None and batch.sender is not self:
+            batch = batch.outer
+        return batch
+
+    def _publish(self, messages: list[Message], retries: PublishRetries) -> None:
+        began_at = time.monotonic()
+        try:
+            self._attempt(messages)
+        except retries.errors as exc:
+            self._retry_publish(messages, retries, exc, began_at)
+
+    def _transaction_writer(self) -> Callable[[object, Sequence[Message]], None]:
+        """Return the function that stores messages in a transaction. Raises BrokerRejected if there is none."""
+        broker = self.checked_broker(has_transaction=True)
+        if broker.transactions is None:
+            raise transaction_refused(broker.facts.name)
+        return broker.transactions.publish_in
+
+    def _publish_in(self, transaction: object, messages: Sequence[Message]) -> None:
+        """Store messages in the caller's transaction. There are no retries, because an error aborts a transaction."""
+        write = self._transaction_writer()
+        if self.on_sending is not None:
+            self.on_sending()
+        write(transaction, messages if self.offload_bodies is None else self.offload_bodies(messages))
+        self._notify_sent(messages)
+
+    def _attempt(self, messages: list[Message]) -> None:
+        """Publish once, shielded from time limits, which could leave a broker half open or a lock held forever."""
+        guard = shield.mine
+        guard.enter()
+        try:
+            self._prepare_target().publish(messages)
+        finally:
+            guard.leave()
+        self._notify_sent(messages)
+
+    def _prepare_target(self) -> PublishTarget:
+        """Open the broker, run `on_sending` and return the publish target.
+
+        Raises as `checked_broker` does, or BackendUnavailable.
+        """
+        broker = self.checked_broker()
+        if self.on_sending is not None:
+            self.on_sending()
+        return broker if self.offload_bodies is None else BlobOffloadingBroker(broker, self.offload_bodies)
+
+    def _notify_sent(self, messages: Sequence[Message]) -> None:
+        if self.on_sent is not None:
+            self.on_sent(messages)
+
+    def _retry_publish(
+        self, messages: list[Message], retries: PublishRetries, error: BaseException, began_at: float
+    ) -> None:
+        retry = 0
+        attempted_at = began_at
+        while retries.allows(error, retry):
+            now = time.monotonic()
+            pause_s = retries.pause_s(retry)
+            # A retry will probably take as long as the last attempt did.
+            if now + pause_s + (now - attempted_at) - began_at > retries.timeout_s * RETRY_CUTOFF_FRACTION:
+                break
+            time.sleep(pause_s)
+            retry = retry + 1
+            attempted_at = time.monotonic()
+            try:
+                self._attempt(messages)
+            except retries.errors as exc:
+                error = exc
+            else:
+                return
+        if isinstance(error, BrokerUnavailable):  # its text has the cause, and the frames of the adapter add nothing
+            raise error.with_traceback(None) from None
+        raise error
+
+
+def transaction_refused(broker_name: str) -> BrokerRejected:
+    """Return the error for the option `transaction` on a broker that is not in a SQL database."""
+    return BrokerRejected(
+        f"transaction: the {broker_name} broker cannot join a database transaction; set broker_url to "
+        "your PostgreSQL or MySQL database, or send the task after the commit"
+    )
+
+
+def _call_all(functions: Sequence[Callable[[], None]]) -> None:
+    for function in functions:
+        function()
+
+
+# A forked child drops the parent's batch, brokers and locks. A lock may be held by a thread that no longer exists.
+after_fork(lambda: _batch.set(None))
+_instances = after_fork_each(MessageProducer._reset)  # noqa: SLF001 - our own class

@@ -1,0 +1,212 @@
+"""Protocols for an app and a task, so that the packages below `celeriac.app` import neither class."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+from celeriac._client.blocking import LoopAwareBatchBlock
+from celeriac._client.producer import MessageProducer
+from celeriac._client.resolved import ResolvedOptions
+from celeriac._client.results import ResultConsumer
+from celeriac._client.state import StateConnection
+from celeriac._core.model.call_options import CallOptions
+from celeriac._core.model.canvas import Node
+from celeriac._core.model.clock import AppClock
+from celeriac._core.model.context import Context, Run
+from celeriac._core.model.durable import DurableControl
+from celeriac._core.model.logical_clock import LogicalClock
+from celeriac._core.model.message import Record
+from celeriac._core.model.policy import Batching
+from celeriac._core.model.ports import Backend, Broker, StateBackend
+from celeriac._core.model.result_handle import ResultHandle
+from celeriac._core.model.run import Runnable, RunnableInternals
+from celeriac._core.rules.route import Router
+from celeriac._core.wire.arguments import TaskModels
+from celeriac._core.wire.records import ResultMeta
+from celeriac._settings import Settings
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+
+class TaskInternalsLike(RunnableInternals, Protocol):
+    """The members of `task._celeriac` that clients, results and workflows use."""
+
+    batching: Batching | None
+    hides_signature: bool
+
+    @property
+    def custom_call(self) -> Callable[..., Any] | None:
+        """What runs a coroutine task whose class has a plain `__call__`. None for all other tasks."""
+        ...
+
+    def open_eager_journal(self, run: Run, earlier: Run | None = None) -> DurableControl:
+        """Return the journal of a durable task's eager run. `earlier` is the run that it retries."""
+        ...
+
+    @property
+    def may_change_arguments(self) -> bool:
+        """Whether a call that does not fit the function's signature may run nevertheless."""
+        ...
+
+    def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if `apply_async` would refuse these arguments."""
+        ...
+
+    def needs_position_check(self) -> bool:
+        """Return whether `require_known_positions` can refuse a call."""
+        ...
+
+    def require_known_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if the keys or models of a call cannot be found."""
+        ...
+
+    def require_unshifted_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Like `require_known_positions`, for the positions of the keys alone."""
+        ...
+
+    def require_known_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Like `require_known_positions`, for the keys alone."""
+        ...
+
+    def models(self) -> TaskModels | None:
+        """Return the codecs of the task's annotations, or None if there are none."""
+        ...
+
+    def has_own_backend(self) -> bool:
+        """Return whether the task declares a result backend that takes effect."""
+        ...
+
+    def result_app(self) -> AppLike:
+        """Return the app through which the task's results are read and written."""
+        ...
+
+    def resolved(self) -> ResolvedOptions:
+        """Return the task's effective options."""
+        ...
+
+
+class TaskLike(Runnable, Protocol):
+    """The members of `celeriac.Task` that clients, results and workflows use."""
+
+    trail: bool
+    send_events: bool
+    store_eager_result: bool
+
+    @property
+    def _celeriac(self) -> TaskInternalsLike: ...
+
+    @property
+    def app(self) -> AppLike:
+        """The app that the task is bound to."""
+        ...
+
+    @property
+    def request(self) -> Context:
+        """The context of the current run."""
+        ...
+
+    @property
+    def run(self) -> Callable[..., Any]:
+        """The task's body."""
+        ...
+
+    @property
+    def apply_async(self) -> Callable[..., Any]:
+        """The method that sends the task."""
+        ...
+
+    @property
+    def apply(self) -> Callable[..., Any]:
+        """The method that runs the task in this process."""
+        ...
+
+    def shadow_name(self, args: Sequence[Any], kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> str | None:
+        """Return the name to show for a call, or None to use the task's name."""
+        ...
+
+
+class AppInternalsLike(Protocol):
+    """The members of `app._celeriac` that clients, results and workflows use."""
+
+    times: AppClock
+    producer: MessageProducer
+    result_consumer: ResultConsumer
+    state_store: StateConnection
+    options_by_name: dict[str, ResolvedOptions]
+
+    def load_tasks(self) -> Mapping[str, TaskLike]:
+        """Import the app's task modules, and return `tasks`."""
+        ...
+
+    def version(self) -> int:
+        """Return a counter that grows when a setting changes or the process forks."""
+        ...
+
+    def router(self) -> Router:
+        """Return the router for the current settings."""
+        ...
+
+    @property
+    def is_eager_like_celery(self) -> bool:
+        """See `AppInternals`."""
+        ...
+
+    def signature_of_node(self, node: Node) -> Mapping[str, Any]:
+        """Return the signature of a workflow node."""
+        ...
+
+    def batch(self) -> LoopAwareBatchBlock:
+        """Return a context manager that publishes all tasks sent inside it as one batch."""
+        ...
+
+    def revoke(self, task_id: str | Sequence[str]) -> None:
+        """See `Celeriac.revoke`."""
+        ...
+
+    def decode_result(self, record: Record) -> ResultMeta:
+        """Decode a stored result record."""
+        ...
+
+    def make_broker(self) -> Broker:
+        """Return a new, unopened broker."""
+        ...
+
+    def with_backends(self, backends: Sequence[Any]) -> AppLike:
+        """Return the app through which results in `backends` are reached."""
+        ...
+
+    def make_backend(self) -> Backend | None:
+        """Return a new, unopened result backend, or None if results are disabled."""
+        ...
+
+    def make_state_store(self, needed_by: str) -> StateBackend:
+        """Return a new, unopened state store. `needed_by` names the feature in an error."""
+        ...
+
+    def load_schedule(self) -> Mapping[str, Any]:
+        """Import the task modules and return the entries that the code declares."""
+        ...
+
+
+class AppLike(Protocol):
+    """The members of `celeriac.Celeriac` that clients, results and workflows use."""
+
+    main: str | None
+    conf: Settings
+    clock: LogicalClock
+
+    @property
+    def _celeriac(self) -> AppInternalsLike: ...
+
+    @property
+    def tasks(self) -> Mapping[str, TaskLike]:
+        """The registered tasks by name."""
+        ...
+
+    def send_task(
+        self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], **options: Unpack[CallOptions]
+    ) -> ResultHandle:
+        """Send a task by name and return its `AsyncResult`."""
+        ...

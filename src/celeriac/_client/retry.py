@@ -1,0 +1,258 @@
+"""Construction of the call that retries the current run."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NoReturn
+
+from msgspec.structs import replace
+
+from celeriac._client.hidden import shown_reprs, with_hidden
+from celeriac._client.lanes import with_retry_lane, without_secret
+from celeriac._client.other_brokers import check_chord, check_message, check_task, producer_for
+from celeriac._client.own_message import native_options
+from celeriac._client.protocols import TaskLike
+from celeriac._client.signals import before_publish, has_publish_receivers
+from celeriac._core.limits.lanes import ORDER
+from celeriac._core.model.call import Call, RequestFields
+from celeriac._core.model.context import Context, Run, amend_fields, get_current_run
+from celeriac._core.model.durable import DurableControl, RetryTerms
+from celeriac._core.model.errors import BrokerRejected, EncodeError, Reject, Retry
+from celeriac._core.model.hidden import ALL_HIDDEN, HiddenArguments, hides_all
+from celeriac._core.model.introspection import signature_of
+from celeriac._core.model.tolerance import follows_celery, warn_no_effect
+from celeriac._core.rules.prepare import prepare_retry
+from celeriac._core.wire.protocol2 import encode_call
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.serializers import by_content_type
+from celeriac._settings.serializers import app_serializer
+
+log = logging.getLogger("celeriac.worker")
+
+
+def _run_of(request: Context) -> Run | None:
+    run = get_current_run()
+    while run is not None and run.context is not request:
+        run = run.parent
+    return run
+
+
+def durable_run_of(request: Context) -> DurableControl | None:
+    """Return the durable run that has this request, or None."""
+    run = _run_of(request)
+    return None if run is None else run.durable
+
+
+def retry_terms_of(task: Any, max_retries: int | None) -> RetryTerms:
+    """Return the terms of a retry of the whole task. A given `max_retries` also holds for the run's automatic retry."""
+    request = task.request
+    if max_retries is None:
+        return RetryTerms(request.retries, task.max_retries, task.default_retry_delay)
+    request.update(_max_retries=max_retries)
+    return RetryTerms(request.retries, max_retries, task.default_retry_delay)
+
+
+def collect_retry(
+    task: TaskLike,
+    args: Sequence[Any] | None,
+    kwargs: Mapping[str, Any] | None,
+    options: Mapping[str, Any],
+    cause: BaseException | None,
+) -> None:
+    """Attach the retry call to the current run, to be committed with the run's outcome.
+
+    Raises:
+        Reject: The options or arguments are invalid.
+        RuntimeError: The task is not being run by a worker or by `apply`.
+    """
+    request = task.request
+    run = _run_of(request)
+    fields = request.fields
+    if fields is None:
+        _send_without_message(task, args, kwargs, options)
+        return
+    if run is None:
+        raise RuntimeError(f"{task.name}: retry() can only be used in a task run by a worker or by apply()")
+    fields = amend_fields(fields, request)
+    if task._celeriac.is_durable:  # it has begun, and may have had effects
+        fields = replace(fields, expires=None)
+    try:
+        args, kwargs = _without_repeats(task, fields, args, kwargs)
+        call = prepare_retry(
+            fields,
+            router=task.app._celeriac.router(),
+            serializer=by_content_type(fields.content_type).name,
+            options={**_redacted_reprs(fields, args, kwargs), **task.app._celeriac.times.placed(options)},
+            args=fields.args if args is None else args,
+            kwargs=fields.kwargs if kwargs is None else kwargs,
+            now=task.app._celeriac.times.wall(),
+        )
+        call = _with_id(task, call, fields, options.get("task_id"))
+        if (models := task._celeriac.models()) is not None:
+            dumped_args, dumped_kwargs = models.dump_arguments(call.args, call.kwargs, call.serializer)
+            call = replace(call, args=dumped_args, kwargs=dumped_kwargs)
+        if (hidden := ALL_HIDDEN if hides_all(fields) else task._celeriac.policy.hidden) is not None:
+            call = with_hidden(hidden, call)
+        if has_publish_receivers() and not request.is_eager:
+            call, on_published = before_publish(task.app, call, fields.protocol, options.get("retry_policy"))
+            on_published()  # now, while the run is current; the message is committed with its outcome
+        policy = without_secret(task._celeriac.policy) if request.is_eager else task._celeriac.policy
+        call = with_retry_lane(policy, call, fields.lane)
+        is_elsewhere = not request.is_eager and producer_for(task.app, options) is not task.app._celeriac.producer
+    except (TypeError, ValueError, EncodeError, LookupError) as exc:
+        raise Reject(exc, requeue=False) from cause
+    inherited: list[tuple[int | str, Any]] = []
+    if args is None:
+        inherited += enumerate(fields.args)
+    if kwargs is None:
+        inherited += fields.kwargs.items()
+    run.inherited_arguments = [(key, value) for key, value in inherited if isinstance(value, (list, dict))]
+    if is_elsewhere:
+        _send_elsewhere(task, call, fields, options)
+    else:
+        _add_retry(run, call, options)
+
+
+def _with_id(task: TaskLike, call: Call, fields: RequestFields, task_id: object) -> Call:
+    """Give a retry another id, as Celery does, unless something waits for the call under its present one."""
+    if not task_id or task_id == call.id or not follows_celery():
+        return call
+    if call.chord is None and not fields.lane.startswith(ORDER) and not native_options(task):
+        return replace(call, id=str(task_id))
+    warn_no_effect(f"{task.name}: retry(task_id=...) has no effect in a chord or with one of Celeriac's options")
+    return call
+
+
+def _add_retry(run: Run, call: Call, options: Mapping[str, Any]) -> None:
+    """Add a retry, unless the run has one with equal arguments. Each branch of a task group may ask for it.
+
+    The first one counts, because it may already be encoded when a hook asks for another.
+    """
+    for earlier, earlier_options in zip(run.retry_calls, run.retry_options, strict=False):
+        if _is_equal((tuple(earlier.args), earlier.kwargs), (tuple(call.args), call.kwargs)):
+            if names := sorted(
+                name
+                for name in {*earlier_options, *options}
+                if not _is_equal(earlier_options.get(name), options.get(name))
+            ):
+                text = "Task %s[%s] called retry() again with equal arguments. Only the first call counts; this one differs in %s"
+                log.warning(text, call.task, call.id, ", ".join(names), extra={"action": "retry_dropped"})
+            return
+    run.retry_options = (*run.retry_options[: len(run.retry_calls)], options)
+    run.retry_calls.append(call)
+
+
+def _is_equal(first: object, second: object) -> bool:
+    with suppress(Exception):  # comparing is user code
+        return bool(first == second)
+    return False
+
+
+def _send_without_message(
+    task: TaskLike, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None, options: Mapping[str, Any]
+) -> None:
+    """Send the retry of a request that a test has made with `push_request`, and that no worker will commit."""
+    request = task.request
+    if not request.is_eager:
+        args = request.args if args is None else args
+        kwargs = request.kwargs if kwargs is None else kwargs
+        task.apply_async(args, kwargs, **{"task_id": request.id, "retries": request.retries + 1, **options})
+
+
+def _send_elsewhere(task: TaskLike, call: Call, fields: RequestFields, options: Mapping[str, Any]) -> None:
+    """Publish a retry now, because another broker cannot take part in the commit of the run's outcome."""
+    app = task.app
+    producer = producer_for(app, options)
+    message = encode_call(call, app_serializer(app.conf, call.serializer), fields.protocol)
+    check_task(task._celeriac.resolved())
+    check_message(producer, message)
+    if call.chord is not None:
+        check_chord(app, options)
+    if message.ordered or task._celeriac.policy.compares_calls or app._celeriac.producer.is_in_transaction():
+        raise BrokerRejected(
+            f"connection: {task.name} is ordered, unique, debounced or in a transaction, so its retry cannot go "
+            "to another broker; leave the option out"
+        )
+    producer.send_now(message, task._celeriac.resolved().retries)
+
+
+def _without_repeats(
+    task: TaskLike, fields: RequestFields, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> tuple[Sequence[Any] | None, Mapping[str, Any] | None]:
+    """Return the arguments of a retry. A new value replaces an old one, even if only one of them is given by name."""
+    if (args is None) == (kwargs is None):
+        return args, kwargs
+    positional = fields.args if args is None else args
+    retry_kwargs = fields.kwargs if kwargs is None else kwargs
+    parameters = list(signature_of(task.run).parameters.values())[: len(positional)]
+    repeated = {
+        parameter.name: index
+        for index, parameter in enumerate(parameters)
+        if parameter.kind is parameter.POSITIONAL_OR_KEYWORD and parameter.name in retry_kwargs
+    }
+    if not repeated:
+        return args, kwargs
+    values = list(positional)
+    if args is None:
+        for name, index in repeated.items():
+            values[index] = retry_kwargs[name]
+    return tuple(values), {name: value for name, value in retry_kwargs.items() if name not in repeated}
+
+
+def _redacted_reprs(
+    fields: RequestFields, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> dict[str, str]:
+    """Return placeholder reprs for new arguments if the original call had custom ones, which may hide secrets."""
+    reprs: dict[str, str] = {}
+    if args is not None and fields.argsrepr:
+        plain = (saferepr(tuple(fields.args)), saferepr(list(fields.args)))  # JSON makes lists of tuples
+        if fields.argsrepr not in plain:
+            reprs["argsrepr"] = "(...)"
+    if kwargs is not None and fields.kwargsrepr and fields.kwargsrepr != saferepr(fields.kwargs):
+        reprs["kwargsrepr"] = "{...}"
+    return reprs
+
+
+def shown_arguments(request: Context, hidden: HiddenArguments | None) -> tuple[str, str] | None:
+    """Return the texts of a request's arguments if its sender or the settings hide any, and otherwise None."""
+    args = request.args or ()
+    kwargs = request.kwargs or {}
+    has_own_args = request.argsrepr and request.argsrepr not in (saferepr(tuple(args)), saferepr(list(args)))
+    has_own_kwargs = request.kwargsrepr and request.kwargsrepr != saferepr(kwargs)
+    if not (has_own_args or has_own_kwargs):
+        return None if hidden is None else shown_reprs(hidden, args, kwargs)
+    reprs = (request.argsrepr or saferepr(tuple(args)), request.kwargsrepr or saferepr(kwargs))
+    return reprs if hidden is None else hidden.in_reprs(*reprs)
+
+
+def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException | None, *, throw: bool) -> Retry:
+    """Raise or return the exception with which the body of a batch has items retried, each by a call of `retry`."""
+    from celeriac._features.batches.buffer import RetryOfItems  # imported lazily, as it loads asyncio
+
+    def retry_item() -> object:
+        if exc is not None:
+            BaseException.with_traceback(exc, trace)  # the items share it, and each clears its traceback when it ends
+        if task.request.called_directly:
+            return raise_original(exc, None)
+        return retry(exc=exc)
+
+    retry_error = RetryOfItems(exc=exc)
+    trace = None if exc is None else exc.__traceback__
+    retry_error.retry_item = retry_item
+    if throw:
+        raise retry_error
+    return retry_error
+
+
+def raise_original(exc: BaseException | None, current: BaseException | None) -> NoReturn:
+    """Raise `exc`, else the exception being handled, else Retry. Used when a directly called task cannot be retried."""
+    if exc is None and current is None:
+        retry_error = Retry("Task can be retried", None)
+        retry_error._has_no_run = True  # noqa: SLF001 - not part of the public exception
+        raise retry_error
+    if exc is None or exc is current:
+        assert current is not None
+        raise current
+    raise exc from current

@@ -1,0 +1,25 @@
+"""The secret from which workers derive the ids of callbacks and replacements, so that a task's id does not give them."""
+
+from __future__ import annotations
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.context import Run
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.ids import new_seed
+from celeriac._core.model.shield import shield
+
+
+def read_id_secret(app: AppLike, run: Run | None) -> str:
+    """Return the secret for the ids that follow from a run. The first call in a process may raise BackendError."""
+    if run is None or run.context.is_eager:  # it is never repeated
+        return new_seed()
+    shield.mine.enter()  # a time limit must not interrupt the store's connection
+    try:
+        return app._celeriac.state_store.id_seed()
+    except ImproperlyConfigured as exc:
+        if type(exc) is not ImproperlyConfigured:  # a store is named, but cannot be used
+            raise
+        # There is no state store. With `rpc://`, the name of the sender's queue is random.
+        return run.context.reply_to or ""
+    finally:
+        shield.mine.leave()

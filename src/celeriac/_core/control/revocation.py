@@ -1,0 +1,91 @@
+"""Revoked tasks that wait in the broker: which can be marked REVOKED at once, and which must not wait until they are due."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Sequence
+from functools import cache
+from typing import Literal
+
+from msgspec.structs import replace
+
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.ids import created_at, is_derived
+from celeriac._core.model.message import Message, Record
+from celeriac._core.model.ports import Backend, Broker, BrokerAdmin
+from celeriac._core.model.ports.backlog import SEEK_RANGE, Change, ScannedMessage
+from celeriac._core.model.states import READY_STATES
+from celeriac._core.wire.protocol2 import decode_head
+
+log = logging.getLogger("celeriac.operations")
+
+REVOKED_MAX = 50_000
+"""How many revoked ids a node remembers and exchanges with others. A Celery worker has the same limit."""
+
+
+def can_revoke_waiting(broker: Broker) -> bool:
+    """Return whether the broker can both keep a revoked task from starting and show that no node holds it.
+
+    Otherwise the REVOKED result is written only when a node takes the task.
+    """
+    finds_delayed = broker.admin is not None and broker.admin.finds_delayed
+    return broker.facts.cancels and (broker.facts.admin_sees_all or finds_delayed)
+
+
+def make_revoked_due(broker: Broker, ids: Sequence[str]) -> None:
+    """Make those delayed messages of the already cancelled `ids` due for which a workflow or an ordered lane waits.
+
+    A node then ends them like any revoked call, with its signals, its chord and its durable caller.
+    """
+    backlog = broker.backlog
+    if backlog is None or not ids:
+        return
+    wanted = set(ids) if backlog.queues_held_up_by(ids) else set(filter(_may_be_step, ids))
+    if not wanted:
+        return
+
+    def rewrite(view: ScannedMessage) -> Message | Literal["keep"]:
+        message = view.message
+        return replace(message, eta_at=time.time()) if message.id in wanted and _holds_up_others(message) else "keep"
+
+    for queue, cursor in backlog.seek_delayed(sorted(wanted)):
+        backlog.change(queue, "delayed", cursor, SEEK_RANGE, Change(rewrite, makes_ready=True))
+
+
+def _may_be_step(task_id: str) -> bool:
+    """Return False for the id that a single call gets, whose revocation is frequent and needs no search."""
+    return is_derived(task_id) or created_at(task_id) is None
+
+
+def _holds_up_others(message: Message) -> bool:
+    try:
+        return message.ordered or decode_head(message).linked
+    except CeleriacError:  # a node may be able to read it
+        return True
+
+
+def unclaimed_unfinished_ids(admin: BrokerAdmin, backend: Backend, ids: Sequence[str]) -> list[str]:
+    """Return those of the already cancelled `ids` that no node holds and that have no final result.
+
+    A claimed task is left to its node: it may be running, and if it is only reserved the node revokes it. An unclaimed
+    task can no longer start because it is cancelled. A result is written before its claim is released, so the claims
+    must be read before the records, and after the cancellation.
+    """
+    left = admin.find_unclaimed(ids)
+    records: Sequence[Record | None] = backend.read(left) if left else ()
+    return [
+        task_id
+        for task_id, record in zip(left, records, strict=True)
+        if record is None or record.state not in READY_STATES
+    ]
+
+
+@cache
+def warn_of_unstored_revocation() -> None:
+    """Tell the caller, once in a process, what a revocation does on a broker without `facts.cancels`."""
+    log.warning(
+        "Without a state store, a revocation reaches only running workers: a worker that starts later runs the task. "
+        "To store revoked ids, set state_backend to a Redis or SQL database URL.",
+        extra={"action": "revocation_not_stored"},
+    )

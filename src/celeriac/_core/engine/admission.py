@@ -1,0 +1,388 @@
+"""Admission of limited jobs. A node holds only those that it expects to start within `_HOLD_S`.
+
+On a broker with lanes, the others wait in a lane, which the node leaves out of its claims while it holds enough. On
+any other broker they are deferred: they return with a delay, and keep their ticket in case they come back to this node.
+
+Thousands of limiters may wait for one bucket, as the customers of one provider do. Only a few of them hold jobs. The
+others are *suspended*, and get their lanes back in turn.
+"""
+
+from __future__ import annotations
+
+import heapq
+from bisect import insort
+from collections import Counter
+from collections.abc import Sequence
+from itertools import islice
+from math import inf
+from operator import attrgetter
+
+from celeriac._core.engine.effects import SettleItem, SkipLanes
+from celeriac._core.engine.events import Delivered, Now
+from celeriac._core.engine.limiter import Bucket, Deferral, Limiter, Reopening, limiter_name
+from celeriac._core.engine.settle import hand_back, move_to_lane
+from celeriac._core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
+from celeriac._core.limits.lanes import LIMIT, lane_within, pause_lane
+from celeriac._core.model.message import Delivery, Release
+from celeriac._core.model.policy import TaskLimits
+
+_HOLD_S = 2.0
+"""A message is held if its turn is expected within this time."""
+HOLD_MAX_S = 5.0
+"""A job that has not started after this time is handed back, so that another node can take it."""
+_HELD_PER_LIMIT_MAX = 256
+_HELD_MAX = 1024
+"""Bounds on the held jobs, which every step scans."""
+_SWEEP_S = 2.0
+"""The interval at which unused limiters, and the tickets of messages that did not come back, are removed."""
+
+_CROWD_MIN = 2
+_CROWD_MAX = 16
+"""Bounds on the number of limiters that should hold jobs for one scarce bucket. Twice as many are admitted."""
+_CROWD_MAX_WITHOUT_LANES = 64
+_RESUME_S = 0.02
+"""The time that resumed limiters get to claim a message, before more are resumed. Their lanes may be empty."""
+
+_REFILL_S = 0.5
+"""With less work than this held, a message is held out of turn, because the ones before it may have run elsewhere."""
+_DEFER_MIN_S = 0.05
+_LONG_WAIT_S = 30.0
+"""Messages with a longer wait return less often, because each return costs a round trip through the broker."""
+_RECHECK_S = 10.0
+"""A deferred message returns within this time, so that it notices new workers and changed limits."""
+_RECHECK_UNKNOWN_S = 1.0
+"""The same until the state store has answered, because an override may allow much more than the code does."""
+_RECHECKS_PER_S = 50.0
+"""In a long line, a message is deferred for its position divided by this, which bounds the load on the broker."""
+_DEFERRED_MAX = 100_000
+"""The number of tickets that are remembered per limit."""
+
+_ONLY_PAUSED = TaskLimits(is_paused=True)
+_TICKET = attrgetter("ticket")
+
+
+def admit(state: EngineState, jobs: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
+    """Hold newly delivered jobs of limited tasks, and return those whose turn is far away to the broker."""
+    now_s = now.monotonic
+    limits = state.limits
+    if now_s >= limits.sweep_at:
+        _sweep(state, now_s)
+    limits.is_active = True
+    counts = Counter(job.limiter for job in state.limited)
+    for job in jobs:
+        limiter = _limiter_of(state, job, now_s)
+        job.limiter = limiter
+        if limiter.buckets and limiter.limits.cost_arguments:
+            _read_costs(state, job, limiter)
+        limits.paused_arrivals += limiter.limits.is_paused
+        if limits.has_lanes:
+            is_held = _admit_with_lanes(state, job, limiter, counts, now_s, out)
+        else:
+            is_held = _admit_or_defer(state, job, limiter, counts[limiter], now_s, out)
+        if is_held:
+            job.held_at = now_s
+            job.release_at = now_s + HOLD_MAX_S
+            insort(state.limited, job, key=_TICKET)
+            counts[limiter] += 1
+
+
+def _limiter_of(state: EngineState, job: InFlightJob, now_s: float) -> Limiter:
+    task = job.task.name
+    limits = job.task.limits
+    assert limits is not None, "only the job of a limited task has a limiter"
+    # Deferred calls of a paused task form one line, because its length is what spaces out their returns.
+    has_keys = limits.key_groups and (state.limits.has_lanes or not limits.is_paused)
+    keys = state.limits.keys_of(job.arrival.delivery.message, limits) if has_keys else {}
+    limiter = state.limits.limiters.get(limiter_name(task, keys))
+    if limiter is None:
+        limiter = Limiter(task, keys, now_s)
+        state.limits.limiters[limiter.name] = limiter
+    if limiter.limits is not limits:
+        state.limits.set_limits(limiter, limits)
+    return limiter
+
+
+def _read_costs(state: EngineState, job: InFlightJob, limiter: Limiter) -> None:
+    job.costs = state.limits.costs_of(job.arrival.delivery.message, limiter.limits)
+    for bucket in limiter.buckets:
+        if bucket.limit.name in job.costs:
+            bucket.observe_cost(job.costs[bucket.limit.name])
+
+
+def _sweep(state: EngineState, now_s: float) -> None:
+    """Forget the messages that went to other nodes, and the limiters that have no effect any more."""
+    state.limits.sweep_at = now_s + _SWEEP_S
+    first_tickets = {job.limiter: job.ticket for job in reversed(state.limited)}
+    running_limiters = {job.limiter for child in state.children.values() for job in child.in_flight.values()}
+    running_limiters.update(state.first_calls)
+    for name, limiter in list(state.limits.limiters.items()):
+        limiter.deferred = {key: entry for key, entry in limiter.deferred.items() if entry.due_at > now_s - _SWEEP_S}
+        first_deferred = min((entry.ticket for entry in limiter.deferred.values()), default=limiter.tickets)
+        limiter.front = min(first_deferred, first_tickets.get(limiter, first_deferred))
+        has_jobs = limiter in first_tickets or limiter in running_limiters
+        is_used = has_jobs or limiter.deferred or limiter.asked or limiter.is_skipped
+        # One whose lanes have just reopened is about to receive their messages.
+        if not is_used and limiter.closed_until <= now_s - (_SWEEP_S if limiter.lanes else 0.0):
+            del state.limits.limiters[name]
+            state.limits.refilling.discard(limiter)
+    state.limits.buckets = {
+        bucket.id: bucket for limiter in state.limits.limiters.values() for bucket in limiter.buckets
+    }
+
+
+# With lanes.
+
+
+def _admit_with_lanes(
+    state: EngineState,
+    job: InFlightJob,
+    limiter: Limiter,
+    counts: Counter[Limiter | None],
+    now_s: float,
+    out: StepOutput,
+) -> bool:
+    """Return whether a job is held. If not, it goes to a lane of its limiter, or stays first in its ordered lane."""
+    limits = state.limits
+    delivery = job.arrival.delivery
+    message = delivery.message
+    held_count = counts[limiter]
+    is_in_lane = message.ordered or message.lane.startswith(limiter.lane)
+    if not is_in_lane and not _may_move(delivery):
+        return _admit_or_defer(state, job, limiter, held_count, now_s, out)
+    own_lane = pause_lane(limiter.task) if limiter.limits == _ONLY_PAUSED else limiter.lane
+    lane = message.lane if is_in_lane else lane_within(own_lane, message.lane)
+    if is_in_lane and lane in limiter.lanes:
+        limits.passed -= 1
+    limits.changed.add(limiter)
+    is_next_in_line = is_in_lane or lane not in limiter.lanes
+    if job.acked or (is_next_in_line and held_count < _held_max(state, limiter, held_count, now_s)):
+        job.ticket = limiter.take_ticket()
+        if message.ordered and not limiter.is_skipped:  # its next message may be of another task
+            limiter.lanes.discard(lane)
+        return True
+    if is_in_lane:
+        hand_back(out, job)
+    else:
+        if held_count and lane not in limiter.lanes:
+            counts[limiter] -= _move_held(state, limiter, lane, out)
+        move_to_lane(out, delivery, lane)
+    _add_lane(state, limiter, lane)
+    return False
+
+
+def _add_lane(state: EngineState, limiter: Limiter, lane: str) -> None:
+    """Record that messages of a limiter wait in a lane, and skip that lane if the limiter's others are skipped."""
+    limiter.lanes.add(lane)
+    if limiter.is_skipped and lane not in state.limits.skipped:
+        state.limits.skipped.add(lane)
+        state.limits.has_new_skips = True
+
+
+def _may_move(delivery: Delivery) -> bool:
+    """Return whether a message may change its lane.
+
+    A move would erase its record of crashes. A message in the lane of another limit was put there under another
+    `limit_by`, as in a deploy, and a worker that still has that would move it back at once.
+    """
+    return not (delivery.crashes or delivery.history or delivery.message.lane.startswith(LIMIT))
+
+
+def _move_held(state: EngineState, limiter: Limiter, lane: str, out: StepOutput) -> int:
+    """Begin a lane with the held jobs that belong there, and return their number.
+
+    Otherwise one that is handed back later would join the lane behind the whole backlog.
+    """
+    moved_jobs = [
+        job
+        for job in state.limited
+        if job.limiter is limiter
+        and not (job.acked or job.permit_at is not None or job.arrival.delivery.message.ordered)
+        and _may_move(job.arrival.delivery)
+        and lane_within(limiter.lane, job.arrival.delivery.message.lane) == lane
+    ]
+    for job in moved_jobs:
+        state.limited.remove(job)
+        move_to_lane(out, job.arrival.delivery, lane)
+    return len(moved_jobs)
+
+
+def _held_max(state: EngineState, limiter: Limiter, held_count: int, now_s: float) -> int:
+    """Return how many jobs of a limiter may be held now, when `held_count` already are."""
+    closed_s = max(0.0, limiter.closed_until - now_s - EPSILON_S)
+    pace_s = limiter.pace_s(now_s)
+    if closed_s > _HOLD_S or (len(state.limited) >= _HELD_MAX and closed_s + held_count):
+        return 0
+    if not held_count and _overcrowded_bucket(state, limiter) is not None:
+        return 0
+    if _bucket_with_suspended(state, limiter) is not None:
+        return 1
+    starts = 1 + (_HOLD_S - closed_s) / pace_s if pace_s else inf
+    return int(min(starts, limiter.concurrency_max, _HELD_PER_LIMIT_MAX))
+
+
+def _crowd_wanted(bucket: Bucket) -> int:
+    interval_s = bucket.interval_s
+    return int(max(_CROWD_MIN, min(_CROWD_MAX, _HOLD_S / interval_s if interval_s else inf)))
+
+
+def _overcrowded_bucket(state: EngineState, limiter: Limiter) -> Bucket | None:
+    crowds = state.limits.crowds
+    return next((bucket for bucket in limiter.buckets if crowds[bucket] >= 2 * _crowd_wanted(bucket)), None)
+
+
+def _bucket_with_suspended(state: EngineState, limiter: Limiter) -> Bucket | None:
+    return next((bucket for bucket in limiter.buckets if bucket in state.limits.suspended), None)
+
+
+def note_claim(state: EngineState, event: Delivered) -> None:
+    """Learn from a claim that is about to be admitted. If it is short, the lanes that it could take from are empty."""
+    limits = state.limits
+    limits.passed += len(event.arrivals)
+    limits.is_active = True
+    if len(event.arrivals) < state.asked:
+        # Messages without a lane may be younger than those that came from it.
+        claimed_lanes = {arrival.delivery.message.lane for arrival in event.arrivals}
+        for limiter in limits.refilling:
+            if "" in claimed_lanes:
+                limiter.lanes &= claimed_lanes
+            else:
+                limiter.lanes.clear()
+        limits.refilling = {limiter for limiter in limits.refilling if limiter.lanes}
+
+
+def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Skip the lanes of limiters that hold enough jobs, reopen them at half of that, and size the next claim."""
+    now_s = now.monotonic
+    limits = state.limits
+    counts = Counter(job.limiter for job in state.limited if job.limiter is not None)
+    # Only these can have changed, of perhaps many thousands.
+    changed = limits.changed.union(counts)
+    limits.changed = set(counts)
+    while limits.reopenings and limits.reopenings[0].at <= now_s + EPSILON_S:
+        limiter = limits.limiters.get(heapq.heappop(limits.reopenings).limiter)
+        if limiter is not None:
+            limiter.reopen_at = inf
+            changed.add(limiter)
+    for limiter in changed:
+        if not (limiter.lanes or limiter.is_skipped):
+            limits.refilling.discard(limiter)
+        elif counts[limiter] or not _suspend_if_crowded(state, limiter):
+            _skip_or_reopen(state, limiter, counts[limiter], now_s)
+    if limits.suspended:
+        _resume_next(state, counts, now_s)
+    if limits.has_new_skips:
+        limits.has_new_skips = False
+        out.effects.append(SkipLanes(frozenset(limits.skipped)))
+    if limits.reopenings:
+        limits.wake_at = min(limits.wake_at, limits.reopenings[0].at)
+    # Each lane may get an equal share of a claim, or all of it. Other messages enlarge the claim as they come, so
+    # that a lane that has turned out to be empty does not slow them down.
+    limits.claim_max = state.policy.batch_max
+    if limits.refilling and max(len(limits.refilling), limits.passed) < limits.claim_max:
+        room = min(_held_max(state, limiter, counts[limiter], now_s) - counts[limiter] for limiter in limits.refilling)
+        limits.claim_max = min(limits.claim_max, max(1, room) * len(limits.refilling) + max(0, limits.passed))
+
+
+def _suspend_if_crowded(state: EngineState, limiter: Limiter) -> bool:
+    """Suspend a limiter that holds no job, if enough others wait for one of its buckets. Return whether it was."""
+    bucket = _bucket_with_suspended(state, limiter) or _overcrowded_bucket(state, limiter)
+    if bucket is not None:
+        state.limits.suspended.setdefault(bucket, {})[limiter] = None
+        _skip(state, limiter)
+    return bucket is not None
+
+
+def _resume_next(state: EngineState, counts: Counter[Limiter], now_s: float) -> None:
+    """Resume the oldest suspended limiters of each bucket that is about to allow starts, and has room in its crowd."""
+    limits = state.limits
+    is_due = now_s + EPSILON_S >= limits.resume_at
+    for bucket, waiting in list(limits.suspended.items()):
+        room = _crowd_wanted(bucket) - limits.crowds[bucket]
+        if room <= 0:
+            continue
+        if bucket.ask_at - _HOLD_S > now_s + EPSILON_S:
+            limits.wake_at = min(limits.wake_at, bucket.ask_at - _HOLD_S)
+            continue
+        if is_due:
+            limits.resume_at = now_s + _RESUME_S
+            resumed = list(islice(waiting, room))
+            if len(resumed) == len(waiting):
+                del limits.suspended[bucket]
+            for limiter in resumed:
+                del waiting[limiter]
+                _skip_or_reopen(state, limiter, counts[limiter], now_s)
+        limits.wake_at = min(limits.wake_at, limits.resume_at)
+
+
+def _skip(state: EngineState, limiter: Limiter) -> None:
+    limits = state.limits
+    if not limiter.is_skipped:
+        limits.refilling.discard(limiter)
+        limits.skipped |= limiter.lanes
+        limiter.is_skipped = True
+        limits.has_new_skips = True
+
+
+def _skip_or_reopen(state: EngineState, limiter: Limiter, held_count: int, now_s: float) -> None:
+    limits = state.limits
+    held_max = _held_max(state, limiter, held_count, now_s)
+    if held_count < held_max and (not limiter.is_skipped or held_count <= held_max // 2):
+        if limiter.is_skipped:
+            limits.skipped -= limiter.lanes
+            limiter.is_skipped = False
+            limits.has_new_skips = True
+            limits.passed = 0
+        limits.refilling.add(limiter)
+        return
+    _skip(state, limiter)
+    closed_until = limiter.closed_until
+    reopen_at = closed_until
+    if closed_until - _HOLD_S > now_s + EPSILON_S:
+        reopen_at -= _HOLD_S  # in time to hold a job for the first start
+    if not held_count and reopen_at < limiter.reopen_at:
+        limiter.reopen_at = reopen_at
+        heapq.heappush(limits.reopenings, Reopening(reopen_at, limiter.name))
+
+
+# Without lanes.
+
+
+def _admit_or_defer(
+    state: EngineState, job: InFlightJob, limiter: Limiter, held_count: int, now_s: float, out: StepOutput
+) -> bool:
+    """Return whether a job is held. If not, it returns to the broker until shortly before its turn."""
+    deferral = limiter.deferred.pop(job.head.id, None)
+    position = held_count + len(limiter.deferred)
+    if deferral is None:
+        job.ticket = limiter.take_ticket()
+    else:
+        job.ticket = deferral.ticket
+        position = min(position, max(0, job.ticket - limiter.front))
+    closed_s = max(0.0, limiter.closed_until - now_s)
+    if not held_count and any(state.limits.crowds[bucket] >= _CROWD_MAX_WITHOUT_LANES for bucket in limiter.buckets):
+        closed_s = max(closed_s, 2 * _HOLD_S, len(state.limits.limiters) / _RECHECKS_PER_S)
+    pace_s = limiter.pace_s(now_s)
+    turn_s = closed_s + position * pace_s
+    line_s = closed_s + held_count * pace_s
+    is_near = line_s <= _REFILL_S or (turn_s <= _HOLD_S and line_s <= 2 * _HOLD_S)
+    has_capacity = held_count < _HELD_PER_LIMIT_MAX and (len(state.limited) < _HELD_MAX or not line_s + held_count)
+    if job.acked or (is_near and has_capacity):
+        return True
+    # It returns early, in case another worker is free.
+    wait_s = max(turn_s, line_s)
+    is_rare = wait_s > _LONG_WAIT_S or not state.limits.defers_cheaply
+    early_s = wait_s / 2
+    if not is_rare:
+        early_s = min(early_s, max(1.0, wait_s / 5))
+    is_known = limiter.limits.is_paused or all(bucket.is_known for bucket in limiter.buckets)
+    recheck_s = _RECHECK_S if is_known else _RECHECK_UNKNOWN_S
+    delay_s = max(_DEFER_MIN_S, min(early_s, max(recheck_s, position / _RECHECKS_PER_S)))
+    keep_ticket(limiter, job, now_s + delay_s)
+    out.items.append(SettleItem(job.receipt, Release(delay_s)))
+    return False
+
+
+def keep_ticket(limiter: Limiter, job: InFlightJob, due_at: float) -> None:
+    """Remember the ticket of a job that returns to the broker."""
+    if len(limiter.deferred) < _DEFERRED_MAX:
+        limiter.deferred[job.head.id] = Deferral(job.ticket, due_at, job.arrival.delivery.message.queue)

@@ -1,0 +1,251 @@
+"""Handling of newly delivered messages."""
+
+from __future__ import annotations
+
+from math import inf
+
+from msgspec.structs import replace
+
+from celeriac._core.engine.admission import admit, note_claim
+from celeriac._core.engine.blocked_queues import note_streak
+from celeriac._core.engine.deferral import learn_lanes
+from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
+from celeriac._core.engine.events import Arrival, Delivered, Now
+from celeriac._core.engine.plain import DeliveryBatch, split_claim
+from celeriac._core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
+from celeriac._core.engine.state import (
+    ALONE_WAIT_S,
+    UNKNOWN_NAMES_MAX,
+    UNKNOWN_NOTE_S,
+    EngineState,
+    InFlightJob,
+    MessageState,
+    PoolState,
+    StepOutput,
+)
+from celeriac._core.engine.unfit import should_try
+from celeriac._core.limits.lanes import is_lane_of
+from celeriac._core.model.equal_calls import WAITING_BYTES
+from celeriac._core.model.internal_tasks import INTERNAL_TASKS, served_by
+from celeriac._core.model.message import Bury, Delivery, Head, history_of
+from celeriac._core.model.policy import LaneRule, TaskPolicy
+from celeriac._core.model.states import FAILURE
+
+_ONCE_MEMORY = 16.0
+"""The approximate number of arrivals over which the share of at-most-once tasks is averaged."""
+_PINNED_HOLD_S = 0.5
+"""How long a job without a slot is held under a fixed prefetch. It is limited so that other pools get messages."""
+_NAME_CHARS_MAX = 255
+"""Unknown task names are cut to this length, because the sender controls them and they are stored and logged."""
+_ONCE_RARE = 0.001
+"""A smaller share is rounded to zero."""
+
+
+def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput) -> None:
+    """Refuse the delivered messages that must not run, and add the others to the backlog."""
+    if state.limits.refilling:
+        note_claim(state, event)
+    state.asked = 0
+    state.refill_s = event.refill_s
+    if state.stopping:
+        out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
+        return
+    release_at = _release_time(state, now)
+    state.limits.paused_arrivals = 0
+    first_seq = state.next_seq
+    once_count = 0
+    limited: list[InFlightJob] = []
+    for part in split_claim(state, event.arrivals, release_at):
+        if isinstance(part, DeliveryBatch):
+            _queue_batch(state, part)
+            continue
+        job = _accept(state, part, release_at, now, out)
+        if job is None or (part.delivery.message.properties and not should_try(state, job, now, out)):
+            continue
+        if job.task.limits is not None and (job.task.limits.is_paused or not _awaits_equal_call(job)):
+            limited.append(job)
+        elif part.delivery.crashes:
+            _queue_crashed(state, job, now)
+        else:
+            state.pool_of(job.task).backlog.append(job)
+            if job.needs_idle_slot:
+                once_count += 1
+    if limited:
+        admit(state, limited, now, out)
+    if state.mixed:
+        _learn_for_several_pools(state, event, first_seq)
+    elif once_count or state.default_pool.once_share:
+        _learn_once(state, state.default_pool, once_count, len(event.arrivals), first_seq)
+
+
+def _awaits_equal_call(job: InFlightJob) -> bool:
+    """Return whether a child will only compare the job with equal calls, and not run it."""
+    return job.task.compares_calls and WAITING_BYTES in job.arrival.delivery.message.properties
+
+
+def _learn_for_several_pools(state: EngineState, event: Delivered, first_seq: int) -> None:
+    for pool in state.pools.values():
+        _learn_once_mixed(state, pool, first_seq)
+    if not state.policy.searches:
+        note_streak(state, event)
+    elif state.lane_search is not None or (event.arrivals and event.arrivals[-1].delivery.message.lane):
+        learn_lanes(state, event.arrivals)
+
+
+def _queue_batch(state: EngineState, batch: DeliveryBatch) -> None:
+    """Add plain jobs to the backlogs of their pools."""
+    if state.mixed and any(job.task.pool for job in batch.jobs):
+        for job in batch.jobs:
+            state.pool_of(job.task).backlog.append(job)
+    else:
+        state.default_pool.backlog.extend(batch.jobs)
+
+
+def _release_time(state: EngineState, now: Now) -> float:
+    """Return when a job that arrives now is handed back if it has found no slot."""
+    if not state.pinned:
+        return now.monotonic + state.policy.hand_back_s - state.policy.overrun_s
+    if state.mixed or state.limits.paused_arrivals:
+        return now.monotonic + _PINNED_HOLD_S
+    return inf
+
+
+def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, out: StepOutput) -> InFlightJob | None:
+    """Return the job of a message that is to run. Settle any other message, or queue its failure path, and return None."""
+    head = arrival.head
+    delivery = arrival.delivery
+    if head is None or arrival.decode_error is not None:
+        _bury_undecodable(arrival, out)
+        return None
+    task = state.tasks.get(head.task)
+    if task is not None and task.lane is not None and _moves_into_order(state, delivery, task.lane, out):
+        return None
+    if delivery.cancelled or head.expires_at is not None:
+        final = revocation_of(delivery, head, task, now)
+        # A durable task may have begun in an earlier delivery, which only its journal shows.
+        if final is not None and not (task is not None and task.is_durable):
+            _end(state, arrival, head, task, final, now, out)
+            return None
+    if task is None:
+        _unknown(state, arrival, head, now, out)
+        return None
+    if state.mixed and head.task in INTERNAL_TASKS:
+        task = _in_served_pool(state, task, delivery)
+    job = InFlightJob(state.take_seq(), arrival, head, task, release_at)
+    job.message_state = _first_message_state(state, task, delivery)
+    if delivery.crashes and delivery.crashes >= state.policy.crash_limit:
+        _fail_at_crash_limit(state, job, now, out)
+        return None
+    return job
+
+
+def _first_message_state(state: EngineState, task: TaskPolicy, delivery: Delivery) -> MessageState:
+    if task.acks_late is False and not delivery.message.ordered:  # an acknowledgement frees the lane
+        return "needs_early_ack"
+    # A task can end a single process before it is reported as running, and would then end every worker in turn.
+    if delivery.needs_start_record or (state.policy.single_process and history_of(delivery) > 0):
+        return "needs_start_record"
+    return "leased"
+
+
+def _in_served_pool(state: EngineState, task: TaskPolicy, delivery: Delivery) -> TaskPolicy:
+    """Return the policy of an internal task with the pool of the task that this message works for."""
+    served = served_by(delivery.message)
+    served_task = None if served is None else state.tasks.get(served.name)
+    # The slots of a batch's pool are for its items, and the jobs under one limit share a pool.
+    if served_task is None or served_task.batch is not None or task.limits is not None:
+        return task
+    return replace(task, pool=served_task.pool)
+
+
+def _queue_crashed(state: EngineState, job: InFlightJob, now: Now) -> None:
+    """Queue a job whose message has crashed a process before, so that it may need a child of its own."""
+    if state.is_suspect(job, state.pool_of(job.task)):
+        job.release_at = now.monotonic + ALONE_WAIT_S
+    state.backlog_of(job).append(job)
+
+
+def _moves_into_order(state: EngineState, delivery: Delivery, rule: LaneRule, out: StepOutput) -> bool:
+    """Move a message of an ordered task to its lane, if its sender did not know of that. Return whether it was moved."""
+    if not rule.is_ordered or delivery.cancelled or is_lane_of(rule, delivery.message.lane):
+        return False
+    move_to_lane(out, delivery, state.limits.lane_of(delivery.message, rule))
+    return True
+
+
+def _learn_once_mixed(state: EngineState, pool: PoolState, first_seq: int) -> None:
+    new_jobs = [job for job in pool.backlog if job.seq >= first_seq]
+    once_count = sum(job.needs_idle_slot for job in new_jobs if not job.is_plain)
+    if once_count or (new_jobs and pool.once_share):
+        _learn_once(state, pool, once_count, len(new_jobs), first_seq)
+
+
+def _learn_once(state: EngineState, pool: PoolState, once_count: int, arrival_count: int, first_seq: int) -> None:
+    """Update a pool's share of jobs that need an idle slot, after `once_count` of them among `arrival_count` new messages."""
+    if not arrival_count:
+        return
+    share = pool.once_share
+    share += (once_count / arrival_count - share) * arrival_count / (arrival_count + _ONCE_MEMORY)
+    pool.once_share = share if share > _ONCE_RARE else 0.0
+    if once_count and not state.pinned:
+        # At-most-once jobs need an empty slot and delay the rest of their batch, so hold all for `reserve_s` longer.
+        for job in pool.backlog:
+            if job.seq >= first_seq and not job.is_failure_path:
+                job.release_at += state.policy.reserve_s
+
+
+def _end(
+    state: EngineState,
+    arrival: Arrival,
+    head: Head,
+    task: TaskPolicy | None,
+    final: FinalState,
+    now: Now,
+    out: StepOutput,
+) -> None:
+    """Give a message a final state without running it."""
+    if head.linked or (task is not None and (task.ends_in_child or state.policy.records_describe_call)):
+        job = InFlightJob(state.take_seq(), arrival, head, task or TaskPolicy(head.task))
+        schedule_failure_path(state, out, now, job, ACK, final, again=True)
+    else:
+        settle_arrival(out, arrival, ACK, final, task)
+
+
+def _bury_undecodable(arrival: Arrival, out: StepOutput) -> None:
+    reason = arrival.decode_error or "the head of the message could not be read"
+    final = FinalState(FAILURE, "DecodeError", (reason,), discard_reason="undecodable")
+    settle_arrival(out, arrival, Bury(reason), final, task=None)
+    message = arrival.delivery.message
+    fields = {"id": message.id, "queue": message.queue, "reason": reason}
+    label = f"{message.task[:_NAME_CHARS_MAX]}[{message.id[:_NAME_CHARS_MAX]}]"
+    text = f"Message {label} cannot be decoded ({reason}) and was moved to the dead letters."
+    out.effects.append(LogMessage("error", "message_dead_lettered", text, fields))
+
+
+def _fail_at_crash_limit(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+    crashes = job.arrival.delivery.crashes
+    reason = f"{crashes} runs of this task ended with the death of their process"
+    text = f"Task {job.head.task}[{job.head.id}] fails and becomes a dead letter: {reason}."
+    out.effects.append(LogMessage("error", "crash_limit", text, {"id": job.head.id, "task": job.head.task}))
+    final = FinalState(FAILURE, "WorkerLostError", (reason,))
+    schedule_failure_path(state, out, now, job, Bury(reason), final, again=True)
+
+
+def _unknown(state: EngineState, arrival: Arrival, head: Head, now: Now, out: StepOutput) -> None:
+    name = head.task
+    shown_name = name if len(name) <= _NAME_CHARS_MAX else f"{name[:_NAME_CHARS_MAX]}..."
+    if state.policy.task_unknown == "fail":
+        final = FinalState(FAILURE, "NotRegistered", (name,), discard_reason="unregistered")
+        _end(state, arrival, head, TaskPolicy(name), final, now, out)
+    else:
+        reason = f"no task {shown_name!r} is registered in this worker"
+        out.items.append(SettleItem(arrival.delivery.receipt, Bury(reason, parked=True), head=head))
+    logged_at = state.unknown_noted
+    if now.monotonic - logged_at.get(shown_name, -inf) >= UNKNOWN_NOTE_S:
+        if len(logged_at) >= UNKNOWN_NAMES_MAX:
+            logged_at.clear()
+        logged_at[shown_name] = now.monotonic
+        fields = {"task": shown_name, "id": head.id[:_NAME_CHARS_MAX], "queue": arrival.delivery.message.queue}
+        disposition = "fail" if state.policy.task_unknown == "fail" else "are parked until a worker registers it"
+        text = f"Received an unregistered task {shown_name}[{fields['id']}]; its messages {disposition}."
+        out.effects.append(LogMessage("warning", "task_unknown", text, fields))

@@ -1,0 +1,109 @@
+"""Flow control for several pools on a broker that cannot be searched (see `celeriac._core.engine.deferral` for the others).
+
+While one pool is full and another has room, the node asks for one message at a time. A message for the full pool
+*blocks* its queue: the node releases it, and takes only from its other queues until that pool has room.
+
+A pool that has not started may never get a task. The node asks for its sake only after the others have been full for
+some seconds, or from other queues than the one that filled them.
+
+A pool whose tasks wait for results may need the very tasks behind that message, and a pool whose children cannot start
+may never have room. Their messages block nothing, and return with a delay.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from celeriac._core.engine.events import Delivered, Now
+from celeriac._core.engine.state import EngineState, InFlightJob, PoolState, QueueBlock
+
+_RECHECK_MIN_S = 2.0
+_RECHECK_MAX_S = 60.0
+"""Bounds on the time after which a blocked queue is tried again, since another worker may have taken its message."""
+_UNUSED_POOL_WAIT_S = 5.0
+_STREAK_PER_MESSAGE = 16
+"""For this many messages in a row that were for one pool, a request risks one more that may be for another."""
+_PASSING_BATCH = 32
+"""The size of a request that has to get past the messages of a stalled pool."""
+_DELAY_MIN_S = 1.5
+_DELAY_MAX_S = 60.0
+_DELAY_STEP_S = 0.005
+"""Each delayed message returns this much later than the one before, which bounds the load on the broker."""
+
+
+def note_streak(state: EngineState, event: Delivered) -> None:
+    """Count how many messages in a row were for one pool."""
+    if not event.arrivals:
+        return
+    state.last_queue = event.arrivals[-1].delivery.message.queue
+    names = {arrival.head.task for arrival in event.arrivals if arrival.head is not None}
+    pools = {state.pool_of(state.tasks[name]) for name in names if name in state.tasks}
+    if pools == {state.streak_pool}:
+        state.streak_length += len(event.arrivals)
+    elif pools:
+        state.streak_pool = next(pool for pool in state.pools.values() if pool in pools)
+        state.streak_length = 0
+
+
+def request_size(state: EngineState, least_capacity: int) -> int:
+    """Return how many messages to request while some pool has room. `least_capacity` is that of the fullest pool."""
+    pool = state.streak_pool
+    if pool.capacity <= 0 and _is_stalled(pool):
+        return _PASSING_BATCH
+    likely_to_fit = min(pool.capacity, state.streak_length // _STREAK_PER_MESSAGE)
+    return max(1, least_capacity, likely_to_fit)
+
+
+def block_last_queue(state: EngineState, now: Now) -> None:
+    """Assume for a while that the queue which has filled the last pool in use has more for that pool."""
+    if state.last_queue is not None:
+        block = QueueBlock(state.streak_pool, now.monotonic, recheck_at=now.monotonic + _UNUSED_POOL_WAIT_S)
+        state.blocks.setdefault(state.last_queue, block)
+
+
+def update_blocks(state: EngineState, now: Now) -> frozenset[str]:
+    """End the blocks whose pools have room, set the timer for the others, and return the queues not to take from."""
+    queues: set[str] = set()
+    state.refill_at = inf
+    for queue, block in list(state.blocks.items()):
+        if block.pool.capacity > 0 or _is_stalled(block.pool):
+            del state.blocks[queue]
+        elif now.monotonic < block.recheck_at:
+            queues.add(queue)
+            state.refill_at = min(state.refill_at, block.recheck_at)
+            continue
+        if queue in state.blocked_queues:
+            state.streak_length = 0  # the streak says nothing about this queue
+    for pool in state.pools.values():
+        if pool.capacity < 0:
+            queues.update(map(_queue_of, pool.backlog))
+            if pool.awaits_slot and not _is_stalled(pool):
+                queues.update(_queue_of(job) for job in state.limited if state.pool_of(job.task) is pool)
+    return frozenset(queues)
+
+
+def block_or_delay(state: EngineState, job: InFlightJob, now: Now) -> float:
+    """Return the delay in seconds with which a job of a full pool goes back. Without one, the job blocks its queue."""
+    pool = state.pool_of(job.task)
+    if _is_stalled(pool):
+        delay_s = _clamp(pool.delayed_until - now.monotonic + _DELAY_STEP_S, _DELAY_MIN_S, _DELAY_MAX_S)
+        pool.delayed_until = now.monotonic + delay_s
+        return delay_s
+    queue = _queue_of(job)
+    earlier_block = state.blocks.get(queue)
+    since_at = now.monotonic if earlier_block is None else earlier_block.since_at
+    recheck_s = _clamp(now.monotonic - since_at, _RECHECK_MIN_S, _RECHECK_MAX_S)
+    state.blocks[queue] = QueueBlock(pool, since_at, recheck_at=now.monotonic + recheck_s)
+    return 0.0
+
+
+def _is_stalled(pool: PoolState) -> bool:
+    return pool.is_failing or any(child.waits for child in pool.hosts)
+
+
+def _queue_of(job: InFlightJob) -> str:
+    return job.arrival.delivery.message.queue
+
+
+def _clamp(value: float, lowest: float, highest: float) -> float:
+    return max(lowest, min(value, highest))

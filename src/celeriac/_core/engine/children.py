@@ -1,0 +1,161 @@
+"""The life cycle of a node's children: starting, retiring and killing them."""
+
+from __future__ import annotations
+
+from math import inf
+
+from celeriac._core.engine.dispatch import recall, unstarted_jobs
+from celeriac._core.engine.effects import KillChild, ResizeChild, RetireChild, SpawnChild
+from celeriac._core.engine.events import ChildReady, Now
+from celeriac._core.engine.prefetch import first_depth
+from celeriac._core.engine.state import (
+    END,
+    LINGER_S,
+    NEIGHBOURS_S,
+    RETIRE_WAIT_S,
+    SPARE,
+    ChildState,
+    EngineState,
+    PendingSpawn,
+    PoolState,
+    StepOutput,
+)
+from celeriac._core.model.policy import ISOLATED_CHILDREN_MAX, extra_slots_max
+
+_RESPAWN_FIRST_S = 0.5
+"""The delay before the second restart of a child that dies during startup. It doubles after that."""
+_DOUBLINGS_MAX = 20
+"""Keeps the power of two finite."""
+
+
+def respawn_delay_s(failures: int, delay_max_s: float) -> float:
+    """Return the restart delay in seconds after `failures` failed starts: 0, 0.5, 1, 2, ..."""
+    if failures <= 1:
+        return 0.0
+    return min(delay_max_s, _RESPAWN_FIRST_S * 2.0 ** min(failures - 2, _DOUBLINGS_MAX))
+
+
+def spawn(state: EngineState, out: StepOutput, pool: PoolState, failures: int = 0, *, alone: bool = False) -> None:
+    """Start one child, now or, if the pool has as many as it has room for, when one of them has exited."""
+    if alone:
+        capacity = ISOLATED_CHILDREN_MAX - len(pool.alone)
+    else:
+        capacity = pool.policy.children_max - len(pool.hosts + pool.spares)
+    if capacity <= 0:
+        state.spawns.append(PendingSpawn(inf, pool, failures, alone))
+        return
+    child = ChildState(state.next_child, pool, failures, alone=alone)
+    state.next_child += 1
+    state.children[child.id] = child
+    (pool.alone if alone else pool.hosts).append(child)
+    out.effects.append(SpawnChild(child.id, pool.name, alone))
+
+
+def spawn_due(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Start the children whose restart delay has passed."""
+    due_starts = [start for start in state.spawns if start.at <= now.monotonic]
+    state.spawns = [start for start in state.spawns if start.at > now.monotonic]
+    for start in due_starts:
+        spawn(state, out, start.pool, start.failures, alone=start.alone)
+
+
+def kill(child: ChildState, out: StepOutput) -> None:
+    """Kill a child. Its running jobs do not count a crash."""
+    if child.killed:
+        return
+    child.killed = True
+    child.leaving = True
+    out.effects.append(KillChild(child.id))
+
+
+def mark_for_kill(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+    """Replace a child whose job ignores an interrupt, and kill it once its other running jobs finish."""
+    if child.marked_for_kill or child.killed:
+        return
+    if all(job.interrupted or job.started_at is None for job in child.in_flight.values()):
+        kill(child, out)
+        return
+    child.marked_for_kill = True
+    child.leaving = True
+    _replace_early(state, child, out)
+    unstarted = unstarted_jobs(child)
+    if unstarted:
+        recall(child, unstarted, out)
+    state.alarm(now.monotonic + NEIGHBOURS_S, END, child.id)
+
+
+def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+    """Retire a leaving child that is empty, or kill a condemned one that has only interrupted jobs left."""
+    if child.marked_for_kill and all(job.interrupted for job in child.in_flight.values()):
+        kill(child, out)
+    elif child.up and not child.in_flight and not child.retired and not child.killed:
+        child.retired = True
+        out.effects.append(RetireChild(child.id))
+        state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
+
+
+def begin_retirement(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+    """Handle a child that has decided to exit. If it still has jobs, its replacement may start now."""
+    child.leaving = True
+    child.retired = True
+    state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
+    if not child.pool_state.shared:
+        return
+    # The child returns the jobs that it had when it decided. Those still in transit must be recalled.
+    unstarted = unstarted_jobs(child)
+    if unstarted:
+        recall(child, unstarted, out)
+    if child.in_flight:
+        _replace_early(state, child, out)
+
+
+def _replace_early(state: EngineState, child: ChildState, out: StepOutput) -> None:
+    """Start the successor of a child that still has jobs, unless it runs batches, of which only one may run at a time."""
+    if child.replace and not state.stopping and not child.pool_state.policy.is_for_batches:
+        child.replace = False
+        spawn(state, out, child.pool_state)
+
+
+def start_idle_timer(state: EngineState, child: ChildState, now: Now) -> None:
+    """Start the timer after which an unneeded child is retired."""
+    child.idle_since = now.monotonic
+    if not child.has_idle_alarm:
+        child.has_idle_alarm = True
+        state.alarm(now.monotonic + LINGER_S, SPARE, child.id)
+
+
+def update_slots(state: EngineState, child: ChildState) -> None:
+    """Give a child with several slots one more for each job that waits for results, up to the bound."""
+    extra_max = extra_slots_max(child.pool_state.name, child.base, state.policy.extra_max)
+    child.slots = child.base + min(child.waits, extra_max)
+
+
+def resize_child(state: EngineState, child: ChildState, slots: int, now: Now, out: StepOutput) -> None:
+    """Change the number of slots of a child. Running jobs continue even if there are now too many."""
+    child.base = slots
+    update_slots(state, child)
+    child.depth = first_depth(state, child)
+    child.lead = 0
+    if child.in_flight:
+        # Queued jobs may start now, and their time limits begin only when they are seen to start.
+        child.check_at = min(child.check_at, now.monotonic + state.policy.overrun_s)
+    out.effects.append(ResizeChild(child.id, slots))
+
+
+def on_child_up(state: EngineState, event: ChildReady, now: Now, out: StepOutput) -> None:
+    """Mark a child as ready for jobs."""
+    child = state.children.get(event.child)
+    if child is None or child.up:
+        return
+    child.up = True
+    child.pool_state.is_failing = False
+    child.base = max(1, event.slots)
+    child.slots = child.base
+    child.depth = first_depth(state, child)
+    if child.pool_state.slots is not None and not child.alone:
+        resize_child(state, child, child.pool_state.slots, now, out)
+    child.progress_at = now.monotonic
+    if child.alone:
+        start_idle_timer(state, child, now)
+    if child.leaving:
+        leave_if_empty(state, child, now, out)

@@ -1,0 +1,220 @@
+"""Handling of a child's death: crashed jobs, unstarted jobs and the replacement child."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from math import inf
+
+from celeriac._core.engine.children import respawn_delay_s
+from celeriac._core.engine.effects import FinalState, LogMessage, OutcomeDropped, SettleItem
+from celeriac._core.engine.events import ChildDied, Now
+from celeriac._core.engine.pool_size import adjust_children, count_missing
+from celeriac._core.engine.settle import (
+    ACK,
+    SHUTDOWN_FINAL,
+    count_crash,
+    finish_interrupted,
+    give_up_failure_path,
+    requeue_jobs,
+    schedule_failure_path,
+)
+from celeriac._core.engine.state import (
+    FAILURE_PATH_TRIES_MAX,
+    INTERRUPT_DEATH_S,
+    ChildState,
+    EngineState,
+    InFlightJob,
+    PendingSpawn,
+    StepOutput,
+)
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.message import Bury, Release, Verdict
+from celeriac._core.model.states import FAILURE
+
+_NAMED_MAX = 5
+"""Tasks named in the text of one log message. Its fields list all of them."""
+
+
+def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> None:
+    """Treat a dead child's running jobs as crashed, requeue its unstarted jobs, and replace it."""
+    child = state.children.pop(event.child, None)
+    if child is None:
+        return
+    pool = child.pool_state
+    was_host = child in pool.hosts
+    if not child.up and not child.killed:
+        pool.is_failing = True
+    for children in (pool.hosts, pool.spares, pool.alone):
+        if child in children:
+            children.remove(child)
+    state.spawns = [start._replace(at=now.monotonic) if start.at == inf else start for start in state.spawns]
+    crashed, unstarted = _sort_out(child, event, out)
+    is_blameless = child.killed or _died_of_interrupt(child, now)
+    dispositions = [_crash(state, job, event.reason, now, out, is_blameless=is_blameless) for job in crashed]
+    requeue_jobs(state, out, now, unstarted)
+    _note_death(state, child, event, crashed, dispositions, now, out)
+    if not state.stopping:
+        has_run_job = child.has_finished_job or bool(crashed)
+        failures = 0 if has_run_job else child.failures + 1
+        _replace_child(state, child, failures, now, out, was_host=was_host)
+
+
+def _replace_child(
+    state: EngineState, child: ChildState, failures: int, now: Now, out: StepOutput, *, was_host: bool
+) -> None:
+    """Schedule the successor of a dead child if one is needed. `failures` counts the consecutive failed starts."""
+    pool = child.pool_state
+    respawn_at = now.monotonic + respawn_delay_s(failures, state.policy.respawn_max_s)
+    if child.alone:
+        if failures and pool.suspects:
+            state.spawns.append(PendingSpawn(respawn_at, pool, failures, alone=True))
+    elif was_host and child.replace and count_missing(state, pool) > 0:
+        if pool.spares:
+            adjust_children(state, pool, now, out)
+        else:
+            state.spawns.append(PendingSpawn(respawn_at, pool, failures))
+
+
+def _sort_out(child: ChildState, event: ChildDied, out: StepOutput) -> tuple[list[InFlightJob], list[InFlightJob]]:
+    """Return the crashed and the unstarted jobs of a dead child. Other jobs are dropped or released here."""
+    running = set(event.running)
+    unstarted: list[InFlightJob] = []
+    crashed: list[InFlightJob] = []
+    for job in child.in_flight.values():
+        if job.message_state == "lost" and (job.interrupted or job.seq in running):
+            out.effects.append(OutcomeDropped(job.head, was_stopped=job.interrupted))
+        if job.phase == "confirming" or job.message_state == "lost":
+            continue  # a confirming job only awaits its confirmation; a lost job belongs to another node
+        # A job that started but is no longer in its body was about to report, which is not a crash. It still cannot be
+        # run again if it is at-most-once or was being stopped.
+        has_started = job.started_at is not None and (job.acked or job.final is not None)
+        if has_started or job.seq in running or (event.garbled and job.acked):
+            crashed.append(job)
+        elif event.garbled and not job.is_failure_path and job.cancel is None:
+            out.items.append(SettleItem(job.receipt, Release(cause=Cause.UNREADABLE)))
+        else:
+            unstarted.append(job)
+    return crashed, unstarted
+
+
+def _died_of_interrupt(child: ChildState, now: Now) -> bool:
+    """Return whether a child died because one of its jobs was interrupted.
+
+    A process signal can arrive after the job has finished and hit the next one. An interrupt that names the job by its
+    number can affect only that job.
+    """
+    if child.pool_state.shared:
+        return any(job.interrupted for job in child.in_flight.values())
+    return now.monotonic - child.interrupted_at <= INTERRUPT_DEATH_S
+
+
+def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: StepOutput, *, is_blameless: bool) -> str:
+    """Retry, fail or bury a job that was running when its child died. Return what was done, for the log."""
+    task = job.task
+    if job.verdict is not None and job.final is not None:
+        _crash_failure_path(state, job, job.verdict, job.final, now, out, is_blameless=is_blameless)
+        return "its failure handling was interrupted"
+    if job.final is not None:
+        finish_interrupted(state, out, now, job, job.final)
+        return f"it was being stopped ({'shutdown' if job.final is SHUTDOWN_FINAL else job.final.error})"
+    worker_lost = FinalState(FAILURE, "WorkerLostError", (f"the process that ran the task ended: {reason}",))
+    if job.acked:
+        schedule_failure_path(state, out, now, job, ACK, worker_lost)
+        return "it fails, because it was already acknowledged"
+    if is_blameless:
+        cause = Cause.SHUTDOWN if state.is_grace_over else Cause.NEIGHBOUR
+        out.items.append(SettleItem(job.receipt, Release(cause=cause), head=job.head))
+        return "requeued without counting an attempt"
+    if task.acks_late is True and task.reject_on_worker_lost is False:
+        schedule_failure_path(state, out, now, job, ACK, worker_lost)
+        return "it fails, because reject_on_worker_lost is off"
+    return count_crash(state, out, now, job, Bury(str(worker_lost.args[0]), crashed=True), worker_lost)
+
+
+def _crash_failure_path(
+    state: EngineState,
+    job: InFlightJob,
+    verdict: Verdict,
+    final: FinalState,
+    now: Now,
+    out: StepOutput,
+    *,
+    is_blameless: bool,
+) -> None:
+    """Handle a crash in a failure path. Retry it a few times if other tasks depend on it, else just settle."""
+    # An interrupted job caused its child's death, so it always counts a try. Otherwise it would be retried forever.
+    if job.interrupted or not is_blameless:
+        job.tries += 1
+    if job.head.linked and job.tries < FAILURE_PATH_TRIES_MAX:
+        schedule_failure_path(state, out, now, job, verdict, final)
+    else:
+        give_up_failure_path(out, job, verdict, final, "killed its process on every attempt")
+
+
+def _note_death(
+    state: EngineState,
+    child: ChildState,
+    event: ChildDied,
+    crashed: Sequence[InFlightJob],
+    dispositions: Sequence[str],
+    now: Now,
+    out: StepOutput,
+) -> None:
+    lost_jobs = [job for job in child.in_flight.values() if job.message_state == "lost" and job.seq in event.running]
+    # The signal that stops a job ends a process of its own, even if the job has just finished.
+    was_stopped = not child.pool_state.shared and (
+        _died_of_interrupt(child, now) or any(job.interrupted for job in lost_jobs)
+    )
+    is_expected = child.retired or child.killed or was_stopped or (child.leaving and not crashed)
+    if not is_expected:
+        crashed = [*crashed, *lost_jobs]
+        dispositions = [*dispositions, *("its lease was already lost" for _ in lost_jobs)]
+    fields = {
+        "child": child.id,
+        "reason": event.reason,
+        "running": [job.head.id for job in crashed],
+        "tasks": sorted({job.head.task for job in crashed}),
+    }
+    if is_expected and not crashed:
+        out.effects.append(LogMessage("debug", "child_ended", "A child process exited.", fields))
+    elif child.up and _was_intended(child, crashed):
+        text = _describe_death(event.reason, crashed, dispositions)
+        out.effects.append(LogMessage("info", "child_ended", text, fields))
+    elif child.up:
+        out.effects.append(
+            LogMessage("error", "child_died", _describe_death(event.reason, crashed, dispositions), fields)
+        )
+    elif state.stopping:
+        out.effects.append(LogMessage("debug", "child_ended", "A child process was stopped during startup.", fields))
+    else:
+        text = f"A child process died during startup ({_short_reason(event.reason)})."
+        out.effects.append(LogMessage("error", "child_start_failed", text, fields))
+
+
+def _describe_death(reason: str, crashed: Sequence[InFlightJob], dispositions: Sequence[str]) -> str:
+    """Return the log text for a child's death: each task that it was running, the cause, and what happens next."""
+    cause = _short_reason(reason)
+    if not crashed:
+        return f"A child process ended ({cause}) while it was running no task."
+    sentences = [
+        f"Task {job.head.task}[{job.head.id}] lost its process ({cause}); {disposition}."
+        for job, disposition in zip(crashed[:_NAMED_MAX], dispositions, strict=False)
+    ]
+    if len(crashed) > _NAMED_MAX:
+        sentences.append(f"The process was running {len(crashed) - _NAMED_MAX} more.")
+    return " ".join(sentences)
+
+
+def _short_reason(reason: str) -> str:
+    """Shorten ``signal 9 (SIGKILL)`` to ``SIGKILL``, and return any other reason unchanged."""
+    if not (reason.startswith("signal ") and reason.endswith(")")):
+        return reason
+    _, _, name = reason.removesuffix(")").partition("(")
+    return name
+
+
+def _was_intended(child: ChildState, crashed: Collection[InFlightJob]) -> bool:
+    """Return whether the node caused the child's death, by a kill or an interrupt, and no other job fails from it."""
+    if any(job.acked and not job.interrupted for job in crashed):
+        return False
+    return child.killed or (not child.pool_state.shared and bool(crashed) and all(job.interrupted for job in crashed))

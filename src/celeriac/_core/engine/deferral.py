@@ -1,0 +1,269 @@
+"""Flow control for several pools that share one message request.
+
+A full pool must neither starve the other pools nor make the node loop. A message for a full pool is set aside: it is
+held briefly and then returned without penalty to its position in the queue, where other nodes can take it at once. The
+node can therefore reach as many messages past those of a full pool as it may hold.
+
+A budget limits the rate. The node never requests more messages than it could set aside, and starts to search past a
+full pool only when the budget is full. It does not search while the full pools take messages faster than that.
+
+A limited job is set aside with the messages before it. It would otherwise get the next idle slot, and the pool would run
+only the limited jobs that its searches find.
+
+Lanes take turns, so one round through them reaches the first message of each. If the backlog is in lanes that hold only
+the tasks of one pool, a search therefore goes no further.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Sequence
+from math import inf
+
+from celeriac._core.engine.admission import keep_ticket
+from celeriac._core.engine.blocked_queues import block_or_delay
+from celeriac._core.engine.effects import SettleItem
+from celeriac._core.engine.events import Arrival, Now
+from celeriac._core.engine.limiter import Limiter
+from celeriac._core.engine.settle import hand_back, settle_without_child
+from celeriac._core.engine.state import (
+    START_WAIT_S,
+    EngineState,
+    InFlightJob,
+    LaneSearch,
+    PoolState,
+    Skipped,
+    StepOutput,
+)
+from celeriac._core.limits.lanes import FAIR
+from celeriac._core.model.message import Release
+
+_SKIPPED_PERIOD_S = 2.5
+"""Within this time a search reaches its full size, if the backlog lasts."""
+_REST_S = 0.2
+"""The minimum pause between setting a message aside and the next search, so that other nodes can take it."""
+_PINNED_COST = 0.5
+"""What a message costs of the budget under a fixed prefetch. Holding it has taken half of the second between two searches."""
+_LANE_REST_S = 1.0
+"""The same for a search through lanes, which is too small for the budget to space it out."""
+_NEW_LANES = 4
+"""A search through lanes has room for this many more than twice those that the last one has seen."""
+_POSTPONE_MIN_S = 0.05
+"""The first part of a postponement has no effect, so a pool that takes few messages never delays a search."""
+_POSTPONE_MAX_S = 0.5
+_ALONE_AFTER_MAX_S = 10.0
+"""The maximum redelivery delay of a task that must run in isolation and found no child."""
+
+
+def refill_budget(state: EngineState, now: Now) -> float:
+    """Refill and return the number of messages that may be set aside now.
+
+    The budget covers half a second, so that no full second exceeds `deferrals_per_s_max`.
+    """
+    budget_max = state.policy.deferrals_per_s_max / 2
+    elapsed_s = max(0.0, now.monotonic - state.deferral_budget_at)
+    state.deferral_budget = min(budget_max, state.deferral_budget + elapsed_s * budget_max)
+    state.deferral_budget_at = now.monotonic
+    return state.deferral_budget
+
+
+def limit_request(
+    state: EngineState, now: Now, total_capacity: int, least_capacity: int, surplus: int, *, has_demand: bool
+) -> int:
+    """Return how many messages to request.
+
+    `total_capacity` is the free capacity of all pools, `least_capacity` that of the fullest pool, and `surplus` the number of held jobs
+    beyond capacity.
+    """
+    state.refill_at = inf
+    now_s = now.monotonic
+    if not total_capacity or not can_take_messages(state):
+        return 0
+    budget = refill_budget(state, now) - surplus - sum(len(pool.suspects) for pool in state.pools.values())
+    if least_capacity:
+        return _within_lane_search(state, min(total_capacity, least_capacity + max(0, int(budget))))
+    search_at = state.rest_at
+    if surplus <= 0:
+        # Start a new search with the full budget, so that it reaches as far as possible.
+        budget_max = state.policy.deferrals_per_s_max / 2
+        search_at = max(search_at, now_s + (budget_max - state.deferral_budget) / budget_max)
+    if search_at > now_s:
+        if has_demand:
+            state.refill_at = search_at
+        return 0
+    # Most messages may be for the full pool, so the capacity of the other pools is not the limit here.
+    return _within_lane_search(state, max(0, int(budget)))
+
+
+def can_take_messages(state: EngineState) -> bool:
+    """Return whether a child is up, or the first one waits for a message."""
+    return state.default_pool.dormant or any(child.up for child in state.children.values())
+
+
+def _within_lane_search(state: EngineState, wanted_count: int) -> int:
+    """Reduce a request that would only go deeper into the lanes of one pool than that has room for."""
+    search = state.lane_search
+    if search is None:
+        return wanted_count
+    room = search.pool.capacity  # negative while its messages are set aside
+    if room > 0 and not search.has_found_others:
+        return min(wanted_count, room)
+    return min(wanted_count, max(0, room + search.size))
+
+
+def learn_lanes(state: EngineState, arrivals: Sequence[Arrival]) -> None:
+    """Learn from a claim where the backlog is: in the lanes that have delivered more than one message."""
+    seen_lanes: set[str] = set()
+    pools: set[PoolState | None] = set()
+    with_backlog: set[PoolState | None] = set()
+    for arrival in arrivals:
+        pool = _only_pool_of_lane(state, arrival)
+        lane = "" if pool is None else arrival.delivery.message.lane
+        if lane in seen_lanes:
+            with_backlog.add(pool)
+        seen_lanes.add(lane)
+        pools.add(pool)
+    search = state.lane_search
+    size = 2 * len(seen_lanes) + _NEW_LANES
+    if with_backlog:
+        pool = with_backlog.pop()
+        search = None
+        if pool is not None and not with_backlog:  # the whole backlog is in the lanes of one pool
+            search = LaneSearch(pool, size)
+    if search is not None:
+        search.size = max(search.size, size)
+        search.has_found_others = pools != {search.pool}
+    state.lane_search = search
+
+
+def _only_pool_of_lane(state: EngineState, arrival: Arrival) -> PoolState | None:
+    """Return the pool of a message from a fair lane, unless the tasks of another pool use the same lanes."""
+    task = None if arrival.head is None else state.tasks.get(arrival.head.task)
+    if task is None or task.lane is None or not arrival.delivery.message.lane.startswith(FAIR):
+        return None
+    if frozenset(task.lane.names) in state.shared_lanes:
+        return None
+    return state.pool_of(task)
+
+
+def postpone_search(state: EngineState, now: Now, taken_count: float) -> None:
+    """Postpone the next search after every full pool has just been refilled with at least `taken_count` messages.
+
+    The queue has advanced by that much, which a search would have needed part of its budget for.
+    """
+    if state.lane_search is not None:  # its size does not depend on how far the lanes have advanced
+        return
+    saved_s = taken_count / (state.policy.deferrals_per_s_max / 2)
+    state.rest_at = min(max(state.rest_at, now.monotonic - _POSTPONE_MIN_S) + saved_s, now.monotonic + _POSTPONE_MAX_S)
+
+
+def expected_capacity(pool: PoolState, now: Now) -> int:
+    """Return the capacity that an on-demand pool with no ready child is about to have."""
+    is_starting = now.monotonic < pool.started_at + START_WAIT_S and any(
+        not child.failures and not child.leaving for child in pool.hosts
+    )
+    if pool.dormant or is_starting:
+        return pool.target * pool.policy.slots
+    return 0
+
+
+def release_overdue(state: EngineState, pool: PoolState, out: StepOutput, now: Now) -> None:
+    """Hand back jobs that found no slot in time, and settle failure paths that found no child."""
+    if pool.started_at > -inf and not any(child.up for child in pool.hosts):
+        for job in pool.backlog:
+            job.release_at = max(job.release_at, pool.started_at + START_WAIT_S)
+    due_by = now.monotonic if _is_served(state, pool) else inf
+    _release_due(state, pool.backlog, due_by, now, out, alone=False)
+    _release_due(state, pool.suspects, due_by, now, out, alone=True)
+
+
+def _is_served(state: EngineState, pool: PoolState) -> bool:
+    """Return False if a pool has no current or pending child, and so will never run its jobs.
+
+    During a shutdown, `drain` decides that.
+    """
+    if pool.hosts or pool.dormant or state.stopping:
+        return True
+    return any(start.pool is pool for start in state.spawns)
+
+
+def _release_due(
+    state: EngineState, queue: deque[InFlightJob], due_by: float, now: Now, out: StepOutput, *, alone: bool
+) -> None:
+    """Release the jobs of a queue whose time is up at `due_by`. `alone` is True for a queue of suspects."""
+    if not any(job.release_at <= due_by for job in queue):
+        return
+    if state.mixed and state.policy.searches and not alone:
+        _note_skipped(state, queue, now.monotonic)
+    remaining_jobs: list[InFlightJob] = []
+    first_released: InFlightJob | None = None
+    for job in queue:
+        # A job that stayed would overtake the one that went back from in front of it.
+        would_overtake = first_released is not None and job.release_at < inf and not job.is_failure_path
+        if job.release_at <= due_by or would_overtake:
+            _release(state, job, now, out, alone=alone)
+            if first_released is None and not alone and not job.is_failure_path:
+                first_released = job
+        else:
+            remaining_jobs.append(job)
+    queue.clear()
+    queue.extend(remaining_jobs)
+    if first_released is not None:
+        _release_limited_behind(state, first_released, now, out)
+
+
+def _release_limited_behind(state: EngineState, released_job: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Hand back the limited jobs that came after a released job. Otherwise they would take the next idle slots."""
+    released_limiters: set[Limiter] = set()
+    released_seqs: set[int] = set()
+    for job in state.pool_of(released_job.task).limited_behind:
+        assert job.limiter is not None, "a limited job must have a limiter"
+        if job.seq > released_job.seq or job.limiter in released_limiters:
+            released_limiters.add(job.limiter)
+            released_seqs.add(job.seq)
+            if not state.limits.has_lanes:
+                keep_ticket(job.limiter, job, now.monotonic)
+            _release(state, job, now, out, alone=False)
+    remaining_jobs = [job for job in state.limited if job.seq not in released_seqs]
+    state.limited.clear()
+    state.limited.extend(remaining_jobs)
+
+
+def _note_skipped(state: EngineState, jobs: Sequence[InFlightJob], now_s: float) -> None:
+    """Remember the size of a search, so that the counts of a queue need not drop while it lasts."""
+    for queue, messages in Counter(job.arrival.delivery.message.queue for job in jobs).items():
+        skipped = state.skipped.get(queue, Skipped())
+        if now_s > skipped.since_at + _SKIPPED_PERIOD_S:
+            skipped = Skipped(since_at=now_s, earlier=skipped.messages if _is_recent(skipped, now_s) else 0)
+        state.skipped[queue] = skipped._replace(messages=max(skipped.messages, messages))
+
+
+def skipped_counts(state: EngineState, now_s: float) -> Counter[str]:
+    """Return the size of the largest recent search in each queue. Any thread may call this."""
+    recent = {queue: skipped for queue, skipped in state.skipped.copy().items() if _is_recent(skipped, now_s)}
+    return Counter({queue: max(skipped.messages, skipped.earlier) for queue, skipped in recent.items()})
+
+
+def _is_recent(skipped: Skipped, now_s: float) -> bool:
+    return now_s < skipped.since_at + 2 * _SKIPPED_PERIOD_S
+
+
+def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *, alone: bool) -> None:
+    pause_s = 0.0
+    if alone:
+        # Delay it, or it would come straight back to wait behind the same suspects.
+        pause_s = min(_ALONE_AFTER_MAX_S, state.policy.alone_s * job.arrival.delivery.receipt.attempt)
+    elif state.mixed and not state.policy.searches:
+        pause_s = block_or_delay(state, job, now)
+    elif state.mixed:
+        cost = _PINNED_COST if state.pinned else 1.0
+        # Jobs that lost their capacity also end up here. A negative budget would block searches for a long time.
+        state.deferral_budget = max(0.0, refill_budget(state, now) - cost)
+        rest_s = _REST_S if state.lane_search is None else _LANE_REST_S
+        state.rest_at = max(state.rest_at, now.monotonic + rest_s)
+    if job.is_failure_path:
+        settle_without_child(out, job, pause_s)
+    elif pause_s and not job.acked:
+        out.items.append(SettleItem(job.receipt, Release(pause_s)))
+    else:
+        hand_back(out, job)

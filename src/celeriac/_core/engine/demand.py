@@ -1,0 +1,156 @@
+"""Demand for messages. One request is outstanding at a time, and it is replaced when the capacity changes."""
+
+from __future__ import annotations
+
+from math import inf
+
+from msgspec import Struct
+
+from celeriac._core.engine.blocked_queues import block_last_queue, request_size, update_blocks
+from celeriac._core.engine.deferral import can_take_messages, expected_capacity, limit_request, postpone_search
+from celeriac._core.engine.effects import RequestMessages
+from celeriac._core.engine.events import Now
+from celeriac._core.engine.prefetch import prefetch_count
+from celeriac._core.engine.state import EngineState, PoolState, StepOutput
+
+_LIMITED_PER_SLOT = 3
+"""The prefetch while limited jobs wait for a slot, besides their reserve. It is small because every step scans them."""
+
+
+class _Room(Struct, frozen=True, gc=False):
+    """The room in one pool. Both numbers are negative if the node holds too many jobs for it."""
+
+    capacity: int
+    """The number of additional jobs that fit, in idle slots and as prefetch."""
+    idle_slots: int
+    """The number of additional jobs that fit in idle slots."""
+    needs_refill: bool
+    """Whether a slot is idle or a child has less than half its prefetch depth, or less than its lead."""
+
+
+def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Emit a `RequestMessages` effect sized to the free prefetch capacity of all pools."""
+    if state.mixed and not state.policy.searches and state.phase == "serving":
+        _request_without_search(state, now, out)
+        return
+    total_capacity = 0
+    idle_slots = 0
+    has_demand = False
+    # These three matter only if the queues mix the tasks of several pools.
+    surplus_jobs = 0
+    least_capacity = state.policy.batch_max
+    least_refill = inf  # among the pools that are full now, the least capacity at the previous step
+    pools = state.pools.values() if state.phase == "serving" else ()
+    for pool in pools:
+        if pool.dormant and pool.policy.is_for_batches:
+            continue  # its task may never come to these queues, so the node does not search for it
+        room = _room_in(state, pool, now)
+        if room.capacity > 0:
+            total_capacity += room.capacity
+            least_capacity = min(least_capacity, room.capacity)
+            has_demand |= room.needs_refill
+        else:
+            least_capacity = 0
+            surplus_jobs -= room.capacity
+            least_refill = min(least_refill, pool.capacity)
+        pool.capacity = room.capacity
+        if room.idle_slots > 0:
+            idle_slots += room.idle_slots
+    wanted_count = total_capacity
+    if state.mixed:
+        if 0 < least_refill < inf:
+            postpone_search(state, now, least_refill)
+        wanted_count = limit_request(state, now, total_capacity, least_capacity, surplus_jobs, has_demand=has_demand)
+        # The budget refills continuously, so the request would otherwise be enlarged at every step.
+        idle_slots //= 2
+    if wanted_count:
+        wanted_count += state.limits.paused_arrivals
+    limit = min(wanted_count, state.limits.claim_max)
+    if _needs_request(state.asked, limit, idle_slots, has_demand=has_demand):
+        state.asked = limit
+        out.take = RequestMessages(limit)
+
+
+def _request_without_search(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Request messages for several pools, as `celeriac._core.engine.blocked_queues` describes."""
+    rooms: list[_Room] = []
+    has_unused_pool = False
+    for pool in state.pools.values():
+        if pool.dormant and pool is not state.default_pool:
+            has_unused_pool |= not pool.policy.is_for_batches
+            continue
+        room = _room_in(state, pool, now)
+        pool.capacity = room.capacity
+        rooms.append(room)
+    if all(room.capacity <= 0 for room in rooms):
+        has_demand = has_unused_pool
+        if has_unused_pool:
+            block_last_queue(state, now)
+    else:
+        has_demand = any(room.capacity > 0 and room.needs_refill for room in rooms)
+    blocked_queues = update_blocks(state, now)
+    limit = 0
+    if has_demand and can_take_messages(state):
+        wanted_count = request_size(state, min(room.capacity for room in rooms)) + state.limits.paused_arrivals
+        limit = min(wanted_count, state.limits.claim_max)
+    if limit != state.asked or (limit and blocked_queues != state.blocked_queues):
+        state.asked = limit
+        state.blocked_queues = blocked_queues
+        out.take = RequestMessages(limit, blocked_queues)
+
+
+def _needs_request(open_request: int, limit: int, idle_slots: int, *, has_demand: bool) -> bool:
+    """Return whether to request `limit` messages. `open_request` is the limit of the unanswered request, or 0."""
+    if not open_request:
+        return has_demand and limit > 0
+    exceeds_capacity = open_request > limit
+    leaves_slots_idle = open_request < min(idle_slots, limit)
+    return exceeds_capacity or leaves_slots_idle
+
+
+def _room_in(state: EngineState, pool: PoolState, now: Now) -> _Room:
+    waiting_count = len(pool.backlog) + pool.limited_ready + len(pool.limited_behind)
+    capacity = -waiting_count
+    idle_slots = -waiting_count
+    needs_refill = pool.dormant
+    has_ready_child = False
+    for child in pool.hosts:
+        if not child.up or child.leaving:
+            continue
+        has_ready_child = True
+        job_count = len(child.in_flight)
+        slots = child.slots
+        depth = child.depth
+        if child.blocked or depth < slots:
+            depth = slots
+        if pool.limited_ready:
+            depth = min(depth, slots * _LIMITED_PER_SLOT + pool.limited_reserve // len(pool.hosts))
+        if slots > job_count:
+            idle_slots += slots - job_count
+            needs_refill = True
+        if depth > job_count:
+            capacity += depth - job_count
+            if job_count * 2 < depth or job_count < slots + child.lead:
+                needs_refill = True
+    if not has_ready_child:
+        capacity += expected_capacity(pool, now)
+    elif pool.prefetch_extra is not None:
+        return _room_under_count(state, pool, waiting_count)
+    elif pool.once_share and not state.pinned:
+        capacity = min(capacity, _capacity_for_at_most_once(idle_slots, pool.once_share))
+    return _Room(capacity, idle_slots, needs_refill)
+
+
+def _room_under_count(state: EngineState, pool: PoolState, waiting_count: int) -> _Room:
+    """Return the room under a prefetch that user code has set."""
+    # A job that waits for other tasks does not count, or it could keep those from being claimed.
+    job_count = sum(len(child.in_flight) - child.waits for child in pool.hosts)
+    capacity = prefetch_count(state, pool.prefetch_extra) - job_count - waiting_count
+    return _Room(capacity, idle_slots=capacity, needs_refill=True)
+
+
+def _capacity_for_at_most_once(idle_slots: int, once_share: float) -> int:
+    """Return a capacity at which each at-most-once job finds an idle slot, or gets the next one that frees up."""
+    if idle_slots > 0:
+        return max(idle_slots, int(idle_slots / once_share))
+    return int(1.0 / once_share) - 1

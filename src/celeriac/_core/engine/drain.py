@@ -1,0 +1,177 @@
+"""Shutdown: take no new messages, hand back unstarted jobs, and let running jobs finish in the grace period.
+
+After the grace period, running jobs are interrupted and have `UNWIND_WAIT_S` before their children are killed. Failure
+paths may run until `EXIT_WAIT_S` after the grace period.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from celeriac._core.engine.children import kill, leave_if_empty, spawn
+from celeriac._core.engine.dispatch import recall, unstarted_jobs
+from celeriac._core.engine.effects import ExitNode, LogMessage
+from celeriac._core.engine.events import Now, StopRequested
+from celeriac._core.engine.interrupts import interrupt_for_shutdown
+from celeriac._core.engine.settle import hand_back, settle_without_child
+from celeriac._core.engine.state import (
+    CONFIRM_WAIT_S,
+    EXIT_WAIT_S,
+    FAILURE_PATH_TRIES_MAX,
+    KILL,
+    UNWIND_WAIT_S,
+    ChildState,
+    EngineState,
+    InFlightJob,
+    PoolState,
+    StepOutput,
+)
+
+_WAITS_NOTE_S = 2.0
+"""The delay before the warning, because a job that waits for a task on another worker may resume by then."""
+
+
+def on_stop(state: EngineState, event: StopRequested, now: Now, out: StepOutput) -> None:
+    """Begin the shutdown, or shorten its grace period."""
+    ends_at = inf if event.grace_s is None else now.monotonic + event.grace_s
+    state.ends_at = min(state.ends_at, ends_at)
+    state.code = event.code
+    if state.stopping:
+        return
+    state.phase = "draining"
+    state.spawns.clear()
+    for child in state.children.values():
+        if not child.up:
+            kill(child, out)
+            continue
+        # An acknowledged job cannot return to the broker. It was given an idle slot and starts immediately.
+        jobs = [job for job in unstarted_jobs(child) if not job.acked and not job.is_failure_path]
+        if jobs:
+            recall(child, jobs, out)
+    _empty_backlogs(state, out)
+
+
+def drain(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Advance the shutdown as far as is possible now."""
+    now_s = now.monotonic
+    if now_s >= state.ends_at:
+        _end_grace(state, now, out)
+    _empty_backlogs(state, out)
+    _warn_of_waits(state, now_s, out)
+    deadlines = (state.waits_note_at, state.ends_at, state.ends_at + CONFIRM_WAIT_S, state.ends_at + EXIT_WAIT_S)
+    state.drain_at = min((deadline for deadline in deadlines if deadline > now_s), default=inf)
+    if state.confirming and now_s < state.ends_at + CONFIRM_WAIT_S:
+        return
+    if any(state.backlogs) or any(_has_sent_jobs(child) for child in state.children.values()):
+        return
+    for child in state.children.values():
+        if child.in_flight:
+            child.in_flight.clear()
+        child.leaving = True
+        if not child.up:
+            kill(child, out)
+        leave_if_empty(state, child, now, out)
+    state.confirming.clear()
+    if not state.children:
+        state.phase = "exited"
+        out.exit = ExitNode(state.code)
+
+
+def _end_grace(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Interrupt the jobs that outlast the grace period, and kill all children after `EXIT_WAIT_S` more."""
+    is_first = state.phase == "draining"
+    if now.monotonic < state.ends_at + EXIT_WAIT_S:
+        state.phase = "interrupting"
+    else:
+        state.phase = "overdue"
+    for child in state.children.values():
+        if state.phase == "overdue":
+            kill(child, out)
+        elif not child.killed:
+            _stop_jobs(state, child, now, out, is_first=is_first)
+
+
+def _has_sent_jobs(child: ChildState) -> bool:
+    return any(job.phase != "confirming" for job in child.in_flight.values())
+
+
+def _must_conclude_here(state: EngineState, job: InFlightJob) -> bool:
+    """Return whether a job is a failure path that must not return to the broker.
+
+    A single process shuts down whenever it loses its child, so the task's next run would end in the same way.
+    """
+    return job.is_local_failure_path or (state.policy.single_process and job.is_failure_path)
+
+
+def _spawn_for_failure_paths(state: EngineState, pool: PoolState, out: StepOutput) -> None:
+    """Start a child during the shutdown if none is left for the failure paths that only this node can run."""
+    if state.phase == "overdue" or any(not child.leaving for child in pool.hosts):
+        return
+    jobs = [job for job in pool.backlog if _must_conclude_here(state, job) and job.tries < FAILURE_PATH_TRIES_MAX]
+    for job in jobs:
+        job.tries += 1
+    if jobs:
+        spawn(state, out, pool)
+
+
+def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput, *, is_first: bool) -> None:
+    """Interrupt a child's jobs after the grace period, each as soon as it is seen to run."""
+    for job in child.in_flight.values():
+        if job.is_failure_path or job.phase == "confirming":
+            continue
+        if is_first:
+            state.alarm(state.ends_at + UNWIND_WAIT_S, KILL, child.id, job.seq)
+        if job.started_at is not None and not job.interrupted:
+            interrupt_for_shutdown(child, job, now, out)
+    if is_first:
+        unstarted = [job for job in unstarted_jobs(child) if not job.is_failure_path]
+        if unstarted:
+            recall(child, unstarted, out)
+
+
+def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
+    """Hand back the jobs that are in no child, except those that must finish on this node and still can."""
+    for pool in state.pools.values():
+        _spawn_for_failure_paths(state, pool, out)
+        for queue, children in ((pool.backlog, pool.hosts), (pool.suspects, pool.alone)):
+            can_run = not state.is_grace_over and any(child.up and not child.killed for child in children)
+            can_run_failure_path = any(not child.leaving for child in children)
+            for _ in range(len(queue)):
+                job = queue.popleft()
+                runs_in_grace = can_run and (job.is_failure_path or job.acked)
+                concludes_here = can_run_failure_path and _must_conclude_here(state, job)
+                if runs_in_grace or concludes_here:
+                    queue.append(job)
+                elif job.is_failure_path:
+                    settle_without_child(out, job)
+                else:
+                    hand_back(out, job)
+
+
+def _warn_of_waits(state: EngineState, now_s: float, out: StepOutput) -> None:
+    """Warn once if all remaining jobs are waiting for the results of other tasks.
+
+    They are not interrupted: another worker may be running those tasks, and a job that is handed back would send them
+    all again on its next run.
+    """
+    if state.waits_noted or state.is_grace_over:
+        state.waits_note_at = inf
+        return
+    busy_children = [child for child in state.children.values() if child.in_flight]
+    if not busy_children or any(child.waits < len(child.in_flight) for child in busy_children):
+        state.waits_note_at = inf
+        return
+    state.waits_note_at = min(state.waits_note_at, now_s + _WAITS_NOTE_S)
+    if now_s < state.waits_note_at:
+        return
+    state.waits_noted = True
+    state.waits_note_at = inf
+    text = (
+        "All remaining tasks are waiting for results of other tasks, and this worker starts no new ones. Unless another "
+        "worker runs those, the waiting tasks are requeued when the grace period ends."
+    )
+    jobs = [job for child in busy_children for job in child.in_flight.values()]
+    fields: dict[str, object] = {"running": len(jobs), "tasks": sorted({job.head.task for job in jobs})}
+    if state.ends_at < inf:
+        fields["grace_left_s"] = round(state.ends_at - now_s, 1)
+    out.effects.append(LogMessage("warning", "shutdown_waiting", text, fields))

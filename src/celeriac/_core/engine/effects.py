@@ -1,0 +1,220 @@
+"""The effects that the engine returns. The node carries them out in order."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, Protocol, Union
+
+from msgspec import Struct
+
+from celeriac._core.engine.events import Arrival
+from celeriac._core.limits.keys import Key
+from celeriac._core.model.message import Head, Message, Receipt, Settlement
+from celeriac._core.model.policy import InterruptKind, SharedLimit, TaskPolicy
+from celeriac._core.model.run import DiscardReason
+
+
+class FinalState(Struct, frozen=True, gc=False):
+    """A final task state that the engine decided and no child reported. The node encodes its record.
+
+    `error` names a class in `celeriac._core.model.errors` (WorkerLostError, TimeLimitExceeded, TaskRevokedError,
+    NotRegistered, DecodeError, BrokerRejected or BackendRejected), and `args` are its arguments.
+    """
+
+    state: str
+    error: str
+    args: tuple[Any, ...]
+    unsent: tuple[Message, ...] = ()
+    """Follow-ups that the broker has refused. If there are any, the state is theirs and not that of the job's task."""
+    are_unsent_kept: bool = False
+    """Whether they are stored as failures, so that a retry does not need the job's message."""
+    discard_reason: DiscardReason | None = None
+    """Set if this state takes the place of a run."""
+
+
+class Job(Protocol):
+    """One run of a task in a child: what a node may read of an `InFlightJob`."""
+
+    seq: int
+    arrival: Arrival
+    head: Head
+    task: TaskPolicy
+    is_plain: bool
+
+    @property
+    def final_state(self) -> FinalState | None:
+        """If set, the child runs only the failure path (hooks, error callbacks and the result record) of the task."""
+
+
+class SettleItem(Settlement, frozen=True, gc=False):
+    """One settlement to commit. If `final` is set, the node adds a record of that state for `head`."""
+
+    final: FinalState | None = None
+    reply_to: str = ""
+    confirm: bool = False
+    """Whether the node must report the commit with a `Confirmed` event."""
+    ended: FinalState | None = None
+    """The final state that the engine decided, for task events. Unlike `final`, it is set even if it is not stored."""
+    is_move: bool = False
+    """Whether the message is only set aside, in another lane or as unfit, so that the task has neither run nor ended."""
+
+
+class RecordStart(Struct, frozen=True, gc=False):
+    """Record in the broker that a delivery is about to run. A `Confirmed` event follows."""
+
+    receipt: Receipt
+
+
+class RequestMessages(Struct, frozen=True, gc=False):
+    """Request up to `limit` messages from the broker.
+
+    This replaces the previous request, and 0 withdraws it. Deliveries that are already in transit are still accepted.
+    """
+
+    limit: int
+    blocked_queues: frozenset[str] = frozenset()
+    """The queues not to take from."""
+
+
+class SkipLanes(Struct, frozen=True, gc=False):
+    """Leave these lanes out of later claims. This replaces the previous set."""
+
+    names: frozenset[str]
+
+
+class BucketRequest(Struct, frozen=True, gc=False):
+    """One of the buckets (`_core/limits/buckets.py`) that a start needs."""
+
+    limit: SharedLimit
+    """As this node's code defines it."""
+    key: Key
+    waited_s: float = 0.0
+    """For how long it has refused this node."""
+    costs: tuple[float, ...] = ()
+    """Under a limit with a cost, that of each job."""
+
+
+class RequestPermits(Struct, frozen=True, gc=False):
+    """Ask the state store for permits to start `count` jobs of a limiter, from all its buckets or from none.
+
+    `PermitsAnswered` follows.
+    """
+
+    limiter: str
+    count: int
+    buckets: tuple[BucketRequest, ...]
+    held_s: float = 0.0
+    """For how long the first of the jobs has waited in the node."""
+    reserve: int = 0
+    """How many more permits to grant, for prefetched jobs, as far as the buckets can spare them."""
+    queue: str = ""
+    """The queue of the first of the jobs."""
+
+
+class ReleasePermits(Struct, frozen=True, gc=False):
+    """Give places of a bucket's concurrency limit back to the state store."""
+
+    bucket: str
+    count: int
+
+
+class SpawnChild(Struct, frozen=True, gc=False):
+    """Start a child of a pool. `ChildReady` or `ChildDied` follows, however long its imports take."""
+
+    child: int
+    pool: str
+    alone: bool = False
+    """Whether the child will get only one job at a time, however many slots it has."""
+
+
+class RunJobs(Struct, frozen=True, gc=False):
+    """Send jobs to a child, which runs them in order."""
+
+    child: int
+    jobs: tuple[Job, ...]
+
+
+class RecallJobs(Struct, frozen=True, gc=False):
+    """Ask a child to return those of these jobs that it has not started. `JobsReturned` follows."""
+
+    child: int
+    seqs: tuple[int, ...]
+
+
+class InterruptJob(Struct, frozen=True, gc=False):
+    """Interrupt one running job.
+
+    `soft` raises SoftTimeLimitExceeded in it. `hard`, `terminate` (on request or lost lease) and `shutdown` end it,
+    and a pool with one slot per child may do so by ending the child. `shutdown` raises a SystemExit in every pool.
+    """
+
+    child: int
+    seq: int
+    how: InterruptKind
+    signal: str = "SIGTERM"
+
+
+class KillChild(Struct, frozen=True, gc=False):
+    """Kill a child immediately. `ChildDied` follows."""
+
+    child: int
+
+
+class RetireChild(Struct, frozen=True, gc=False):
+    """Ask an idle child to exit. `ChildDied` follows."""
+
+    child: int
+
+
+class ResizeChild(Struct, frozen=True, gc=False):
+    """Tell a child with several slots how many jobs to run at once."""
+
+    child: int
+    slots: int
+
+
+class Settle(Struct, frozen=True, gc=False):
+    """Commit settlements. The node retries while the broker is unavailable, and drops stale ones."""
+
+    items: tuple[SettleItem, ...]
+
+
+class LogMessage(Struct, frozen=True, gc=False):
+    """Write a log record. `action` is a stable identifier, and `fields` are structured data."""
+
+    level: Literal["debug", "info", "warning", "error", "critical"]
+    action: str
+    text: str
+    fields: dict[str, Any]
+
+
+class OutcomeDropped(Struct, frozen=True, gc=False):
+    """Log that a run ended or was stopped after its lease was lost, and that its outcome is not committed."""
+
+    head: Head
+    was_stopped: bool = False
+
+
+class ExitNode(Struct, frozen=True, gc=False):
+    """End the node with this exit code. All messages are settled and all children have exited."""
+
+    code: int
+
+
+Effect = Union[
+    RequestMessages,
+    SkipLanes,
+    RequestPermits,
+    ReleasePermits,
+    SpawnChild,
+    RunJobs,
+    RecallJobs,
+    InterruptJob,
+    KillChild,
+    RetireChild,
+    ResizeChild,
+    Settle,
+    RecordStart,
+    LogMessage,
+    OutcomeDropped,
+    ExitNode,
+]

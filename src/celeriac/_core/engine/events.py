@@ -1,0 +1,271 @@
+"""The events that the engine consumes. The node passes them to `step` in batches, in the order they occurred."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+from typing import Protocol, Union
+
+from msgspec import Struct
+
+from celeriac._core.model.message import Delivery, Head, Message, Receipt, Record, Verdict
+from celeriac._core.model.policy import SharedLimit
+
+
+class Now(Struct, frozen=True, gc=False):
+    """The time of a step, on the monotonic clock and the wall clock."""
+
+    monotonic: float
+    wall: float
+    busy_s: float = 0.0
+    """For how long the node did not read from its children before these events, mostly because of a commit."""
+
+
+class Arrival(Struct, frozen=True, gc=False):
+    """A delivery with its decoded head, or with the reason why the head cannot be decoded."""
+
+    delivery: Delivery
+    head: Head | None = None
+    decode_error: str | None = None
+
+
+class Delivered(Struct, frozen=True, gc=False):
+    """The broker delivered messages. This completes the last `RequestMessages`, even if it is empty."""
+
+    arrivals: tuple[Arrival, ...]
+    refill_s: float = 0.0
+    """How long it takes at present to commit an outcome and get the next message, mostly because of the distance."""
+
+
+class ChildReady(Struct, frozen=True, gc=False):
+    """A child has finished its imports and accepts jobs."""
+
+    child: int
+    slots: int
+
+
+class JobStarted(Struct, frozen=True, gc=False):
+    """A job was observed running since monotonic time `at`. Short jobs may finish without this event."""
+
+    child: int
+    seq: int
+    at: float
+
+
+class JobFinished(Struct, frozen=True, gc=False):
+    """A job finished in its child. The records and messages to commit with it are already encoded."""
+
+    child: int
+    seq: int
+    state: str
+    verdict: Verdict
+    runtime_s: float
+    records: tuple[Record, ...] = ()
+    follow_ups: tuple[Message, ...] = ()
+    retiring: bool = False
+    """Whether the child has reached its task or memory limit. It then returns its unstarted jobs and exits."""
+
+
+class RunReport(Protocol):
+    """What a child reports of every finished job."""
+
+    @property
+    def seq(self) -> int:
+        """The number of the job."""
+        ...
+
+    @property
+    def runtime_s(self) -> float:
+        """How long it ran."""
+        ...
+
+    @property
+    def records(self) -> tuple[Record, ...]:
+        """The records to commit with it."""
+        ...
+
+
+class JobsSucceeded(Struct, frozen=True, gc=False):
+    """The same as a `JobFinished` for each of several successes, with `Ack`, no follow-ups and a child that stays."""
+
+    child: int
+    successes: Sequence[RunReport]
+
+
+class JobWaiting(Struct, frozen=True, gc=False):
+    """A running job is waiting for another task's result. Its slot is free until it resumes."""
+
+    child: int
+    seq: int
+
+
+class JobResumed(Struct, frozen=True, gc=False):
+    """A waiting job has resumed."""
+
+    child: int
+    seq: int
+
+
+class JobsReturned(Struct, frozen=True, gc=False):
+    """A child returned unstarted jobs, in reply to `RecallJobs` or because it is exiting."""
+
+    child: int
+    seqs: tuple[int, ...]
+
+
+class ChildDied(Struct, frozen=True, gc=False):
+    """A child has exited and all its output has been read. `running` lists the jobs that it was executing."""
+
+    child: int
+    running: tuple[int, ...]
+    reason: str
+    """A readable cause: "signal 9 (SIGKILL)", "exit code 3", "could not import proj.tasks: ..."."""
+    garbled: bool = False
+    """Whether the child's output was corrupt, so that any of its jobs may have finished unnoticed."""
+
+
+class Confirmed(Struct, frozen=True, gc=False):
+    """The result of settlements with `SettleItem.confirm` and of `RecordStart` effects."""
+
+    done: tuple[Receipt, ...]
+    stale: tuple[Receipt, ...]
+
+
+class OutcomeRefused(Struct, frozen=True, gc=False):
+    """A store has refused a part of a job's outcome for good. `final` has the fields of a `FinalState`."""
+
+    arrival: Arrival
+    head: Head
+    acked: bool
+    verdict: Verdict
+    final: tuple[str, str, tuple[str, ...], tuple[Message, ...]]
+
+
+class LeaseLost(Struct, frozen=True, gc=False):
+    """The node no longer holds these claims, so other nodes may run them."""
+
+    receipts: tuple[Receipt, ...]
+
+
+class TasksCancelled(Struct, frozen=True, gc=False):
+    """Tasks were cancelled. With `terminate`, running ones are ended too."""
+
+    ids: tuple[str, ...]
+    terminate: bool = False
+    signal: str = "SIGTERM"
+
+
+class TasksTerminatedToKeep(Struct, frozen=True, gc=False):
+    """Running tasks are to be ended and kept as dead letters. They are not cancelled, so they can be retried."""
+
+    ids: tuple[str, ...]
+
+
+class TimeLimitsChanged(Struct, frozen=True, gc=False):
+    """The time limits of a task changed, for jobs that have not started.
+
+    None means the worker's limit. A message's own limits override both.
+    """
+
+    task: str
+    soft_s: float | None = None
+    hard_s: float | None = None
+
+
+class RateLimitChanged(Struct, frozen=True, gc=False):
+    """The `rate_limit` of a task changed to this valid rate. 0 removes it."""
+
+    task: str
+    rate: str | float
+
+
+class PausesChanged(Struct, frozen=True, gc=False):
+    """These tasks are paused now, and no others."""
+
+    tasks: frozenset[str]
+
+
+class PrefetchChanged(Struct, frozen=True, gc=False):
+    """User code has fixed the default pool's prefetch at `extra` messages more than its base. None undoes that."""
+
+    extra: int | None
+
+
+class BucketAnswer(Struct, frozen=True, gc=False):
+    """The state of one bucket after a request. Times are POSIX seconds."""
+
+    id: str
+    limit: SharedLimit
+    """With the overrides."""
+    has_refused: bool = False
+    """Whether it allowed no start."""
+    retry_at: float | None = None
+    """When to ask again, or None if it allows further starts now."""
+    due_at: float = -inf
+    """When to ask again if a place is released before `retry_at`."""
+
+
+class PermitsAnswered(Struct, frozen=True, gc=False):
+    """The answer to `RequestPermits`."""
+
+    limiter: str
+    buckets: tuple[BucketAnswer, ...]
+    starts: tuple[float, ...] = ()
+    """One start time, in POSIX seconds, for each permit that was granted."""
+
+
+class OverridesChanged(Struct, frozen=True, gc=False):
+    """An operator has changed cluster-wide limits."""
+
+    buckets: frozenset[str] | None
+    """The ids of the buckets, in which an empty digest stands for all keys. None if they are not known."""
+
+
+class ResizeRequested(Struct, frozen=True, gc=False):
+    """A pool should have this number of children. ``pool=None`` means the default pool."""
+
+    children: int
+    pool: str | None = None
+    slots: int | None = None
+    """For a pool whose children have several slots, the new number of slots per child."""
+
+
+class StopRequested(Struct, frozen=True, gc=False):
+    """The node should finish running jobs within `grace_s`, hand back the rest, and exit with `code`.
+
+    ``grace_s=None`` waits without limit. A later event can shorten the grace period but never extend it.
+    """
+
+    grace_s: float | None
+    code: int = 0
+
+
+class Tick(Struct, frozen=True, gc=False):
+    """Time has passed."""
+
+
+Event = Union[
+    Delivered,
+    ChildReady,
+    JobStarted,
+    JobFinished,
+    JobsSucceeded,
+    JobWaiting,
+    JobResumed,
+    JobsReturned,
+    ChildDied,
+    Confirmed,
+    LeaseLost,
+    OutcomeRefused,
+    TasksCancelled,
+    TasksTerminatedToKeep,
+    TimeLimitsChanged,
+    RateLimitChanged,
+    PausesChanged,
+    PrefetchChanged,
+    PermitsAnswered,
+    OverridesChanged,
+    ResizeRequested,
+    StopRequested,
+    Tick,
+]

@@ -1,0 +1,106 @@
+"""Time limits and interruption of running jobs."""
+
+from __future__ import annotations
+
+from celeriac._core.engine.effects import FinalState, InterruptJob, Job, LogMessage
+from celeriac._core.engine.events import Now
+from celeriac._core.engine.settle import SHUTDOWN_FINAL
+from celeriac._core.engine.state import HARD, KILL, SOFT, ChildState, EngineState, InFlightJob, StepOutput
+from celeriac._core.model.states import FAILURE, REVOKED
+
+_TERMINATED = FinalState(REVOKED, "TaskRevokedError", ("terminated",))
+_BATCH_SLACK_S = 2.0
+"""The time that a batch may take besides its body: to unwind it, and to encode the outcomes."""
+
+
+def mark_started(
+    state: EngineState, child: ChildState, job: InFlightJob, started_at: float, now: Now, out: StepOutput
+) -> None:
+    """Record that a job started at monotonic time `started_at`, and set the alarms for its time limits."""
+    job.phase = "running"
+    job.started_at = started_at
+    child.seen += 1
+    if job.message_state == "lost":
+        interrupt_job(state, child, job, now, out)
+        return
+    if job.cancel and not job.is_failure_path:
+        terminate(state, child, job, job.cancel, now, out)
+    soft_s, hard_s = limits_of(state, job)
+    if soft_s is not None:
+        state.alarm(started_at + soft_s, SOFT, child.id, job.seq)
+    if hard_s is not None:
+        state.alarm(started_at + hard_s, HARD, child.id, job.seq)
+
+
+def limits_of(state: EngineState, job: Job) -> tuple[float | None, float | None]:
+    """The soft and the hard limit of a job: the message's own, else the task's, else the worker's."""
+    head = job.head
+    task = job.task
+    policy = state.policy
+    # Celery's clients send 0 for "not set".
+    soft_s = head.soft_time_limit_s or task.soft_time_limit_s or policy.soft_time_limit_s
+    hard_s = head.time_limit_s or task.time_limit_s or policy.time_limit_s
+    if task.batch is not None and task.pool in state.pools:  # without its pool, each call runs alone
+        # The child limits the body itself. This limit covers the wait and three batches: a small one that is
+        # running, a full one that waits in front of the job, and the job's own.
+        return None, hard_s and task.batch.wait_s + 3 * (hard_s + _BATCH_SLACK_S)
+    return soft_s, hard_s
+
+
+def enforce_hard_limit(
+    state: EngineState, child: ChildState, job: InFlightJob, limit_s: float, now: Now, out: StepOutput
+) -> None:
+    """Interrupt a job that has exceeded its hard time limit, and log it."""
+    if job.final is None:
+        job.final = FinalState(FAILURE, "TimeLimitExceeded", (limit_s,))
+    fields = {"id": job.head.id, "task": job.head.task, "limit_s": limit_s, "child": child.id}
+    text = f"Task {job.head.task}[{job.head.id}] exceeded its hard time limit ({limit_s} s) and is being stopped."
+    out.effects.append(LogMessage("error", "time_limit_exceeded", text, fields))
+    interrupt_job(state, child, job, now, out)
+
+
+def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Stop a job at its hard limit or for a lost lease, and schedule the kill of its child in case the job continues."""
+    if job.interrupted:
+        return
+    job.interrupted = True
+    child.interrupted_at = now.monotonic
+    if job.message_state == "lost":  # it may already run elsewhere, so a process of its own gets no time to unwind
+        out.effects.append(InterruptJob(child.id, job.seq, "terminate", "SIGKILL"))
+    else:
+        out.effects.append(InterruptJob(child.id, job.seq, "hard"))
+    state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
+
+
+def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Interrupt a job that is still running after the grace period, and log it."""
+    job.final = SHUTDOWN_FINAL
+    job.interrupted = True
+    child.interrupted_at = now.monotonic
+    disposition = "it fails, because it was already acknowledged" if job.acked else "it returns to its queue"
+    text = f"Task {job.head.task}[{job.head.id}] is being stopped by the shutdown; {disposition}."
+    fields = {"id": job.head.id, "task": job.head.task, "child": child.id}
+    out.effects.append(LogMessage("error" if job.acked else "info", "stopped_by_shutdown", text, fields))
+    out.effects.append(InterruptJob(child.id, job.seq, "shutdown"))
+
+
+def terminate(
+    state: EngineState,
+    child: ChildState,
+    job: InFlightJob,
+    signal: str,
+    now: Now,
+    out: StepOutput,
+    *,
+    final: FinalState = _TERMINATED,
+) -> None:
+    """Terminate a running job on request, so that it ends in the state `final`."""
+    if job.final is not None or job.message_state == "lost":
+        return
+    job.final = final
+    job.interrupted = True
+    child.interrupted_at = now.monotonic
+    out.effects.append(InterruptJob(child.id, job.seq, "terminate", signal))
+    # If the job ignores the signal, its process is killed.
+    wait_s = state.policy.interrupt_wait_s if child.pool_state.shared else state.policy.unwind_wait_s
+    state.alarm(now.monotonic + wait_s, KILL, child.id, job.seq)

@@ -1,0 +1,298 @@
+"""The state that a node keeps for limited tasks.
+
+A `Limiter` is the line of one task's jobs with equal keys. It has a `Bucket` for each cluster-wide limit of the task,
+which the limiters of other tasks and keys may share.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from math import inf
+from typing import NamedTuple
+
+from celeriac._core.limits.buckets import bucket_id
+from celeriac._core.limits.definitions import NO_KEY, LimitCosts, LimitKeys, joint_digest
+from celeriac._core.limits.keys import Key
+from celeriac._core.limits.lanes import limit_lane
+from celeriac._core.model.message import Message
+from celeriac._core.model.policy import LaneRule, SharedLimit, TaskLimits, key_label
+
+_HEAD_START_S = 2.0
+"""A new key asks for permits before the keys that were served this recently. More would let new keys starve old ones."""
+_COST_WEIGHT = 0.2
+_MEAN_COST_MIN = 1e-9
+"""Keeps a rate from looking like none after many calls that cost nothing."""
+
+
+class Deferral(NamedTuple):
+    """A message that this node has returned to the broker until its turn."""
+
+    ticket: int
+    due_at: float
+    queue: str
+
+
+class Reopening(NamedTuple):
+    """The time at which a skipped limiter without held jobs may have room."""
+
+    at: float
+    limiter: str
+
+
+class Bucket:
+    """What the last answer of the state store said of a bucket (`_core/limits/buckets.py`). Times are monotonic."""
+
+    __slots__ = (
+        "ask_at",
+        "asked",
+        "due_at",
+        "has_released",
+        "id",
+        "is_known",
+        "is_scarce",
+        "key",
+        "limit",
+        "mean_cost",
+        "refused_since",
+        "used_up_at",
+    )
+
+    def __init__(self, limit: SharedLimit, key: Key) -> None:
+        self.id = bucket_id(limit.name, key.digest)
+        self.key = key
+        self.limit = limit
+        """With the overrides, if `is_known`."""
+        self.is_known = False
+        self.used_up_at = -inf
+        """When it last allowed no further start."""
+        self.is_scarce = False
+        """Whether that was at, or shortly before, its last answer. Its limiters then ask one at a time."""
+        self.ask_at = -inf
+        """The earliest time for the next request."""
+        self.due_at = -inf
+        """The same if this node releases a place."""
+        self.refused_since = inf
+        self.asked = 0
+        """The number of outstanding requests."""
+        self.has_released = False
+        """Whether this node has released a place since its last request."""
+        self.mean_cost: float | None = None
+        """The moving average of the costs of the jobs that have arrived, if the limit has a cost."""
+
+    def observe_cost(self, cost: float) -> None:
+        """Add a job to `mean_cost`."""
+        mean_cost = cost if self.mean_cost is None else self.mean_cost
+        self.mean_cost = mean_cost + (cost - mean_cost) * _COST_WEIGHT
+
+    @property
+    def interval_s(self) -> float:
+        """The time that the rate usually requires between two starts."""
+        return self.limit.interval_s * max(_MEAN_COST_MIN, 1.0 if self.mean_cost is None else self.mean_cost)
+
+    def reopen(self) -> None:
+        """Forget when to ask, because the limit has changed."""
+        self.is_known = False
+        self.ask_at = -inf
+        self.due_at = -inf
+        self.refused_since = inf
+
+    def pace_s(self, now_s: float) -> float:
+        """Return the least time to expect between two starts on this node."""
+        return max(self.interval_s, (now_s - self.refused_since) / max(1, self.limit.concurrency_max))
+
+
+class Limiter:
+    """The pace and the waiting line of one task's jobs with equal keys. Times are monotonic."""
+
+    __slots__ = (
+        "answer_s",
+        "asked",
+        "asked_at",
+        "asked_reserve",
+        "buckets",
+        "charged_seqs",
+        "deferred",
+        "front",
+        "has_reserve",
+        "is_blocked",
+        "is_contended",
+        "is_skipped",
+        "keeps_slots_until",
+        "keys",
+        "lane",
+        "lanes",
+        "limits",
+        "name",
+        "observed_s",
+        "reopen_at",
+        "served_at",
+        "started_at",
+        "task",
+        "tickets",
+    )
+
+    def __init__(self, task: str, keys: LimitKeys, now_s: float) -> None:
+        self.name = limiter_name(task, keys)
+        self.task = task
+        self.keys = keys
+        self.limits = TaskLimits()
+        self.buckets: tuple[Bucket, ...] = ()
+        """One for each of `limits.shared`. `LimitState.set_limits` sets both."""
+        self.served_at = now_s - _HEAD_START_S
+        """When it last got a permit. Of the limiters that share a bucket, the one that has waited longest asks first."""
+        self.started_at = -inf
+        """When the last job started."""
+        self.tickets = 0
+        """The number of tickets issued. Jobs start in ticket order."""
+        self.front = 0
+        """The ticket that is expected to start next."""
+        self.deferred: dict[str, Deferral] = {}
+        """The messages that this node has returned to the broker, by task id."""
+        self.observed_s = 0.0
+        """The moving average of how long the first job in line has waited for a permit and a slot."""
+        self.asked = 0
+        """The number of permits in the outstanding request, or 0."""
+        self.asked_reserve = 0
+        """The further permits that the last request asked for, as a reserve."""
+        self.charged_seqs: list[int] = []
+        """The jobs whose costs were in the last request. No other job can use their permits."""
+        self.has_reserve = False
+        """Whether the last answer granted any of those."""
+        self.asked_at = now_s
+        self.answer_s = 0.0
+        """How long the state store took to answer the last request."""
+        self.is_blocked = False
+        """Whether it has not asked because a bucket is known to allow no start."""
+        self.is_contended = False
+        """Whether the last request was refused. The node then asks without keeping a slot free for the answer."""
+        self.keeps_slots_until = -inf
+        """Until when slots are kept free for the outstanding request."""
+        self.lane = limit_lane(task, joint_digest(keys))
+        self.lanes: set[str] = set()
+        """The lanes in which this node has left messages that it could not hold, until they prove to be empty."""
+        self.is_skipped = False
+        """Whether `lanes` are left out of this node's claims."""
+        self.reopen_at = inf
+        """The time of this limiter's next entry in `LimitState.reopenings`."""
+
+    def take_ticket(self) -> int:
+        """Return the next ticket."""
+        self.tickets += 1
+        return self.tickets - 1
+
+    @property
+    def closed_until(self) -> float:
+        """The earliest time at which a job can start or its permit can be requested."""
+        return max([self.next_at, *(bucket.ask_at for bucket in self.buckets)])
+
+    @property
+    def next_at(self) -> float:
+        """The earliest start that the rate limit of this worker allows. It is infinite during a pause."""
+        return inf if self.limits.is_paused else self.started_at + self.limits.interval_s
+
+    def pace_s(self, now_s: float) -> float:
+        """Return the expected time between two starts on this node."""
+        if not self.buckets:
+            return self.limits.interval_s
+        return max(self.limits.interval_s, self.observed_s, *(bucket.pace_s(now_s) for bucket in self.buckets))
+
+    def awaited_bucket(self, now_s: float) -> Bucket | None:
+        """Return the scarce bucket that opens last. Of several open ones, one without a key is shared by more limiters."""
+        scarce = [bucket for bucket in self.buckets if bucket.is_scarce]
+        return max(scarce, key=lambda bucket: (max(now_s, bucket.ask_at), not bucket.key.digest), default=None)
+
+    @property
+    def concurrency_max(self) -> float:
+        """The lowest concurrency limit of its buckets, which may be infinite."""
+        return min((bucket.limit.concurrency_max or inf for bucket in self.buckets), default=inf)
+
+    @property
+    def shared_interval_s(self) -> float:
+        """The longest time that one of its buckets requires between two starts."""
+        return max((bucket.interval_s for bucket in self.buckets), default=0.0)
+
+
+def limiter_name(task: str, keys: LimitKeys) -> str:
+    """Return the name of a limiter, which is the same on every node."""
+    return f"{task}:{joint_digest(keys)}"
+
+
+class LimitState:
+    """The limiters, permits and skipped lanes of one node."""
+
+    __slots__ = (
+        "buckets",
+        "changed",
+        "claim_max",
+        "costs_of",
+        "crowds",
+        "defers_cheaply",
+        "has_lanes",
+        "has_new_skips",
+        "is_active",
+        "keys_of",
+        "lane_of",
+        "limiters",
+        "passed",
+        "paused",
+        "paused_arrivals",
+        "permits",
+        "refilling",
+        "reopenings",
+        "resume_at",
+        "skipped",
+        "suspended",
+        "sweep_at",
+        "wake_at",
+    )
+
+    def __init__(self, claim_max: int) -> None:
+        self.limiters: dict[str, Limiter] = {}
+        self.buckets: dict[str, Bucket] = {}
+        self.crowds: Counter[Bucket] = Counter()
+        """For each scarce bucket, the number of limiters that hold jobs which wait for it."""
+        self.keys_of: Callable[[Message, TaskLimits], LimitKeys] = lambda _message, _limits: {}
+        """Returns the keys of a message under its limits. The node sets it, because the engine decodes nothing."""
+        self.costs_of: Callable[[Message, TaskLimits], LimitCosts] = lambda _message, _limits: {}
+        """The same for its costs."""
+        self.lane_of: Callable[[Message, LaneRule], str] = lambda message, _rule: message.lane
+        """Returns the lane of a message under `ordered_by`. The node sets it, too."""
+        self.permits: dict[int, tuple[Bucket, ...]] = {}
+        """The buckets in which a job holds a place, by its sequence number."""
+        self.paused = frozenset[str]()
+        """The names of the paused tasks."""
+        self.paused_arrivals = 0
+        """Their messages in the last claim. The next one is larger by as many, to get past their backlog."""
+        self.defers_cheaply = True
+        """False if the broker must publish a copy to delay a message. Deferred messages then return less often."""
+        self.is_active = False
+        """Whether the last step left limited jobs, permits or skipped lanes."""
+        self.wake_at = inf
+        """When the next limited job is due."""
+        self.sweep_at = -inf
+        self.has_lanes = False
+        """Whether the broker has `lanes`. The following attributes are used only if it has."""
+        self.skipped: set[str] = set()
+        self.has_new_skips = False
+        """Whether `skipped` has changed in this step."""
+        self.refilling: set[Limiter] = set()
+        """The limiters that have `Limiter.lanes` and room for more jobs."""
+        self.passed = 0
+        """The number of messages from other lanes since a limiter last began to refill."""
+        self.claim_max = claim_max
+        """The largest claim that is unlikely to bring more limited jobs than can be held."""
+        self.changed: set[Limiter] = set()
+        """The limiters whose held jobs may have changed since their lanes were last skipped or reopened."""
+        self.reopenings: list[Reopening] = []
+        """A heap, with the earliest reopening first."""
+        self.suspended: dict[Bucket, dict[Limiter, None]] = {}
+        """The limiters that hold no job and stay skipped until fewer others wait for a bucket, the oldest first."""
+        self.resume_at = -inf
+        """The earliest time for reopening more of them, unless a permit is granted."""
+
+    def set_limits(self, limiter: Limiter, limits: TaskLimits) -> None:
+        """Give a limiter its task's limits, and their buckets."""
+        buckets = [Bucket(limit, limiter.keys.get(key_label(limit.by), NO_KEY)) for limit in limits.shared]
+        limiter.limits = limits
+        limiter.buckets = tuple(self.buckets.setdefault(bucket.id, bucket) for bucket in buckets)

@@ -1,0 +1,468 @@
+"""Rate limits and concurrency limits.
+
+A limited job waits in `EngineState.limited` and takes no part of the prefetch, so other tasks pass it. It is dispatched
+only to an idle slot, which makes the limit hold at the start of the task. `celeriac._core.engine.admission` decides which
+jobs are held. The first call of a key may be prefetched, and its key then waits until the start is known. So may
+a job that is only under concurrency limits, once it has its places (`celeriac._core.engine.reserve`).
+
+A job under cluster-wide limits also needs a permit from the state store (`RequestPermits`), which covers all of them.
+"""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from math import inf
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from celeriac._core.engine.admission import HOLD_MAX_S, admit, keep_ticket, update_lanes
+from celeriac._core.engine.dispatch import Runs, dispatch_to_idle, queue_in_child, recall, unstarted_jobs
+from celeriac._core.engine.effects import BucketRequest, LogMessage, ReleasePermits, RequestPermits, RunJobs
+from celeriac._core.engine.events import (
+    BucketAnswer,
+    Now,
+    OverridesChanged,
+    PausesChanged,
+    PermitsAnswered,
+    RateLimitChanged,
+)
+from celeriac._core.engine.limiter import Bucket, Limiter
+from celeriac._core.engine.pool_size import start_dormant_pool
+from celeriac._core.engine.reserve import child_for_reserve, expected_reserve, reserve_max
+from celeriac._core.engine.settle import hand_back
+from celeriac._core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
+from celeriac._core.limits.buckets import bucket_id
+from celeriac._core.limits.definitions import NO_KEY, with_task_rate
+from celeriac._core.model.policy import TaskLimits, TaskPolicy
+
+_REFUSED_HOLD_MAX_S = 30.0
+"""How long a job is held while the state store refuses its permit. No other node could start it either."""
+_CATCH_UP_S = 0.05
+"""A start that is at most this late does not postpone the next one. Otherwise timer latency would lower the rate."""
+_PERMIT_VALID_S = 0.25
+"""A permit that finds no slot within this time is given up."""
+_PERMITS_AHEAD_S = 0.1
+"""Under a global rate limit, a node requests the starts of this much time at once, and those until the next answer."""
+_RARE_S = 2.0
+"""Global starts that are this far apart are always requested with a slot that is kept for them. One that finds no slot
+costs all nodes a whole interval."""
+_ANSWER_WAIT_S = 0.1
+"""How long slots are kept free for an answer of the state store."""
+_SCARCE_S = 2.0
+"""A bucket that was used up this recently will be again, although several places may have come free at once."""
+_OBSERVED_WEIGHT = 0.2
+
+
+def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Release the permits of finished jobs, start the limited jobs that are due, and request permits for others."""
+    state.limits.wake_at = inf
+    for pool in state.pools.values():
+        pool.limited_behind.clear()
+        pool.limited_ready = 0
+        pool.limited_reserve = 0
+        pool.is_reserved = False
+    if state.first_calls:
+        _follow_first_calls(state, now.monotonic)
+    without_permit, unused_permits = _advance_line(state, now, out)
+    if state.limits.permits:
+        _release_permits(state, _not_held(state, set(state.limits.permits)), out)
+    kept_slots: Counter[PoolState] = Counter()
+    kept_prefetch: Counter[PoolState] = Counter()
+    state.limits.crowds.clear()
+    for limiter in sorted(without_permit, key=attrgetter("served_at")):
+        jobs = without_permit[limiter]
+        pool = state.pool_of(jobs[0].task)
+        wanted_count = _permits_wanted(limiter, len(jobs), unused_permits[limiter])
+        if wanted_count > 0 and not limiter.asked and _is_open(state, limiter, now.monotonic):
+            _request_permits(state, jobs[:wanted_count], limiter, kept_slots[pool], now, out)
+        if now.monotonic + EPSILON_S < limiter.keeps_slots_until:
+            state.limits.wake_at = min(state.limits.wake_at, limiter.keeps_slots_until)
+            kept_slots[pool] += min(limiter.asked, max(0, _idle_slots(pool) - kept_slots[pool]))
+            kept_prefetch[pool] += limiter.asked_reserve
+        pool.limited_reserve = max(pool.limited_reserve, expected_reserve(limiter))
+        if bucket := limiter.awaited_bucket(now.monotonic):
+            state.limits.crowds[bucket] += 1
+    for pool in state.pools.values():
+        pool.awaits_slot = pool.limited_ready > 0
+    for pool, count in kept_slots.items():
+        pool.limited_ready += count + kept_prefetch[pool]
+        pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
+    if state.limits.has_lanes:
+        update_lanes(state, now, out)
+    state.limits.is_active = bool(state.limited or state.limits.permits or state.limits.skipped or state.first_calls)
+    if not state.limits.is_active:
+        state.limits.wake_at = inf  # a lane has reopened early, and no step would come here to remove its timer
+
+
+def _follow_first_calls(state: EngineState, now_s: float) -> None:
+    """Count each prefetched call as starting now, until it has started, finished, or left without using its turn."""
+    gone_seqs = _not_held(state, {job.seq for job in state.first_calls.values()})
+    for limiter, job in list(state.first_calls.items()):
+        limiter.started_at = now_s if job.started_at is None else job.started_at
+        if job.seq in gone_seqs or job.started_at is not None:
+            del state.first_calls[limiter]
+        if job.seq in gone_seqs and not job.sent_at:
+            limiter.started_at = -inf
+            state.limits.changed.add(limiter)
+            for later_job in state.limited:
+                if later_job.limiter is limiter:
+                    later_job.release_at = now_s  # it would overtake the first call
+
+
+def _advance_line(
+    state: EngineState, now: Now, out: StepOutput
+) -> tuple[dict[Limiter, list[InFlightJob]], Counter[Limiter]]:
+    """Start the limited jobs that are due, and hand back those that cannot stay.
+
+    Returns:
+        By limiter, the remaining jobs that need a permit, and the number of those that have one.
+    """
+    remaining_jobs: list[InFlightJob] = []
+    without_permit: dict[Limiter, list[InFlightJob]] = {}
+    unused_permits: Counter[Limiter] = Counter()
+    overdue: set[Limiter] = set()
+    behind_seqs = _behind_backlog(state)
+    runs: Runs = {}
+    for job in state.limited:
+        limiter = job.limiter
+        assert limiter is not None, "a limited job must have a limiter"
+        if _hand_back_if_due(state, job, limiter, overdue, now, out):
+            continue
+        if job.permit_at is not None and now.monotonic + EPSILON_S >= job.permit_at + _PERMIT_VALID_S:
+            job.permit_at = None
+            limiter.is_contended = False
+            _release_permits(state, [job.seq], out)
+        if job.seq in behind_seqs:
+            state.pool_of(job.task).limited_behind.append(job)
+        elif job.permit_at is None and limiter.buckets:
+            without_permit.setdefault(limiter, []).append(job)
+        elif _try_start(state, job, limiter, runs, now, out):
+            continue
+        elif job.permit_at is not None:
+            unused_permits[limiter] += 1
+            state.limits.wake_at = min(state.limits.wake_at, job.permit_at + _PERMIT_VALID_S)
+        remaining_jobs.append(job)
+    if len(remaining_jobs) < len(state.limited):
+        state.limited.clear()
+        state.limited.extend(remaining_jobs)
+    for child_id, jobs in runs.items():
+        out.effects.append(RunJobs(child_id, tuple(jobs)))
+    return without_permit, unused_permits
+
+
+def _behind_backlog(state: EngineState) -> set[int]:
+    """Return the limited jobs that a search may have found behind the backlog of their pool, and those in line after them."""
+    seqs: set[int] = set()
+    if not (state.mixed and state.policy.searches and any(pool.backlog for pool in state.pools.values())):
+        return seqs
+    limiters: set[Limiter | None] = set()
+    for job in state.limited:
+        backlog = state.pool_of(job.task).backlog
+        if backlog and job.permit_at is None and (job.seq > backlog[0].seq or job.limiter in limiters):
+            limiters.add(job.limiter)
+            seqs.add(job.seq)
+    return seqs
+
+
+def _hand_back_if_due(
+    state: EngineState, job: InFlightJob, limiter: Limiter, overdue: set[Limiter], now: Now, out: StepOutput
+) -> bool:
+    """Hand a job back if it has expired or waited too long, or the node is stopping. Return whether it was.
+
+    `overdue` collects the limiters whose later jobs must go back too.
+    """
+    now_s = now.monotonic
+    expires_at = job.head.expires_at
+    # An expired message is recorded as such on its next delivery, and so does not use a turn.
+    is_expired = expires_at is not None and expires_at <= now.wall and not job.task.is_durable
+    is_overdue = limiter in overdue
+    if not is_overdue and job.release_at <= now_s + EPSILON_S:
+        is_overdue = not _holds_longer(state, job, limiter, now_s)
+    if not (state.stopping or is_expired or is_overdue):
+        return False
+    if not state.limits.has_lanes:
+        keep_ticket(limiter, job, now_s)
+    elif is_overdue and not limiter.buckets:
+        overdue.add(limiter)  # a later job that stayed would overtake this one
+    hand_back(out, job)
+    return True
+
+
+def _holds_longer(state: EngineState, job: InFlightJob, limiter: Limiter, now_s: float) -> bool:
+    """Extend the hold of an overdue job that waits for a permit, because it would come straight back from its lane."""
+    is_refused = limiter.is_contended or limiter.is_blocked
+    if not (state.limits.has_lanes and is_refused and now_s < job.held_at + _REFUSED_HOLD_MAX_S):
+        return False
+    job.release_at = now_s + HOLD_MAX_S
+    return True
+
+
+def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Runs, now: Now, out: StepOutput) -> bool:
+    """Dispatch a job if its limit allows that now and a child can take it. `runs` collects the jobs of a reserve."""
+    now_s = now.monotonic
+    start_at = limiter.next_at if job.permit_at is None else max(limiter.next_at, job.permit_at)
+    if start_at > now_s + EPSILON_S:
+        state.limits.wake_at = min(state.limits.wake_at, start_at)
+        return False
+    pool = state.pool_of(job.task)
+    idle_children = [host for host in pool.hosts if host.takes_jobs and len(host.in_flight) < host.slots]
+    if state.is_suspect(job, pool):
+        job.release_at = now_s + ALONE_WAIT_S
+        pool.suspects.append(job)
+    elif idle_children:
+        dispatch_to_idle(state, min(idle_children, key=lambda host: len(host.in_flight)), job, now, out)
+    elif child := child_for_reserve(state, pool, job, limiter):
+        queue_in_child(state, child, [job], runs, now)
+    elif state.limits.has_lanes and _may_prefetch(limiter, pool):
+        state.first_calls[limiter] = job
+        insort(pool.backlog, job, key=attrgetter("seq"))  # at the end, each search would hand it back
+    else:
+        _await_slot(state, pool, count=1, now=now, out=out)
+        return False
+    _observe_pace(limiter, waited_s=now_s - max(limiter.started_at, job.held_at))
+    due_at = max(start_at, job.held_at)
+    if 0 <= now_s - due_at <= _CATCH_UP_S:
+        limiter.started_at = due_at
+    else:
+        limiter.started_at = now_s
+    limiter.front += 1
+    return True
+
+
+def _may_prefetch(limiter: Limiter, pool: PoolState) -> bool:
+    """Return whether a job is the first of its key, needs no permit, and would wait only behind short tasks."""
+    is_first = bool(limiter.keys) and limiter.started_at == -inf
+    return is_first and not limiter.buckets and any(host.depth > host.slots and not host.blocked for host in pool.hosts)
+
+
+def _observe_pace(limiter: Limiter, waited_s: float) -> None:
+    """Learn from a start how fast the line moves.
+
+    The wait for an answer counts only with its share for one permit. Otherwise a distant store would make the node hold
+    few jobs, ask for few permits at a time, and so find the line slower still.
+    """
+    latency_s = min(waited_s, limiter.answer_s)
+    pace_s = waited_s - latency_s + latency_s / _permits_max(limiter)
+    limiter.observed_s += (pace_s - limiter.observed_s) * _OBSERVED_WEIGHT
+
+
+def _await_slot(state: EngineState, pool: PoolState, count: int, now: Now, out: StepOutput) -> None:
+    pool.limited_ready += count
+    if pool.dormant:
+        start_dormant_pool(state, pool, now, out)
+
+
+def _idle_slots(pool: PoolState) -> int:
+    return sum(max(0, host.slots - len(host.in_flight)) for host in pool.hosts if host.takes_jobs)
+
+
+def _permits_wanted(limiter: Limiter, waiting: int, unused: int) -> int:
+    """Return how many permits to request for `waiting` jobs, while `unused` jobs have a permit and have not started."""
+    return int(min(waiting, _permits_max(limiter) - unused))
+
+
+def _permits_max(limiter: Limiter) -> float:
+    """Return how many unused permits a limiter may have, which may be infinite."""
+    if limiter.limits.interval_s:
+        return 1
+    if not limiter.shared_interval_s:
+        return limiter.concurrency_max
+    turns = int((_PERMITS_AHEAD_S + limiter.answer_s) / limiter.shared_interval_s)
+    return min(limiter.concurrency_max, max(1, turns))
+
+
+def _is_open(state: EngineState, limiter: Limiter, now_s: float) -> bool:
+    """Return whether a limiter may ask for permits now. If it may at a known time, wake the node then."""
+    opens_at = limiter.closed_until
+    if opens_at > now_s + EPSILON_S:
+        state.limits.wake_at = min(state.limits.wake_at, opens_at)
+    limiter.is_blocked = any(
+        bucket.ask_at > now_s + EPSILON_S or (bucket.is_scarce and bucket.asked) for bucket in limiter.buckets
+    )
+    return opens_at <= now_s + EPSILON_S and not limiter.is_blocked
+
+
+def _request_permits(
+    state: EngineState, jobs: Sequence[InFlightJob], limiter: Limiter, kept_slots: int, now: Now, out: StepOutput
+) -> None:
+    """Request permits for these jobs, or wait for a slot. `kept_slots` idle slots are kept for others."""
+    now_s = now.monotonic
+    first_job = jobs[0]
+    wanted_count = len(jobs)
+    pool = state.pool_of(first_job.task)
+    idle_slots = _idle_slots(pool) - kept_slots
+    if not limiter.is_contended or limiter.shared_interval_s >= _RARE_S:
+        if idle_slots <= 0:
+            limiter.is_contended = False
+            _await_slot(state, pool, wanted_count, now, out)
+            return
+        limiter.keeps_slots_until = now_s + _ANSWER_WAIT_S
+    # A place that waits for a slot is lost to other nodes. The turns of a rate come one by one, and may share a slot.
+    if limiter.concurrency_max == inf:
+        limiter.asked = wanted_count
+    else:
+        limiter.asked = min(wanted_count, max(1, idle_slots))
+    limiter.asked_reserve = 0
+    if wanted_count > limiter.asked and not limiter.is_contended:
+        limiter.asked_reserve = min(wanted_count - limiter.asked, reserve_max(state, pool))
+    limiter.asked_at = now_s
+    limiter.charged_seqs = [job.seq for job in jobs if job.costs]
+    requests: list[BucketRequest] = []
+    for limit, bucket in zip(limiter.limits.shared, limiter.buckets, strict=True):
+        bucket.asked += 1
+        bucket.has_released = False
+        costs = () if limit.cost is None else tuple(job.costs[limit.name] for job in jobs if job.costs)
+        requests.append(BucketRequest(limit, bucket.key, waited_s=max(0.0, now_s - bucket.refused_since), costs=costs))
+    request = RequestPermits(
+        limiter.name,
+        limiter.asked,
+        tuple(requests),
+        held_s=now_s - first_job.held_at,
+        reserve=limiter.asked_reserve,
+        queue=first_job.arrival.delivery.message.queue,
+    )
+    out.effects.append(request)
+
+
+def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOutput) -> None:
+    """Give the granted permits to the first jobs in line, and note when each bucket may be asked again."""
+    now_s = now.monotonic
+    limiter = state.limits.limiters[event.limiter]
+    limiter.has_reserve = len(event.starts) > limiter.asked
+    limiter.asked = 0
+    limiter.answer_s = now_s - limiter.asked_at
+    limiter.keeps_slots_until = -inf
+    limiter.is_contended = not event.starts
+    counting_buckets: list[Bucket] = []
+    for answer in event.buckets:
+        bucket = state.limits.buckets.get(answer.id) or Bucket(answer.limit, NO_KEY)  # the task may have lost it since
+        _note_answer(bucket, answer, now)
+        if answer.limit.concurrency_max:
+            counting_buckets.append(bucket)
+    if not event.starts:
+        return
+    limiter.served_at = now_s
+    state.limits.resume_at = -inf
+    jobs = {job.seq: job for job in state.limited if job.limiter is limiter and job.permit_at is None}
+    starts = zip(limiter.charged_seqs or jobs, event.starts, strict=False)
+    permits = [(jobs[seq], start_at) for seq, start_at in starts if seq in jobs]
+    for job, start_at in permits:
+        job.permit_at = max(now_s, now_s + start_at - now.wall)
+        job.release_at = max(job.release_at, job.permit_at + _PERMIT_VALID_S)
+        if counting_buckets:
+            state.limits.permits[job.seq] = tuple(counting_buckets)
+    if len(event.starts) > len(permits):
+        _release_places(counting_buckets, len(event.starts) - len(permits), out)
+
+
+def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:
+    now_s = now.monotonic
+    bucket.asked = max(0, bucket.asked - 1)
+    bucket.limit = answer.limit
+    bucket.is_known = True
+    if answer.has_refused:
+        bucket.refused_since = min(bucket.refused_since, now_s)
+    else:
+        bucket.refused_since = inf
+    bucket.due_at = now_s + answer.due_at - now.wall
+    bucket.ask_at = -inf
+    if answer.retry_at is not None:
+        bucket.used_up_at = now_s
+        if bucket.has_released:
+            bucket.ask_at = bucket.due_at
+        else:
+            bucket.ask_at = now_s + answer.retry_at - now.wall
+    bucket.is_scarce = now_s < bucket.used_up_at + _SCARCE_S
+
+
+def _not_held(state: EngineState, seqs: set[int]) -> set[int]:
+    """Return those of the jobs that have left the node, in whatever way."""
+    gone_seqs = set(seqs)
+    for child in state.children.values():
+        gone_seqs = gone_seqs.difference(child.in_flight)
+    if gone_seqs:
+        gone_seqs.difference_update(job.seq for job in (*state.backlog, *state.confirming.values()))
+    return gone_seqs
+
+
+def _release_permits(state: EngineState, seqs: Iterable[int], out: StepOutput) -> None:
+    counts = Counter(state.limits.permits.pop(seq, ()) for seq in seqs)
+    for buckets, count in counts.items():
+        _release_places(buckets, count, out)
+
+
+def _release_places(buckets: Sequence[Bucket], count: int, out: StepOutput) -> None:
+    for bucket in buckets:
+        bucket.ask_at = min(bucket.ask_at, bucket.due_at)
+        bucket.has_released = True
+        out.effects.append(ReleasePermits(bucket.id, count))
+
+
+def on_overrides(state: EngineState, event: OverridesChanged, _now: Now, _out: StepOutput) -> None:
+    """Let the jobs that wait for a changed limit ask again, also those in skipped lanes."""
+    changed = event.buckets
+    for limiter in state.limits.limiters.values():
+        ids = {name for bucket in limiter.buckets for name in (bucket.id, bucket_id(bucket.limit.name, ""))}
+        if changed is None or not ids.isdisjoint(changed):
+            _reconsider(state, limiter)
+
+
+def _reconsider(state: EngineState, limiter: Limiter) -> None:
+    limiter.observed_s = 0.0
+    for bucket in limiter.buckets:
+        bucket.reopen()
+    if limiter.lanes:
+        state.limits.changed.add(limiter)
+
+
+def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: StepOutput) -> None:
+    """Change the rate limit of a task, also for its jobs that are waiting."""
+    old_policy = state.tasks.get(event.task)
+    if old_policy is None:
+        return
+    limits = with_task_rate(old_policy.limits or TaskLimits(), event.task, event.rate)
+    policy = _change_limits(state, old_policy, limits)
+    backlog = state.pool_of(policy).backlog
+    waiting_jobs = [job for job in backlog if job.task.name == event.task and not (job.is_failure_path or job.limiter)]
+    if policy.limits is not None and waiting_jobs:
+        for job in waiting_jobs:
+            backlog.remove(job)
+            job.task = policy
+        admit(state, waiting_jobs, now, out)
+
+
+def on_pauses(state: EngineState, event: PausesChanged, _now: Now, out: StepOutput) -> None:
+    """Give paused tasks a limit that allows no start, and hand back their unstarted jobs. Lift it from the others."""
+    for name in sorted(event.tasks ^ state.limits.paused):
+        if old_policy := state.tasks.get(name):
+            is_paused = name in event.tasks
+            _change_limits(state, old_policy, replace(old_policy.limits or TaskLimits(), is_paused=is_paused))
+            word = "paused" if is_paused else "resumed"
+            out.effects.append(LogMessage("warning", f"task_{word}", f"Task {name} is {word}.", {"task": name}))
+    state.limits.paused = event.tasks
+    state.limits.paused_arrivals = 0
+
+    def paused_among(jobs: Sequence[InFlightJob]) -> list[InFlightJob]:
+        return [job for job in jobs if job.task.name in event.tasks and not job.is_failure_path]
+
+    for queue in state.backlogs:
+        for job in paused_among(queue):
+            queue.remove(job)
+            hand_back(out, job)
+    for child in state.children.values():
+        if unstarted := paused_among(unstarted_jobs(child)):
+            recall(child, unstarted, out)
+
+
+def _change_limits(state: EngineState, old_policy: TaskPolicy, limits: TaskLimits) -> TaskPolicy:
+    """Give a task and its limiters other limits, and return its new policy."""
+    policy = replace(old_policy, limits=None if limits == TaskLimits() else limits)
+    state.override_policy(old_policy.name, policy)
+    for limiter in state.limits.limiters.values():
+        if limiter.task == old_policy.name:
+            state.limits.set_limits(limiter, limits)
+            _reconsider(state, limiter)
+    return policy

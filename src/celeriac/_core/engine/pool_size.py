@@ -1,0 +1,178 @@
+"""The number of children in a pool: the configured number plus replacements for children whose jobs wait.
+
+In a pool with one slot per process, a job that waits for another task's result occupies the whole child, so an extra
+child is started. When the job resumes, one child becomes a spare: it gets no more jobs, and exits unless it is needed
+again soon.
+"""
+
+from __future__ import annotations
+
+from celeriac._core.engine.children import kill, leave_if_empty, resize_child, spawn, start_idle_timer
+from celeriac._core.engine.dispatch import dispatch_to_idle, recall, unstarted_jobs
+from celeriac._core.engine.events import Now, ResizeRequested
+from celeriac._core.engine.state import ALONE_MAX, LINGER_S, SPARE, ChildState, EngineState, PoolState, StepOutput
+
+
+def count_missing(state: EngineState, pool: PoolState) -> int:
+    """Return how many children the pool lacks, negative if it has too many. Spare and leaving ones do not count."""
+    staying_count = 0
+    waiting_count = 0
+    for child in pool.hosts:
+        if child.replace:
+            staying_count += 1
+            waiting_count += child.waits > 0
+    pending_count = sum(1 for start in state.spawns if start.pool is pool and not start.alone)
+    stand_ins = 0 if pool.shared else min(state.policy.extra_max, waiting_count)
+    return pool.target + stand_ins - staying_count - pending_count
+
+
+def adjust_children(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Add children in place of those whose jobs wait, or turn surplus children into spares."""
+    if state.stopping:
+        return
+    # A spare does not help if its own job is waiting too, so count again after each one.
+    while pool.spares and count_missing(state, pool) > 0:
+        pool.hosts.append(pool.spares.pop())
+    missing_count = count_missing(state, pool)
+    for _ in range(missing_count):
+        spawn(state, out, pool)
+    if missing_count >= 0:
+        return
+    missing_count += _cancel_spawns(state, pool, -missing_count)
+    # The least busy children go first. A child with a waiting job stays.
+    idle_first = sorted(
+        (child for child in pool.hosts if child.replace and not child.waits), key=lambda child: len(child.in_flight)
+    )
+    for child in idle_first[: max(0, -missing_count)]:
+        pool.hosts.remove(child)
+        pool.spares.append(child)
+        start_idle_timer(state, child, now)
+        unstarted = unstarted_jobs(child)
+        if unstarted:
+            recall(child, unstarted, out)
+
+
+def swap_with_spare(state: EngineState, child: ChildState, now: Now) -> None:
+    """Swap an idle child with a busy spare of its pool, so that concurrency does not exceed the target."""
+    pool = child.pool_state
+    busy_spare = next((spare for spare in pool.spares if spare.in_flight and not spare.waits), None)
+    if busy_spare is None or child not in pool.hosts or child.leaving or not child.replace:
+        return
+    pool.spares.remove(busy_spare)
+    pool.hosts.remove(child)
+    pool.hosts.append(busy_spare)
+    pool.spares.append(child)
+    start_idle_timer(state, child, now)
+
+
+def _cancel_spawns(state: EngineState, pool: PoolState, count_max: int) -> int:
+    """Cancel up to `count_max` pending starts of children, and return how many were cancelled."""
+    cancelled_count = 0
+    for start in [start for start in state.spawns if start.pool is pool and not start.alone][:count_max]:
+        state.spawns.remove(start)
+        cancelled_count += 1
+    return cancelled_count
+
+
+def retire_spare(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+    """Retire a spare or isolation child if it has been idle for long enough, else check again later."""
+    child.has_idle_alarm = False
+    if child not in child.pool_state.spares and not child.alone:
+        return
+    retire_at = max(child.progress_at, child.idle_since) + LINGER_S
+    if child.in_flight or not child.up or retire_at > now.monotonic:
+        child.has_idle_alarm = True
+        if retire_at <= now.monotonic:  # it is busy or still starting
+            retire_at = now.monotonic + LINGER_S
+        state.alarm(retire_at, SPARE, child.id)
+    else:
+        child.replace = False
+        child.leaving = True
+        leave_if_empty(state, child, now, out)
+
+
+def on_resize(state: EngineState, event: ResizeRequested, now: Now, out: StepOutput) -> None:
+    """Grow a pool, or shrink it by retiring idle children first and the others once they are empty."""
+    pool = state.default_pool if event.pool is None else state.pools.get(event.pool)
+    if pool is None:
+        return
+    pool.target = max(0, event.children)
+    if event.slots is not None and pool.shared:
+        pool.slots = event.slots
+        for child in pool.hosts:
+            if child.up:
+                resize_child(state, child, event.slots, now, out)
+    if pool.policy.size_min is None:
+        if not pool.dormant:
+            _resize(state, pool, now, out)
+        return
+    # An autoscaled pool without children must still ask for a message, so it becomes an on-demand pool of one child.
+    is_busy = pool.backlog or pool.suspects or any(child.in_flight for child in (*pool.hosts, *pool.spares))
+    pool.dormant = not pool.target and not is_busy
+    pool.target = 0 if pool.dormant else max(1, pool.target)
+    _resize(state, pool, now, out)
+    pool.target = max(1, pool.target)
+
+
+def _resize(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    if state.stopping:
+        return
+    missing_count = count_missing(state, pool)
+    if missing_count >= 0:
+        adjust_children(state, pool, now, out)
+        return
+    missing_count += _cancel_spawns(state, pool, -missing_count)
+    staying_children = [child for child in pool.hosts if child.replace and not child.waits]
+    staying_children.sort(key=lambda child: (child.up, len(child.in_flight)))
+    for child in staying_children[: max(0, -missing_count)]:
+        child.replace = False
+        child.leaving = True
+        unstarted = unstarted_jobs(child)
+        if not child.up:
+            kill(child, out)
+        elif unstarted:
+            recall(child, unstarted, out)
+        leave_if_empty(state, child, now, out)
+
+
+def start_dormant_pool(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Start an on-demand pool that has received its first task."""
+    pool.dormant = False
+    pool.started_at = now.monotonic
+    for _ in range(pool.target):
+        spawn(state, out, pool)
+
+
+def _dispatch_suspect_to_main(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Run suspect jobs one at a time in the main process, because their code may not work in a fork.
+
+    Other jobs continue. Those that a suspect takes with it have an attempt left, or they would be suspects too.
+    """
+    for child in pool.hosts:
+        active_jobs = (job for job in child.in_flight.values() if not (job.is_failure_path or job.phase == "waiting"))
+        if child.takes_jobs and not any(state.is_suspect(job, pool) for job in active_jobs):
+            dispatch_to_idle(state, child, pool.suspects.popleft(), now, out)
+            return
+
+
+def dispatch_suspects(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Give each suspect job its own child, starting up to `ALONE_MAX` of them."""
+    suspects = pool.suspects
+    if pool.policy.in_main:
+        _dispatch_suspect_to_main(state, pool, now, out)
+        return
+    for child in pool.alone:
+        if suspects and child.takes_jobs and not child.in_flight:
+            dispatch_to_idle(state, child, suspects.popleft(), now, out)
+    if suspects and pool.target and not state.stopping:
+        _spawn_for_suspects(state, pool, out)
+
+
+def _spawn_for_suspects(state: EngineState, pool: PoolState, out: StepOutput) -> None:
+    # A child whose job waits is not counted, because the awaited task may be a suspect too.
+    waiting_count = min(state.policy.extra_max, sum(1 for child in pool.alone if child.waits))
+    child_count = sum(1 for child in pool.alone if not child.leaving) - waiting_count
+    child_count += sum(1 for start in state.spawns if start.pool is pool and start.alone)
+    busy_count = sum(1 for child in pool.alone if child.in_flight and not child.waits)
+    for _ in range(min(ALONE_MAX, busy_count + len(pool.suspects)) - child_count):
+        spawn(state, out, pool, alone=True)

@@ -1,0 +1,150 @@
+"""Adaptive prefetch: reserve about a tenth of a second of work, and recall jobs when the estimate is wrong.
+
+If the broker is far away, a child also holds the jobs that it starts before the next ones can arrive: its *lead*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import islice
+from math import ceil, inf
+
+from celeriac._core.engine.dispatch import queued_jobs, recall
+from celeriac._core.engine.events import Now, PrefetchChanged, RunReport
+from celeriac._core.engine.state import EPSILON_S, ChildState, EngineState, InFlightJob, StepOutput
+from celeriac._core.model.message import Message
+
+NOMINAL_MULTIPLIER = 4
+"""What user code sees of an adaptive prefetch: Celery's default, because programs calculate with the value."""
+_SLOWER = 0.5
+_FASTER = 0.25
+"""The weight of the newest batch in the average. A slowdown counts more, because it delays the queued jobs."""
+_WAIT_FACTOR_MAX = 2.0
+"""A job that is queued in a child for this multiple of `reserve_s` shows that the estimate was wrong."""
+_BYTES_PER_S = 20_000_000
+"""The speed that is assumed for arguments and results, so that a slow broker does not fill the node with large ones."""
+_NEAR_S = 0.005
+"""A broker that refills a slot within this time needs no lead."""
+_REFILLS_AHEAD = 2
+"""A job that ends during one request to the broker is replaced only by the next request."""
+_LONG_JOB_REFILLS = 20
+"""A job that runs for this many refills loses little by waiting for one, and another worker may be free much sooner."""
+
+
+def first_depth(state: EngineState, child: ChildState) -> int:
+    """Return the prefetch depth of a child that has finished no job yet. A fixed prefetch keeps this depth."""
+    multiplier = state.policy.prefetch_multiplier
+    if multiplier is None:
+        return child.slots
+    if multiplier <= 0:  # no limit
+        return max(child.slots, state.policy.depth_max)
+    return multiplier * child.slots
+
+
+def prefetch_count(state: EngineState, extra: int | None = None) -> int:
+    """Return the default pool's prefetch with `extra` messages. Without, it is the base, and 0 means no limit."""
+    pool = state.default_pool
+    multiplier = state.policy.prefetch_multiplier
+    slots = pool.target * (pool.slots or pool.policy.slots)
+    base = slots * (NOMINAL_MULTIPLIER if multiplier is None else multiplier)
+    return base if extra is None else max(1, base + extra)
+
+
+def on_prefetch(state: EngineState, event: PrefetchChanged, _now: Now, _out: StepOutput) -> None:
+    """Change the number of messages that the default pool holds. Those that it has already still run."""
+    state.default_pool.prefetch_extra = event.extra
+    state.pinned = event.extra is not None or state.policy.prefetch_multiplier is not None
+
+
+def least_time_s(job: InFlightJob, event: RunReport, follow_ups: Sequence[Message] = ()) -> float:
+    """Return the time of a finished job as far as it is known without the node's clock."""
+    size = len(job.arrival.delivery.message.body) + sum(len(record.payload) for record in event.records)
+    return event.runtime_s + (size + sum(len(message.body) for message in follow_ups)) / _BYTES_PER_S
+
+
+def update_prefetch(state: EngineState, now: Now) -> None:
+    """Update the average job time and the prefetch depth of the children that finished jobs in this step."""
+    now_s = now.monotonic
+    policy = state.policy
+    for child in state.progressed:
+        elapsed_s = max(0.0, now_s - child.progress_at)
+        if now.busy_s > policy.overrun_s:
+            # If a slow commit counted as the jobs' time, the slowest brokers would get the smallest batches.
+            elapsed_s = min(elapsed_s, max(elapsed_s - now.busy_s, child.done_s / min(child.slots, child.done)))
+        sample_s = elapsed_s / child.done
+        average_s = child.avg_s
+        if average_s is None:
+            average_s = sample_s
+        else:
+            average_s += (sample_s - average_s) * (_SLOWER if sample_s > average_s else _FASTER)
+        child.avg_s = average_s
+        child.done = 0
+        child.done_s = 0.0
+        child.blocked = False
+        child.progress_at = now_s
+        if policy.prefetch_multiplier is None:
+            _set_depth(state, child, average_s)
+        if child.in_flight:
+            child.check_at = min(child.check_at, now_s + policy.overrun_s)
+    state.progressed.clear()
+
+
+def _set_depth(state: EngineState, child: ChildState, average_s: float) -> None:
+    """Set the depth and the lead of a child that finishes a job every `average_s` seconds."""
+    average_s = max(average_s, EPSILON_S)
+    lead = 0
+    if state.refill_s > _NEAR_S and average_s * child.slots < _LONG_JOB_REFILLS * state.refill_s:
+        lead = ceil(_REFILLS_AHEAD * state.refill_s / average_s)
+    reserve = state.policy.reserve_s / average_s
+    if child.slots + lead <= reserve / 2:
+        lead = 0  # a refill at half of the reserve comes in time, and makes larger batches
+    wanted_depth = max(reserve, child.slots + lead)
+    child.depth = max(child.slots, int(min(wanted_depth, child.depth * 2, state.policy.depth_max)))
+    child.lead = min(lead, child.depth - child.slots)
+
+
+def _allowance_s(state: EngineState, child: ChildState) -> float:
+    """Return how much longer than usual the jobs of a child with a lead may be queued, since that is their purpose."""
+    if not child.lead:
+        return 0.0
+    return _WAIT_FACTOR_MAX * (_REFILLS_AHEAD * state.refill_s + (child.avg_s or 0.0))
+
+
+def check_overruns(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Find children whose jobs run longer than expected, and recall the jobs queued behind those."""
+    now_s = now.monotonic
+    overrun_s = state.policy.overrun_s
+    for child in state.children.values():
+        if child.check_at > now_s + EPSILON_S:
+            continue
+        job_count = len(child.in_flight)
+        allowance_s = _allowance_s(state, child)
+        if not job_count:
+            child.check_at = inf
+        elif now_s - child.progress_at >= overrun_s + allowance_s - EPSILON_S:
+            child.blocked = job_count >= child.slots
+            recall_queued(state, child, now_s, out)
+            # A job has no time limit until it is seen to start. The node checks for starts before each Tick.
+            if child.seen < min(job_count, child.slots):
+                child.check_at = now_s + overrun_s
+            else:
+                child.check_at = inf
+        else:
+            first_queued = next(islice(child.in_flight.values(), child.slots, None), None)
+            wait_max_s = _WAIT_FACTOR_MAX * state.policy.reserve_s + allowance_s
+            if first_queued is not None and now_s - first_queued.sent_at >= wait_max_s - EPSILON_S:
+                recall_queued(state, child, now_s, out)
+            child.check_at = min(child.progress_at + allowance_s, now_s) + overrun_s
+
+
+def recall_queued(state: EngineState, child: ChildState, now_s: float, out: StepOutput) -> None:
+    """Recall the jobs that are queued behind a child's running jobs."""
+    jobs = queued_jobs(child)
+    if not jobs or child.killed:
+        return
+    if not state.pinned:
+        release_at = max(now_s, child.progress_at + state.policy.hand_back_s)
+        for job in jobs:
+            if not job.is_failure_path and not job.acked:
+                job.release_at = release_at
+    recall(child, jobs, out)

@@ -1,0 +1,349 @@
+"""Handlers for dispatched jobs: start, finish, return, time limits, cancellation and lost leases."""
+
+from __future__ import annotations
+
+import heapq
+from itertools import chain
+
+from msgspec.structs import replace
+
+from celeriac._core.engine.children import begin_retirement, kill, leave_if_empty, mark_for_kill
+from celeriac._core.engine.dispatch import recall
+from celeriac._core.engine.effects import FinalState, InterruptJob, OutcomeDropped, SettleItem
+from celeriac._core.engine.events import (
+    JobFinished,
+    JobsReturned,
+    JobsSucceeded,
+    JobStarted,
+    LeaseLost,
+    Now,
+    OutcomeRefused,
+    TasksCancelled,
+    TasksTerminatedToKeep,
+    TimeLimitsChanged,
+)
+from celeriac._core.engine.interrupts import enforce_hard_limit, interrupt_job, limits_of, mark_started, terminate
+from celeriac._core.engine.pool_size import retire_spare, swap_with_spare
+from celeriac._core.engine.prefetch import least_time_s
+from celeriac._core.engine.settle import (
+    ACK,
+    KEPT_FINAL,
+    REVOKED_FINAL,
+    final_verdict,
+    finish_interrupted,
+    requeue_jobs,
+    revocation_of,
+    revoke,
+    schedule_failure_path,
+    settle_without_child,
+)
+from celeriac._core.engine.state import (
+    END,
+    EPSILON_S,
+    KILL,
+    RETIRE_WAIT_S,
+    SOFT,
+    SPARE,
+    Alarm,
+    ChildState,
+    EngineState,
+    InFlightJob,
+    StepOutput,
+)
+from celeriac._core.engine.unfit import on_unfit
+from celeriac._core.engine.waits import stop_waiting
+from celeriac._core.model.failures import UNSENT_REASON
+from celeriac._core.model.message import Bury, Release
+from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
+
+ALARMS_MANY = 1024
+"""The number of alarms above which stale ones are pruned."""
+_STALE_PER_LIVE = 8
+"""At this ratio of alarms to jobs most alarms are stale, so pruning costs little per alarm."""
+_CUT_SHORT = frozenset({FAILURE, RETRY})
+"""The states that an interrupted job reports, because its body sees an ordinary error. The node knows the cause."""
+
+
+def on_finished(state: EngineState, event: JobFinished, now: Now, out: StepOutput) -> None:
+    """Settle a finished job together with its records and follow-up messages."""
+    child = state.children.get(event.child)
+    if child is None:
+        return
+    job = child.in_flight.get(event.seq)
+    if job is not None and job.phase != "confirming":  # a confirming job was never sent
+        _free_slot(state, child, job, event, now, out)
+        _settle_finished(state, job, event, now, out)
+    _after_finished(state, child, now, out, is_retiring=event.retiring)
+
+
+def on_succeeded(state: EngineState, event: JobsSucceeded, now: Now, out: StepOutput) -> None:
+    """Acknowledge the plain jobs to which nothing has happened since they were sent, and finish others one by one."""
+    child = state.children.get(event.child)
+    if child is None:
+        return
+    in_flight = child.in_flight
+    items = out.items
+    is_timed = now.busy_s > state.policy.overrun_s
+    count = len(event.successes)
+    for success in event.successes:
+        job = in_flight.get(success.seq)
+        if job is None or not job.is_plain or job.started_at is not None or job.message_state == "lost":
+            finished = JobFinished(child.id, success.seq, SUCCESS, ACK, success.runtime_s, success.records)
+            on_finished(state, finished, now, out)
+            count -= 1
+            continue
+        del in_flight[job.seq]
+        items.append(SettleItem(job.arrival.delivery.receipt, ACK, success.records, (), job.head))
+        if is_timed:
+            child.done_s += least_time_s(job, success)
+    if count:
+        _count_finished(state, child, count)
+        _after_finished(state, child, now, out, is_retiring=False)
+
+
+def _after_finished(state: EngineState, child: ChildState, now: Now, out: StepOutput, *, is_retiring: bool) -> None:
+    if not child.in_flight and child.pool_state.spares:
+        swap_with_spare(state, child, now)
+    if is_retiring and not child.retired:
+        begin_retirement(state, child, now, out)
+    if child.leaving and not child.retired:
+        leave_if_empty(state, child, now, out)
+
+
+def _count_finished(state: EngineState, child: ChildState, count: int) -> None:
+    if not child.done:
+        state.progressed.append(child)
+    child.done += count
+    child.has_finished_job = True
+
+
+def _free_slot(
+    state: EngineState, child: ChildState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput
+) -> None:
+    """Remove a finished job from its child, and count it for the child's prefetch depth."""
+    del child.in_flight[job.seq]
+    _count_finished(state, child, 1)
+    if now.busy_s > state.policy.overrun_s:
+        child.done_s += least_time_s(job, event, event.follow_ups)
+    if job.started_at is not None:
+        child.seen -= 1
+        if job.phase == "waiting":
+            stop_waiting(state, child, job, now, out)
+
+
+def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
+    """Settle a job with the outcome that its child has reported, unless the node knows better."""
+    was_stopped = job.interrupted and event.state in _CUT_SHORT
+    if job.message_state == "lost":
+        out.effects.append(OutcomeDropped(job.head, was_stopped=was_stopped))
+    elif was_stopped and job.final is not None and not job.is_failure_path:
+        finish_interrupted(state, out, now, job, job.final)
+    elif isinstance(event.verdict, Release) and job.is_failure_path:
+        settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
+    elif event.state == REVOKED and job.task.is_durable and not job.is_failure_path:
+        final = job.final or revocation_of(job.arrival.delivery, job.head, job.task, now) or REVOKED_FINAL
+        schedule_failure_path(state, out, now, job, ACK, final, again=True)
+    elif event.state == SKIPPED and isinstance(event.verdict, Bury):
+        on_unfit(state, job, event.verdict.reason, event.records, now, out)
+    else:
+        verdict = event.verdict
+        # The failure path of an atomic task reports SUCCESS if it finds that the task had committed.
+        has_committed = job.task.is_atomic and job.is_failure_path and event.state == SUCCESS
+        if not has_committed and (job.verdict is not None or type(verdict) is Bury):
+            verdict = final_verdict(job, verdict)
+        item = SettleItem(job.receipt, verdict, event.records, event.follow_ups, head=job.head)
+        out.items.append(item)
+
+
+def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOutput) -> None:
+    """Run the failure path for an outcome that cannot be committed. Its message becomes a dead letter."""
+    head = event.head
+    final = FinalState(*event.final)
+    task = state.tasks.get(head.task) or TaskPolicy(head.task)
+    job = InFlightJob(state.take_seq(), event.arrival, head, task)
+    if event.acked:
+        job.message_state = "acked"
+    reason = f"{UNSENT_REASON}; {final.args[0]}" if final.unsent else final.args[0]
+    verdict = event.verdict if isinstance(event.verdict, Bury) else Bury(reason)
+    schedule_failure_path(state, out, now, job, verdict, final)
+
+
+def on_started(state: EngineState, event: JobStarted, now: Now, out: StepOutput) -> None:
+    """Start the time limits of a job that was observed running."""
+    child = state.children.get(event.child)
+    if child is None:
+        return
+    job = child.in_flight.get(event.seq)
+    if job is not None and job.phase in ("pending", "recalled"):
+        mark_started(state, child, job, event.at, now, out)
+
+
+def on_returned(state: EngineState, event: JobsReturned, now: Now, out: StepOutput) -> None:
+    """Requeue the unstarted jobs that a child returned, and mark the recalled jobs that it kept as started.
+
+    A retiring child is the exception: it returns all its jobs unasked, and later frames never reach it.
+    """
+    child = state.children.get(event.child)
+    if child is None:
+        return
+    recalled_seqs = child.recalls.popleft() if child.recalls else ()
+    returned_jobs: list[InFlightJob] = []
+    for seq in event.seqs:
+        job = child.in_flight.get(seq)
+        if job is None or job.phase == "confirming":
+            continue
+        del child.in_flight[seq]
+        if job.started_at is not None:
+            child.seen -= 1
+            if job.phase == "waiting":
+                stop_waiting(state, child, job, now, out)
+        returned_jobs.append(job)
+    requeue_jobs(state, out, now, returned_jobs)
+    if child.retired:
+        return
+    for seq in recalled_seqs:
+        job = child.in_flight.get(seq)
+        if job is not None and job.started_at is None:
+            mark_started(state, child, job, now.monotonic, now, out)
+    if child.leaving:
+        leave_if_empty(state, child, now, out)
+
+
+def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Handle the alarms that are due."""
+    if len(state.alarms) > ALARMS_MANY:
+        _drop_stale_alarms(state)
+    alarms = state.alarms
+    while alarms and alarms[0].at <= now.monotonic:
+        alarm = heapq.heappop(alarms)
+        child = state.children.get(alarm.child)
+        if child is None:
+            continue
+        if alarm.kind == END:
+            _end(state, child, now, out)
+        elif alarm.kind == SPARE:
+            retire_spare(state, child, now, out)
+        elif alarm.seq not in child.in_flight:
+            continue
+        elif alarm.kind == KILL:
+            mark_for_kill(state, child, now, out)
+        else:
+            _enforce_time_limit(state, child, alarm, now, out)
+
+
+def _enforce_time_limit(state: EngineState, child: ChildState, alarm: Alarm, now: Now, out: StepOutput) -> None:
+    job = child.in_flight[alarm.seq]
+    if job.started_at is None or (job.interrupted and alarm.kind == SOFT):
+        return
+    soft_s, hard_s = limits_of(state, job)
+    limit_s = soft_s if alarm.kind == SOFT else hard_s
+    # A job that was returned and restarted has a new deadline with its own alarm.
+    if limit_s is None or job.started_at + limit_s > now.monotonic + EPSILON_S:
+        return
+    if alarm.kind == SOFT:
+        out.effects.append(InterruptJob(child.id, job.seq, "soft"))
+    elif job.interrupted:  # it keeps the outcome of its termination, but its time to unwind ends with the limit
+        state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
+    else:
+        enforce_hard_limit(state, child, job, limit_s, now, out)
+
+
+def _drop_stale_alarms(state: EngineState) -> None:
+    """Remove the alarms of finished jobs. With long limits and short jobs they would accumulate for hours."""
+    children = state.children
+    live_count = sum(len(child.in_flight) for child in children.values()) + len(children)
+    if len(state.alarms) < _STALE_PER_LIVE * live_count:
+        return
+    live_alarms = [
+        alarm
+        for alarm in state.alarms
+        if alarm.child in children and (alarm.kind in (END, SPARE) or alarm.seq in children[alarm.child].in_flight)
+    ]
+    heapq.heapify(live_alarms)
+    state.alarms = live_alarms
+
+
+def _end(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
+    if child.in_flight and not child.marked_for_kill:
+        # The child exits when its jobs finish, and their own limits bound that.
+        state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
+    else:
+        kill(child, out)
+
+
+def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: StepOutput) -> None:
+    """Revoke cancelled jobs that have not started, and terminate running ones if requested."""
+    ids = set(event.ids)
+    signal = event.signal if event.terminate else ""
+    for queue in state.backlogs:
+        for job in [job for job in queue if job.head.id in ids and not job.is_failure_path]:
+            queue.remove(job)
+            revoke(state, out, now, job)
+    for job in state.confirming.values():
+        if job.head.id in ids:
+            job.cancel = signal
+    for child in state.children.values():
+        _cancel_in_child(state, child, ids, signal, now, out)
+
+
+def _cancel_in_child(
+    state: EngineState, child: ChildState, ids: set[str], signal: str, now: Now, out: StepOutput
+) -> None:
+    """Recall a child's cancelled jobs that were not seen to start, and terminate the others if there is a `signal`."""
+    jobs_to_recall: list[InFlightJob] = []
+    for job in child.in_flight.values():
+        if job.head.id not in ids or job.is_failure_path or job.message_state == "lost" or job.phase == "confirming":
+            continue
+        if job.started_at is None:
+            job.cancel = signal
+            if job.phase == "pending":
+                jobs_to_recall.append(job)
+        elif signal:
+            terminate(state, child, job, signal, now, out)
+    if jobs_to_recall:
+        recall(child, jobs_to_recall, out)
+
+
+def on_terminated_to_keep(state: EngineState, event: TasksTerminatedToKeep, now: Now, out: StepOutput) -> None:
+    """Terminate the running jobs with these ids, so that they become dead letters."""
+    for child in state.children.values():
+        for job in child.in_flight.values():
+            if job.head.id in event.ids and job.started_at is not None:
+                terminate(state, child, job, "SIGTERM", now, out, final=KEPT_FINAL)
+
+
+def on_limits(state: EngineState, event: TimeLimitsChanged, now: Now, out: StepOutput) -> None:  # noqa: ARG001 - nothing is done at once
+    """Change a task's time limits. Running jobs keep the limits that they started with."""
+    old_policy = state.tasks.get(event.task)
+    if old_policy is None:
+        return
+    policy = replace(old_policy, soft_time_limit_s=event.soft_s, time_limit_s=event.hard_s)
+    state.override_policy(event.task, policy)
+    for job in chain(state.backlog, *(child.in_flight.values() for child in state.children.values())):
+        if job.task.name == event.task and job.started_at is None:
+            job.task = policy
+
+
+def on_lease_lost(state: EngineState, event: LeaseLost, now: Now, out: StepOutput) -> None:
+    """Drop unstarted jobs and interrupt running jobs whose lease is lost, without settling them.
+
+    Jobs that are acknowledged early, or about to be, have no lease to lose. For them a failed renewal means nothing,
+    and only the confirmation counts.
+    """
+    receipts = set(event.receipts)
+    for queue in state.backlogs:
+        for job in [job for job in queue if job.receipt in receipts]:
+            queue.remove(job)
+    for child in state.children.values():
+        jobs_to_recall: list[InFlightJob] = []
+        for job in child.in_flight.values():
+            if job.phase == "confirming" or job.message_state == "lost" or job.receipt not in receipts:
+                continue
+            job.message_state = "lost"
+            if job.started_at is not None:
+                interrupt_job(state, child, job, now, out)
+            elif job.phase == "pending":
+                jobs_to_recall.append(job)
+        if jobs_to_recall:
+            recall(child, jobs_to_recall, out)

@@ -1,0 +1,289 @@
+"""The ways in which a job leaves the node: settled, handed back, or concluded in another child."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+
+from msgspec.structs import replace
+
+from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
+from celeriac._core.engine.events import Arrival, Now
+from celeriac._core.engine.state import (
+    FAILURE_PATH_SHORT_WAIT_S,
+    FAILURE_PATH_WAIT_S,
+    EngineState,
+    InFlightJob,
+    StepOutput,
+)
+from celeriac._core.limits.lanes import ORDER
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.message import Ack, Bury, Delivery, ErrorSummary, Head, Receipt, Release, Verdict
+from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.states import FAILURE, REVOKED
+
+ACK = Ack()
+BACK = Release()
+"""The verdict that requeues a message immediately, without counting a crash."""
+KEPT_FINAL = FinalState(FAILURE, "Terminated", ("on request, and kept for a retry",))
+REVOKED_FINAL = FinalState(REVOKED, "TaskRevokedError", ("revoked",), discard_reason="revoked")
+_EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",), discard_reason="expired")
+_SUPERSEDED = FinalState(
+    REVOKED, "TaskRevokedError", ("superseded by a later call, or revoked",), discard_reason="superseded"
+)
+"""A cancellation does not record its cause."""
+SHUTDOWN_FINAL = FinalState(FAILURE, "WorkerLostError", ("the worker was shut down while the task was running",))
+"""The final state of a job that a shutdown interrupts. It is recorded only if the job cannot return to the broker."""
+
+
+def should_store(final: FinalState, head: Head, task: TaskPolicy | None) -> bool:
+    """Return whether a result record must be written for this final state."""
+    ignored = head.ignore_result
+    if ignored is None:
+        ignored = task is not None and task.ignore_result
+    if not ignored:
+        return True
+    return final.state == FAILURE and task is not None and task.store_errors_even_if_ignored
+
+
+def failure_of(error: ErrorSummary) -> Bury:
+    """Return the verdict that keeps a failure."""
+    return Bury(f"failed: {error.exception}", by_task=True, error=error, failed=True)
+
+
+def _summary_of(final: FinalState) -> ErrorSummary:
+    return ErrorSummary(final.error, ", ".join(map(str, final.args))[:200])
+
+
+def final_verdict(job: InFlightJob, reported: Verdict) -> Verdict:
+    """Return the verdict to commit for a job, given that of its run or its failure path.
+
+    A failure is kept only if its task asks for that. So is the dead letter of a job that is already acknowledged,
+    because it is no longer in the broker.
+    """
+    verdict = job.verdict or reported
+    if job.verdict is not None and job.final is not None:
+        if job.final.unsent and (job.acked or job.final.are_unsent_kept):  # the task itself has not failed
+            return ACK
+        verdict = _with_failure(job.verdict, reported, job.final)
+    if not isinstance(verdict, Bury) or verdict.parked:
+        return verdict
+    if job.acked:
+        verdict = replace(verdict, failed=True, message=job.arrival.delivery.message)
+    if verdict.failed and (not job.task.keep_failures):
+        return ACK
+    return verdict
+
+
+def _with_failure(decided: Verdict, reported: Verdict, final: FinalState) -> Verdict:
+    """Combine the verdict that the node has decided with the failure that the job's failure path has reported, if any."""
+    failure = reported if isinstance(reported, Bury) and reported.failed else None
+    if not isinstance(decided, Bury):
+        return failure or decided
+    if decided.error is not None:
+        return decided
+    return replace(decided, error=_summary_of(final) if failure is None else failure.error)
+
+
+def settle_arrival(
+    out: StepOutput, arrival: Arrival, verdict: Verdict, final: FinalState, task: TaskPolicy | None
+) -> None:
+    """Settle a message that was never dispatched."""
+    message = arrival.delivery.message
+    head = arrival.head or Head(id=message.id, task=message.task)
+    if isinstance(verdict, Bury):
+        verdict = replace(verdict, error=_summary_of(final))
+    out.items.append(_item(arrival.delivery.receipt, verdict, final, head, task, message.reply_to))
+
+
+def settle_final(out: StepOutput, job: InFlightJob, verdict: Verdict, final: FinalState) -> None:
+    """Settle a job with a final state that no child reported."""
+    reply_to = job.arrival.delivery.message.reply_to
+    if final.state == FAILURE:
+        verdict = final_verdict(job, failure_of(_summary_of(final)))
+    out.items.append(_item(job.receipt, verdict, final, job.head, job.task, reply_to))
+
+
+def _item(
+    receipt: Receipt | None, verdict: Verdict, final: FinalState, head: Head, task: TaskPolicy | None, reply_to: str
+) -> SettleItem:
+    stored_final = final if should_store(final, head, task) else None
+    return SettleItem(receipt, verdict, final=stored_final, head=head, reply_to=reply_to, ended=final)
+
+
+def hand_back(out: StepOutput, job: InFlightJob) -> None:
+    """Return an unstarted job to the broker without counting a crash.
+
+    A job that is already acknowledged is published again. It never started, so at-most-once still holds.
+    """
+    if job.acked:
+        out.items.append(SettleItem(None, ACK, follow_ups=(job.arrival.delivery.message,)))
+    else:
+        out.items.append(SettleItem(job.arrival.delivery.receipt, BACK))
+
+
+def move_to_lane(out: StepOutput, delivery: Delivery, lane: str) -> None:
+    """Move an unstarted message to the end of a lane of its queue. A broker with lanes does that in one transaction."""
+    ordered = lane.startswith(ORDER)
+    message = delivery.message
+    priority = None if ordered else message.priority
+    # Without the exchange, which could route it to other queues again.
+    moved = replace(message, lane=lane, ordered=ordered, priority=priority, eta_at=None, exchange="", routing_key="")
+    out.items.append(SettleItem(delivery.receipt, ACK, follow_ups=(moved,), is_move=True))
+
+
+def revocation_of(delivery: Delivery, head: Head, task: TaskPolicy | None, now: Now) -> FinalState | None:
+    """Return the final state of a message that is cancelled or has expired, or None."""
+    if delivery.cancelled:
+        if task is not None and task.debounce:
+            return _SUPERSEDED
+        return REVOKED_FINAL
+    if head.expires_at is not None and head.expires_at <= now.wall:
+        return _EXPIRED
+    return None
+
+
+def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> None:
+    """Mark a job as revoked that was cancelled before it started."""
+    if job.task.is_durable:  # it may have to clean up, and comes back as cancelled
+        hand_back(out, job)
+    elif job.head.linked or job.task.ends_in_child or state.policy.records_describe_call:
+        schedule_failure_path(state, out, now, job, ACK, REVOKED_FINAL, again=True)
+    else:
+        settle_final(out, job, ACK, REVOKED_FINAL)
+
+
+def schedule_failure_path(
+    state: EngineState,
+    out: StepOutput,
+    now: Now,
+    job: InFlightJob,
+    verdict: Verdict,
+    final: FinalState,
+    *,
+    again: bool = False,
+) -> None:
+    """Queue a task's failure path to run in a child, and settle with `verdict` afterwards.
+
+    If no child is available in time, an unlinked task is settled without its failure path. A linked task is not, because
+    other tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
+    would end the same way (`again`), after a timeout.
+    """
+    failure_job = InFlightJob(
+        state.take_seq(),
+        job.arrival,
+        job.head,
+        job.task,
+        message_state="acked" if job.acked else "leased",
+        release_at=now.monotonic + _failure_path_wait_s(job, final, again=again),
+        final=final,
+        verdict=verdict,
+        tries=job.tries,
+        ran=job.ran if job.is_failure_path else not again,
+    )
+    if state.phase == "overdue":
+        settle_without_child(out, failure_job)
+    else:
+        state.pool_of(job.task).backlog.appendleft(failure_job)
+
+
+def _failure_path_wait_s(job: InFlightJob, final: FinalState, *, again: bool) -> float:
+    """Return how long the failure path of a job may wait for a child."""
+    if job.head.linked and (job.acked or not again):
+        return inf
+    has_user_code = final.state == FAILURE or job.task.is_durable
+    if again and (needs_failure_path(job) or not has_user_code):
+        return FAILURE_PATH_SHORT_WAIT_S
+    return FAILURE_PATH_WAIT_S
+
+
+def needs_failure_path(job: InFlightJob) -> bool:
+    """Return whether other tasks or its own state depend on the job's failure path, and the job can still return to the broker."""
+    return (job.head.linked or job.task.is_atomic) and not job.acked
+
+
+def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0) -> None:
+    """Settle a concluding job for which no child is available.
+
+    The job returns to the broker if other tasks depend on its failure path. Otherwise, and always for at-most-once
+    jobs, only its final state is recorded.
+    """
+    verdict = job.verdict
+    final = job.final
+    assert verdict is not None, "only a concluding job can be settled without a child"
+    assert final is not None, "a concluding job must have a final state"
+    if needs_failure_path(job):
+        crashed = isinstance(verdict, Bury) and verdict.crashed
+        cause = Cause.NOT_STORED if job.ran and not crashed else Cause.NONE
+        out.items.append(SettleItem(job.receipt, Release(after_s, crashed, cause)))
+    else:
+        give_up_failure_path(out, job, verdict, final, "found no process to run in")
+
+
+def give_up_failure_path(out: StepOutput, job: InFlightJob, verdict: Verdict, final: FinalState, why: str) -> None:
+    """Record only the final state of a concluding job, and log what may not have run."""
+    if job.head.linked or final.state == FAILURE:
+        skipped = "Error callbacks" if job.head.linked else "on_failure and the receivers of task_failure"
+        text = (
+            f"The failure handling of task {job.head.task}[{job.head.id}] {why}; giving up. {skipped} may not have run."
+        )
+        fields = {"id": job.head.id, "task": job.head.task, "tries": job.tries, "state": final.state}
+        out.effects.append(LogMessage("error" if job.head.linked else "warning", "failure_path_given_up", text, fields))
+    settle_final(out, job, verdict, final)
+
+
+def finish_interrupted(state: EngineState, out: StepOutput, now: Now, job: InFlightJob, final: FinalState) -> None:
+    """Finish a run that this node interrupted, because of a time limit, a request or the shutdown."""
+    if final is SHUTDOWN_FINAL and not job.acked:
+        out.items.append(SettleItem(job.receipt, Release(cause=Cause.SHUTDOWN), head=job.head))
+    elif final.error == "TimeLimitExceeded" and job.task.acks_on_timeout is False and not job.acked:
+        bury = Bury(f"it exceeded its hard time limit ({final.args[0]} s)", crashed=True, by_task=True)
+        count_crash(state, out, now, job, bury, final, Cause.TIME_LIMIT)
+    elif final is KEPT_FINAL:  # a dead letter, because not every task and broker keeps failures
+        schedule_failure_path(state, out, now, job, Bury("it was terminated on request"), final)
+    else:
+        schedule_failure_path(state, out, now, job, ACK, final)
+
+
+def count_crash(
+    state: EngineState,
+    out: StepOutput,
+    now: Now,
+    job: InFlightJob,
+    bury: Bury,
+    final: FinalState,
+    cause: Cause = Cause.NONE,
+) -> str:
+    """Requeue a job with one more crash, or fail and bury it at the crash limit. Return what was done, for the log."""
+    crashes = job.arrival.delivery.crashes
+    limit = state.policy.crash_limit
+    delays = state.policy.crash_delays_s
+    if crashes + 1 >= limit:
+        schedule_failure_path(state, out, now, job, bury, final)
+        return f"it fails and becomes a dead letter after attempt {crashes + 1} of {limit}"
+    after_s = delays[min(crashes, len(delays) - 1)] if delays else 0.0
+    out.items.append(SettleItem(job.receipt, Release(after_s, crashed=True, cause=cause)))
+    return f"retrying, attempt {crashes + 2} of {limit}"
+
+
+def requeue_jobs(state: EngineState, out: StepOutput, now: Now, jobs: Sequence[InFlightJob]) -> None:
+    """Put unstarted jobs that have left their child back in the backlog, in their original order."""
+    policy = state.policy
+    for job in reversed(jobs):
+        job.phase = "pending"
+        job.sent_at = 0.0
+        job.started_at = None  # a dead child's job may have been seen to start
+        if job.message_state == "lost":
+            continue
+        if job.is_failure_path:  # it keeps the deadline with which it was queued
+            state.backlog_of(job).appendleft(job)
+        elif job.cancel is not None:
+            revoke(state, out, now, job)
+        elif not state.may_start(job) or job.task.name in state.limits.paused:
+            hand_back(out, job)
+        else:
+            if state.pinned or job.acked:
+                job.release_at = inf
+            elif job.release_at == inf:
+                job.release_at = now.monotonic + policy.hand_back_s - policy.overrun_s
+            state.backlog_of(job).appendleft(job)

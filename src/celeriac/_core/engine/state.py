@@ -1,0 +1,610 @@
+"""The engine's state: children, pools, claimed jobs and alarms.
+
+This is plain mutable data that only `step` changes. Each claimed job is an `InFlightJob` and is always in exactly one
+location: in a child, in a backlog of its pool, in the line of limited jobs, or (for an at-most-once job whose child is
+gone) among the jobs that await the confirmation of their acknowledgement.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections import ChainMap, deque
+from collections.abc import Mapping
+from itertools import chain
+from math import inf
+from typing import Any, Literal, NamedTuple, cast
+
+from msgspec import Struct
+
+from celeriac._core.engine.effects import Effect, ExitNode, FinalState, RequestMessages, SettleItem
+from celeriac._core.engine.events import Arrival
+from celeriac._core.engine.limiter import Limiter, LimitState
+from celeriac._core.limits.definitions import LimitCosts
+from celeriac._core.model.message import Head, Receipt, Verdict
+from celeriac._core.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
+
+INTERRUPT_DEATH_S = 5.0
+"""A child that dies this soon after an interrupt is assumed to have died of it, so its other jobs count no crash."""
+NEIGHBOURS_S = 5.0
+"""How long the other jobs of a child may run before the child is killed because one job ignores an interrupt."""
+RETIRE_WAIT_S = 5.0
+"""How long an empty child may take to exit before it is killed."""
+FAILURE_PATH_WAIT_S = 120.0
+"""How long a failure path may wait for a child, which may have to load a model, before the job is settled without it."""
+FAILURE_PATH_SHORT_WAIT_S = 5.0
+"""The same if nothing is lost by giving up: another node can take the job, or it has no hooks to call."""
+FAILURE_PATH_TRIES_MAX = 3
+"""How many children may die in the failure path of a linked task before only its final state is recorded."""
+ALONE_MAX = 4
+"""The maximum number of children per pool for isolated runs. One would be slow, but each costs a process."""
+ALONE_WAIT_S = 1.0
+"""How long a suspect job may wait for its own child: enough for a child to start and run a few jobs."""
+START_WAIT_S = 1.0
+"""How long messages may wait for the first child of an on-demand pool."""
+LINGER_S = 5.0
+"""How long an unneeded child is kept for reuse, which is cheaper than starting one for every wait."""
+CONFIRM_WAIT_S = 1.0
+"""How long a stopping node waits for pending acknowledgements after its grace period."""
+UNWIND_WAIT_S = 2.0
+"""How long after the grace period the interrupted jobs may run their ``finally`` blocks before they are killed."""
+EXIT_WAIT_S = 4.0
+"""How long after the grace period failure paths may run. The main process kills the node one second later."""
+UNKNOWN_NOTE_S = 60.0
+"""The interval between log messages about the same unknown task name."""
+UNKNOWN_NAMES_MAX = 1000
+"""The number of unknown task names that are remembered for log throttling before the set is cleared."""
+
+EPSILON_S = 1e-6
+"""The tolerance for rounding errors in sums of times."""
+
+SOFT = 0
+"""The alarm for a soft time limit."""
+HARD = 1
+"""The alarm for a hard time limit."""
+KILL = 2
+"""The alarm for a hard interrupt that had no effect in time."""
+END = 3
+"""The alarm for a child that should have exited."""
+SPARE = 4
+"""The alarm for a child that may have been unneeded for long enough to retire."""
+
+# The states are strings, because looking up the member of an enum is slow on the path of every task.
+JobPhase = Literal["pending", "confirming", "recalled", "running", "waiting"]
+"""How far a job has come. One that leaves its child without an outcome is pending again.
+
+- ``pending``: It is in a backlog, or in a child where it was not seen to start. Most short jobs finish in this phase.
+- ``confirming``: It is not sent to its child before the broker confirms its early acknowledgement or start record.
+- ``recalled``: Its child was asked to return it, unless it has started.
+- ``running``: It was seen to start.
+- ``waiting``: It has started, and waits for another task's result, which frees its slot.
+"""
+
+MessageState = Literal["leased", "needs_start_record", "needs_early_ack", "acked", "lost"]
+"""What the broker knows of a job's message, and must learn before the job starts.
+
+- ``leased``: This node holds its lease, and settles it with the outcome.
+- ``needs_start_record``: It may have crashed a worker. Once it has a slot, its start is recorded and it is ``leased``.
+- ``needs_early_ack``: It runs at most once. Once it has a slot, it is acknowledged.
+- ``acked``: It has left the broker, so only the result remains to be committed.
+- ``lost``: Its lease has ended, so the outcome is discarded.
+"""
+NEEDS_CONFIRMATION: frozenset[MessageState] = frozenset({"needs_start_record", "needs_early_ack"})
+
+NodePhase = Literal["serving", "draining", "interrupting", "overdue", "exited"]
+"""How far a node has come. It passes the phases in this order, and exits from any of a shutdown once it is empty.
+
+- ``serving``: It takes messages.
+- ``draining``: It was asked to stop, and its running jobs have the grace period to finish.
+- ``interrupting``: The grace period is over. Jobs are interrupted, and only failure paths may start.
+- ``overdue``: `EXIT_WAIT_S` has passed too, so no child may run any more.
+- ``exited``: It has no children, and returns any late delivery.
+"""
+
+
+class InFlightJob(Struct, gc=False):
+    """A job that this node has claimed and not yet settled."""
+
+    seq: int
+    arrival: Arrival
+    head: Head
+    task: TaskPolicy
+    release_at: float = inf
+    """When the job is handed back, or settled without its failure path, if it is still in the backlog."""
+    is_plain: bool = False
+    """Whether the job passes the allow-list in `celeriac._core.engine.plain`."""
+    message_state: MessageState = "leased"
+    phase: JobPhase = "pending"
+    sent_at: float = 0.0
+    """When it was given to a child. It is 0 again if the child has returned it."""
+    started_at: float | None = None
+    """When it was seen to start. Only a running or waiting job has this."""
+    interrupted: bool = False
+    """Whether the job was interrupted."""
+    cancel: str | None = None
+    """Set if the job was cancelled before it was seen to start: the signal to terminate it with, or "" for none."""
+    final: FinalState | None = None
+    """The state to record if the child dies. For a concluding job, the state that it concludes with."""
+    verdict: Verdict | None = None
+    """For a concluding job, the verdict that was already decided."""
+    tries: int = 0
+    """For a concluding job: the number of children that died while handling it, or were started for it at shutdown."""
+    ran: bool = False
+    """For a concluding job: whether the body was started in this delivery."""
+    limiter: Limiter | None = None
+    """The limiter of a job whose task has limits. The next four fields apply only to such a job."""
+    ticket: int = 0
+    """Its place in line."""
+    held_at: float = 0.0
+    permit_at: float | None = None
+    """The start time that the state store has granted, if any."""
+    costs: LimitCosts | None = None
+
+    @property
+    def acked(self) -> bool:
+        """Whether the message has left the broker, so that it cannot be delivered again."""
+        return self.message_state == "acked"
+
+    @property
+    def needs_idle_slot(self) -> bool:
+        """Whether the job must not be prefetched, because the broker takes it for started as soon as it has a child."""
+        if self.message_state == "acked":
+            return not self.is_failure_path
+        return self.message_state in NEEDS_CONFIRMATION
+
+    @property
+    def is_failure_path(self) -> bool:
+        """Whether this job is the failure path of a task whose own child is gone."""
+        return self.verdict is not None
+
+    @property
+    def final_state(self) -> FinalState | None:
+        """The state that a failure path concludes with, or None for a job that runs its task."""
+        return None if self.verdict is None else self.final
+
+    @property
+    def is_local_failure_path(self) -> bool:
+        """Whether this job is a failure path that no other node can run, because its message is acknowledged."""
+        return self.acked and self.verdict is not None
+
+    @property
+    def receipt(self) -> Receipt | None:
+        """The receipt to settle the job with, or None if it is already acknowledged."""
+        return None if self.message_state == "acked" else self.arrival.delivery.receipt
+
+
+class ChildState:
+    """The state of a child, which runs jobs in order in one or more slots."""
+
+    __slots__ = (
+        "alone",
+        "avg_s",
+        "awaiting",
+        "base",
+        "blocked",
+        "check_at",
+        "depth",
+        "done",
+        "done_s",
+        "failures",
+        "has_finished_job",
+        "has_idle_alarm",
+        "id",
+        "idle_since",
+        "in_flight",
+        "interrupted_at",
+        "killed",
+        "lead",
+        "leaving",
+        "marked_for_kill",
+        "pool_state",
+        "progress_at",
+        "recalls",
+        "replace",
+        "retired",
+        "seen",
+        "slots",
+        "up",
+        "waits",
+    )
+
+    def __init__(self, child: int, pool_state: PoolState, failures: int, *, alone: bool = False) -> None:
+        self.id = child
+        self.pool_state = pool_state
+        self.alone = alone
+        """Whether the child runs only suspect jobs, one at a time."""
+        self.base = 0
+        """The number of slots while no job is waiting."""
+        self.slots = 0
+        """The number of jobs that can run at once. Jobs that wait for results do not occupy a slot."""
+        self.waits = 0
+        """The number of jobs that are waiting for results."""
+        self.up = False
+        """Whether the child has reported that it is ready."""
+        self.leaving = False
+        """Whether the child gets no more jobs. `retired`, `marked_for_kill` and `killed` imply it, and may coincide."""
+        self.replace = not alone
+        """Whether a replacement is started when the child dies."""
+        self.has_idle_alarm = False
+        """Whether an alarm is set to check if the child is still needed."""
+        self.idle_since = -inf
+        """When the child became unneeded."""
+        self.retired = False
+        """Whether the child was asked to exit."""
+        self.killed = False
+        self.marked_for_kill = False
+        """Whether a job ignores an interrupt. The child is then killed once its other jobs finish."""
+        self.has_finished_job = False
+        """Whether the child has finished at least one job."""
+        self.failures = failures
+        """The number of consecutive predecessors that died without finishing a job."""
+        self.in_flight: dict[int, InFlightJob] = {}
+        """The jobs by sequence number, in dispatch order. The first `slots` of them run and the rest are queued."""
+        self.awaiting = 0
+        """The number of jobs that reserve a slot until the broker confirms them."""
+        self.seen = 0
+        """The number of jobs that were seen to start."""
+        self.done = 0
+        """The number of jobs that finished in this step."""
+        self.done_s = 0.0
+        """The least time that those jobs took. It is kept only after a slow commit, which hides their real time."""
+        self.avg_s: float | None = None
+        """The moving average of seconds per job while the child had work."""
+        self.depth = 1
+        self.lead = 0
+        """The part of `depth` that is queued behind the slots to keep them busy while a distant broker answers."""
+        self.blocked = False
+        """Whether all slots are occupied by jobs that overrun."""
+        self.progress_at = 0.0
+        """When the child last finished a job, or received one while a slot was idle."""
+        self.check_at = inf
+        """When to check the child for overruns."""
+        self.interrupted_at = -inf
+        """When a job in the child was last interrupted."""
+        self.recalls: deque[tuple[int, ...]] = deque()
+        """The recalls that the child has not yet answered."""
+
+    @property
+    def pool(self) -> str:
+        """The name of the child's pool."""
+        return self.pool_state.name
+
+    @property
+    def takes_jobs(self) -> bool:
+        """Whether the child has started and is not on its way out."""
+        return self.up and not self.leaving
+
+    @property
+    def takes_prefetch(self) -> bool:
+        """Whether a job may be queued here. It must not wait behind an overrun, or pass a confirming or recalled job."""
+        return not (self.leaving or self.blocked or self.awaiting or self.recalls)
+
+
+class PoolState:
+    """The state of a pool: its children and the jobs that wait for them."""
+
+    __slots__ = (
+        "alone",
+        "awaits_slot",
+        "backlog",
+        "capacity",
+        "delayed_until",
+        "dormant",
+        "hosts",
+        "is_failing",
+        "is_reserved",
+        "limited_behind",
+        "limited_ready",
+        "limited_reserve",
+        "name",
+        "noted_at",
+        "once_share",
+        "policy",
+        "prefetch_extra",
+        "shared",
+        "slots",
+        "spares",
+        "started_at",
+        "suspects",
+        "target",
+    )
+
+    def __init__(self, policy: PoolPolicy, *, on_demand: bool) -> None:
+        self.policy = policy
+        self.name = policy.name
+        self.shared = policy.is_shared
+        self.target = policy.children
+        self.dormant = on_demand
+        """True until the first task needs this on-demand pool."""
+        self.is_failing = False
+        """Whether a child has died during its start, and none has started since."""
+        self.slots: int | None = None
+        """The number of slots per child, if the pool was resized to differ from its policy."""
+        if policy.size_min is not None and self.shared:
+            self.slots = max(1, policy.size_min)
+        elif policy.size_min is not None:
+            self.target = max(1, policy.size_min)
+            self.dormant = not policy.size_min
+        self.started_at = -inf
+        """When the on-demand pool was started."""
+        self.hosts: list[ChildState] = []
+        """The children that receive ordinary jobs."""
+        self.spares: list[ChildState] = []
+        """Surplus children left over from replacing those whose jobs waited. They finish their jobs and get no more."""
+        self.alone: list[ChildState] = []
+        """The children that run suspect jobs, one at a time each."""
+        self.backlog: deque[InFlightJob] = deque()
+        """Claimed jobs that are not in any child. Usually empty."""
+        self.suspects: deque[InFlightJob] = deque()
+        """The backlog of jobs that must run in a process of their own."""
+        self.capacity = 0
+        """How many more jobs fitted at the last request for messages."""
+        self.delayed_until = -inf
+        """When the last job that found this pool stalled is delivered again."""
+        self.prefetch_extra: int | None = None
+        """The latest `PrefetchChanged.extra`. It is relative, so that the prefetch follows the size of the pool."""
+        self.limited_reserve = 0
+        """How many limited jobs are worth claiming for the next reserve (`celeriac._core.engine.reserve`)."""
+        self.limited_behind: list[InFlightJob] = []
+        """Those of `EngineState.limited` that must not pass the first job of `backlog`, because the node searches."""
+        self.limited_ready = 0
+        """The number of limited jobs that need an idle slot now. No job is prefetched into a child meanwhile."""
+        self.awaits_slot = False
+        """Whether one of those jobs has found no idle slot. The others have one, and wait for their permits."""
+        self.is_reserved = False
+        """Whether the idle slots are kept for limited jobs whose permits are about to arrive."""
+        self.once_share = 0.0
+        """The moving average of the share of arrivals that need an idle slot (at-most-once or unrecorded)."""
+        self.noted_at = -inf
+        """When the node last warned that more jobs are waiting than can be replaced."""
+
+
+class Alarm(Struct, frozen=True, order=True, gc=False):
+    """A timer for a job or a child. Alarms sort by their time."""
+
+    at: float
+    kind: int
+    """`SOFT`, `HARD` or `KILL` for a job; `END` or `SPARE` for a child."""
+    child: int
+    seq: int
+
+
+class PendingSpawn(NamedTuple):
+    """A scheduled start of a child."""
+
+    at: float
+    """Infinite if the start waits for another child of the pool to exit."""
+    pool: PoolState
+    failures: int
+    """The number of consecutive failed starts so far."""
+    alone: bool = False
+
+
+class LaneSearch(Struct):
+    """What a node with several pools knows while the backlog of its queues is in the fair lanes of one pool."""
+
+    pool: PoolState
+    size: int
+    """How many messages it takes to reach every other lane."""
+    has_found_others: bool = False
+    """Whether the last claim had a message that was not from those lanes."""
+
+
+class Skipped(NamedTuple):
+    """The most messages of a queue that were set aside together since a monotonic time, and in the period before."""
+
+    since_at: float = -inf
+    messages: int = 0
+    earlier: int = 0
+
+
+class QueueBlock(NamedTuple):
+    """A queue whose next message is for a full pool. The times are monotonic."""
+
+    pool: PoolState
+    since_at: float
+    recheck_at: float
+
+
+class EngineState:
+    """The complete state of one node's engine."""
+
+    __slots__ = (
+        "alarms",
+        "asked",
+        "backlogs",
+        "blocked_queues",
+        "blocks",
+        "check_at",
+        "children",
+        "code",
+        "confirming",
+        "default_pool",
+        "deferral_budget",
+        "deferral_budget_at",
+        "drain_at",
+        "ends_at",
+        "first_calls",
+        "lane_search",
+        "last_queue",
+        "limited",
+        "limits",
+        "mixed",
+        "next_child",
+        "next_seq",
+        "phase",
+        "pinned",
+        "policy",
+        "pools",
+        "progressed",
+        "refill_at",
+        "refill_s",
+        "rest_at",
+        "shared_lanes",
+        "skipped",
+        "spawns",
+        "streak_length",
+        "streak_pool",
+        "tasks",
+        "unfit_calls",
+        "unknown_noted",
+        "waits_note_at",
+        "waits_noted",
+        "wake_at",
+    )
+
+    def __init__(self, policy: EnginePolicy, tasks: Mapping[str, TaskPolicy]) -> None:
+        self.policy = policy
+        self.tasks = tasks
+        self.pinned = policy.prefetch_multiplier is not None
+        # The default pool is never started on demand, because its demand is what brings in the first messages.
+        self.pools = {
+            pool.name: PoolState(pool, on_demand=pool.on_demand and index > 0)
+            for index, pool in enumerate(policy.pools)
+        }
+        assert len(self.pools) == len(policy.pools) > 0, (
+            "a worker needs at least one pool, and pool names must be unique"
+        )
+        self.default_pool = next(iter(self.pools.values()))
+        """The default pool."""
+        self.mixed = len(self.pools) > 1
+        self.limited: deque[InFlightJob] = deque()
+        """The jobs that wait for their rate limit or concurrency limit."""
+        self.first_calls: dict[Limiter, InFlightJob] = {}
+        """The limited jobs that are prefetched like ordinary ones, until they are known to have started or left."""
+        queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
+        self.backlogs = (*queues, self.limited)
+        """The backlog and the suspect queue of every pool, and the limited jobs."""
+        self.limits = LimitState(policy.batch_max)
+        self.children: dict[int, ChildState] = {}
+        self.spawns: list[PendingSpawn] = []
+        """Children to start."""
+        self.confirming: dict[Receipt, InFlightJob] = {}
+        self.alarms: list[Alarm] = []
+        """A heap, with the earliest alarm first."""
+        self.progressed: list[ChildState] = []
+        """The children that finished a job in this step."""
+        self.check_at = inf
+        """The earliest `check_at` of all children."""
+        self.asked = 0
+        """The limit of the outstanding `RequestMessages`, or 0."""
+        self.refill_s = 0.0
+        """The latest `Delivered.refill_s`."""
+        self.deferral_budget = policy.deferrals_per_s_max / 2
+        """How many messages may be set aside now, as of `deferral_budget_at`."""
+        self.deferral_budget_at = -inf
+        self.rest_at = -inf
+        """The earliest time to request messages past those of a full pool."""
+        self.skipped: dict[str, Skipped] = {}
+        """By queue, the recent searches past a full pool."""
+        self.lane_search: LaneSearch | None = None
+        self.shared_lanes = self._lanes_of_several_pools() if self.mixed else frozenset()
+        """The parameters of `fair_by` whose lanes can have messages for more than one pool."""
+        self.blocks: dict[str, QueueBlock] = {}
+        self.blocked_queues: frozenset[str] = frozenset()
+        """Those of the last `RequestMessages`."""
+        self.last_queue: str | None = None
+        """The queue of the latest message."""
+        self.streak_pool = self.default_pool
+        self.streak_length = 0
+        """How many of the latest messages were all for `streak_pool`."""
+        self.refill_at = inf
+        """When the set-aside budget or a block allows another request, if the node is waiting for that."""
+        self.next_seq = 1
+        self.next_child = 1
+        self.phase: NodePhase = "serving"
+        self.ends_at = inf
+        """When the grace period ends."""
+        self.drain_at = inf
+        """The next deadline of the shutdown."""
+        self.waits_note_at = inf
+        """When to warn that all running jobs are waiting for results, if that is still true then."""
+        self.waits_noted = False
+        self.code = 0
+        self.unfit_calls: dict[tuple[str, float], str] = {}
+        """Why calls do not fit this worker's tasks, by task id and `UnfitMark.since_at`."""
+        self.unknown_noted: dict[str, float] = {}
+        self.wake_at: float | None = None
+
+    @property
+    def stopping(self) -> bool:
+        """Whether the node was asked to stop."""
+        return self.phase != "serving"
+
+    @property
+    def is_grace_over(self) -> bool:
+        """Whether the jobs of a stopping node have had their time to finish."""
+        return self.phase not in ("serving", "draining")
+
+    def may_start(self, job: InFlightJob) -> bool:
+        """Return whether it is early enough to start a job. In the grace period, only an acknowledged one starts."""
+        if self.phase == "draining":
+            return job.acked
+        return self.phase == "serving"
+
+    @property
+    def backlog(self) -> list[InFlightJob]:
+        """All claimed jobs that are not in any child."""
+        return list(chain.from_iterable(self.backlogs))
+
+    def override_policy(self, name: str, policy: TaskPolicy) -> None:
+        """Replace the policy of a task, without changing the mapping that the engine was given."""
+        if isinstance(self.tasks, dict):
+            self.tasks = {**self.tasks, name: policy}
+        elif isinstance(self.tasks, ChainMap):
+            self.tasks[name] = policy
+        else:  # a live view, which must go on showing new tasks; ChainMap writes only to its first mapping
+            self.tasks = ChainMap({name: policy}, cast("Any", self.tasks))
+
+    def pool_of(self, task: TaskPolicy) -> PoolState:
+        """Return the pool that a task requests, or the default pool if there is none with that name."""
+        name = task.pool
+        return self.default_pool if name is None else self.pools.get(name, self.default_pool)
+
+    def _lanes_of_several_pools(self) -> frozenset[frozenset[str]]:
+        pools: dict[frozenset[str], set[str]] = {}
+        for task in self.tasks.values():
+            if task.lane is not None and not task.lane.is_ordered:
+                pools.setdefault(frozenset(task.lane.names), set()).add(self.pool_of(task).name)
+        return frozenset(names for names, pool_names in pools.items() if len(pool_names) > 1)
+
+    def backlog_of(self, job: InFlightJob) -> deque[InFlightJob]:
+        """Return the queue in which a job waits for a child."""
+        if job.limiter is not None and self.first_calls.get(job.limiter) is not job:
+            return self.limited
+        pool = self.pool_of(job.task)
+        if not job.is_failure_path and self.is_suspect(job, pool):
+            return pool.suspects
+        return pool.backlog
+
+    def is_suspect(self, job: InFlightJob, pool: PoolState) -> bool:
+        """Return whether the job must run in a process of its own.
+
+        When a process with many jobs dies, the cause is unknown and every running job counts a crash. So that this
+        never makes a dead letter of a harmless task, a task's last allowed run is isolated, and a crash then is its
+        own. With a crash limit of 1 there is no run to spare for that.
+        """
+        return pool.shared and job.arrival.delivery.crashes >= max(1, self.policy.crash_limit - 1)
+
+    def take_seq(self) -> int:
+        """Return the next job sequence number."""
+        seq = self.next_seq
+        self.next_seq = seq + 1
+        return seq
+
+    def alarm(self, at: float, kind: int, child: int, seq: int = 0) -> None:
+        """Schedule an alarm for a job or child at monotonic time `at`."""
+        heapq.heappush(self.alarms, Alarm(at, kind, child, seq))
+
+    def idle(self) -> bool:
+        """Return whether the node holds no jobs."""
+        has_jobs = any(self.backlogs) or any(child.in_flight for child in self.children.values())
+        return not has_jobs and not self.confirming
+
+
+class StepOutput(Struct):
+    """The effects collected during one step."""
+
+    effects: list[Effect] = []
+    items: list[SettleItem] = []
+    take: RequestMessages | None = None
+    exit: ExitNode | None = None

@@ -1,0 +1,214 @@
+"""The engine's entry point: `step(state, events, now) -> effects`.
+
+The node passes batches of events and carries out the returned effects in order. Between steps it waits for events, at
+most until `wake_at`. It then reads its children's slot table, reports new starts as `JobStarted`, and sends `Tick`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+from typing import Any
+
+from celeriac._core.engine.arrivals import on_delivered
+from celeriac._core.engine.children import on_child_up, spawn, spawn_due
+from celeriac._core.engine.crashes import on_died
+from celeriac._core.engine.deferral import release_overdue
+from celeriac._core.engine.demand import request_messages
+from celeriac._core.engine.dispatch import dispatch_backlog, on_confirmed
+from celeriac._core.engine.drain import drain, on_stop
+from celeriac._core.engine.effects import Effect, Settle, SettleItem
+from celeriac._core.engine.events import (
+    ChildDied,
+    ChildReady,
+    Confirmed,
+    Delivered,
+    Event,
+    JobFinished,
+    JobResumed,
+    JobsReturned,
+    JobsSucceeded,
+    JobStarted,
+    JobWaiting,
+    LeaseLost,
+    Now,
+    OutcomeRefused,
+    OverridesChanged,
+    PausesChanged,
+    PermitsAnswered,
+    PrefetchChanged,
+    RateLimitChanged,
+    ResizeRequested,
+    StopRequested,
+    TasksCancelled,
+    TasksTerminatedToKeep,
+    Tick,
+    TimeLimitsChanged,
+)
+from celeriac._core.engine.limits import apply_limits, on_overrides, on_pauses, on_permits, on_rate_limit
+from celeriac._core.engine.pool_size import dispatch_suspects, on_resize, start_dormant_pool
+from celeriac._core.engine.prefetch import check_overruns, on_prefetch, update_prefetch
+from celeriac._core.engine.running import (
+    ALARMS_MANY,
+    fire_alarms,
+    on_cancelled,
+    on_finished,
+    on_lease_lost,
+    on_limits,
+    on_refused,
+    on_returned,
+    on_started,
+    on_succeeded,
+    on_terminated_to_keep,
+)
+from celeriac._core.engine.settle import BACK
+from celeriac._core.engine.state import EPSILON_S, EngineState, PoolState, StepOutput
+from celeriac._core.engine.waits import on_resumes, on_waits
+from celeriac._core.model.policy import EnginePolicy, TaskPolicy
+
+
+def _nothing(state: EngineState, event: Tick, now: Now, out: StepOutput) -> None:
+    """Do nothing. `step` handles due timers after all events."""
+
+
+_HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]] = {
+    Delivered: on_delivered,
+    ChildReady: on_child_up,
+    JobStarted: on_started,
+    JobFinished: on_finished,
+    JobsSucceeded: on_succeeded,
+    JobWaiting: on_waits,
+    JobResumed: on_resumes,
+    JobsReturned: on_returned,
+    ChildDied: on_died,
+    Confirmed: on_confirmed,
+    LeaseLost: on_lease_lost,
+    OutcomeRefused: on_refused,
+    TasksCancelled: on_cancelled,
+    TasksTerminatedToKeep: on_terminated_to_keep,
+    TimeLimitsChanged: on_limits,
+    RateLimitChanged: on_rate_limit,
+    PausesChanged: on_pauses,
+    PrefetchChanged: on_prefetch,
+    PermitsAnswered: on_permits,
+    OverridesChanged: on_overrides,
+    ResizeRequested: on_resize,
+    StopRequested: on_stop,
+    Tick: _nothing,
+}
+
+
+def new_state(policy: EnginePolicy, tasks: Mapping[str, TaskPolicy]) -> EngineState:
+    """Return the initial engine state. `tasks` maps the names of registered tasks to their policies."""
+    return EngineState(policy, tasks)
+
+
+def start(state: EngineState, now: Now) -> list[Effect]:
+    """Return a node's first effects, which start its children."""
+    out = StepOutput()
+    for pool in state.pools.values():
+        if not pool.dormant:
+            for _ in range(pool.target):
+                spawn(state, out, pool)
+    # Without a child to report that it is up, only a tick leads to the first request for messages.
+    state.wake_at = now.monotonic if state.default_pool.dormant else None
+    return out.effects
+
+
+def step(state: EngineState, events: Sequence[Event], now: Now) -> list[Effect]:
+    """Apply events to the state in order, and return the resulting effects.
+
+    After `ExitNode`, only late deliveries are handled: they are returned to the broker.
+    """
+    out = StepOutput()
+    if state.phase == "exited":
+        _refuse(events, out)
+    else:
+        for event in events:
+            _HANDLERS[type(event)](state, event, now, out)
+        _handle_due(state, now, out)
+        for pool in state.pools.values():
+            if pool.backlog or pool.suspects:
+                _dispatch_pool(state, pool, now, out)
+        request_messages(state, now, out)
+        if state.phase != "serving":
+            drain(state, now, out)
+        state.wake_at = _next_wake(state)
+    # Dispatch first, so that children work while the node commits. Then commit, and then claim more.
+    effects = out.effects
+    if out.items:
+        effects.append(Settle(tuple(out.items)))
+    if out.take is not None:
+        effects.append(out.take)
+    if out.exit is not None:
+        effects.append(out.exit)
+    return effects
+
+
+def wake_at(state: EngineState, now: Now) -> float | None:
+    """Return the monotonic time by which `step` needs a `Tick`, or None if no timer is pending.
+
+    Before that `Tick`, the node must read its children's slot table and report new starts as `JobStarted`.
+    """
+    due_at = state.wake_at
+    return None if due_at is None else max(due_at, now.monotonic)
+
+
+def _handle_due(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Handle the timers and limits that are due after the events of a step."""
+    # Avoid calls that have nothing to do, because this runs several times per task on an idle worker.
+    now_s = now.monotonic
+    alarms = state.alarms
+    if state.progressed:
+        update_prefetch(state, now)
+    if alarms and (alarms[0].at <= now_s or len(alarms) > ALARMS_MANY):
+        fire_alarms(state, now, out)
+    if state.spawns:
+        spawn_due(state, now, out)
+    if state.check_at <= now_s + EPSILON_S:
+        check_overruns(state, now, out)
+    if state.limited or state.limits.is_active:
+        apply_limits(state, now, out)
+
+
+def _dispatch_pool(state: EngineState, pool: PoolState, now: Now, out: StepOutput) -> None:
+    """Give a pool's waiting jobs to its children, and hand back those that have waited too long."""
+    backlog_length = len(pool.backlog)
+    if pool.dormant and not state.stopping:
+        start_dormant_pool(state, pool, now, out)
+    if pool.backlog and not pool.is_reserved:
+        dispatch_backlog(state, pool, now, out)
+    if pool.suspects:
+        dispatch_suspects(state, pool, now, out)
+    if pool.backlog or pool.suspects:
+        release_overdue(state, pool, out, now)
+    if pool.limited_behind and len(pool.backlog) < backlog_length:
+        state.limits.wake_at = now.monotonic  # they may be first now, or have left too
+
+
+def _refuse(events: Sequence[Event], out: StepOutput) -> None:
+    for event in events:
+        if isinstance(event, Delivered):
+            out.items.extend(SettleItem(arrival.delivery.receipt, BACK) for arrival in event.arrivals)
+
+
+def _next_wake(state: EngineState) -> float | None:
+    """Check the invariants that hold between steps, and return the time of the next timer."""
+    assert 0 <= state.asked <= state.policy.batch_max, "the outstanding message request exceeds batch_max"
+    assert state.phase != "exited" or state.idle(), "the node exited while it holds jobs"
+    check_at = inf
+    for child in state.children.values():
+        assert 0 <= child.seen <= len(child.in_flight), "more jobs were seen to begin than the child holds"
+        assert child.up or not child.in_flight, "a child that is not up holds jobs"
+        check_at = min(check_at, child.check_at)
+    state.check_at = check_at
+    if state.phase == "exited":
+        return None
+    due_at = min(check_at, state.alarms[0].at) if state.alarms else check_at
+    for queue in state.backlogs:
+        for job in queue:
+            due_at = min(due_at, job.release_at)
+    for pending_spawn in state.spawns:
+        due_at = min(due_at, pending_spawn.at)
+    due_at = min(due_at, state.refill_at, state.limits.wake_at, state.drain_at)
+    return None if due_at == inf else due_at

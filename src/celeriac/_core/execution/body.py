@@ -1,0 +1,330 @@
+"""Execution of one task's body and hooks, in the same order in a worker child and in eager mode.
+
+The order is the preload if this process has not called it yet, `before_start`, the body, `finalize` (the caller encodes
+the result and may turn a success into a failure), then `on_success`, `on_failure` or `on_retry`, `Run.on_outcome`, and
+finally `after_return` for SUCCESS and FAILURE.
+
+Every exception of a body is an outcome, SystemExit and MemoryError included: the body has run, and must not run again
+because of how it ended. Only the classes in `Run.propagates` leave `execute`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import traceback
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import partial
+from types import CoroutineType, TracebackType
+from typing import Any
+
+from celeriac._core.model import states
+from celeriac._core.model.context import Run, await_body, leave_run, peek_run, set_current_run
+from celeriac._core.model.durable import Revoked, Suspended
+from celeriac._core.model.errors import Ignore, Reject, Retry, SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
+from celeriac._core.model.exception_groups import members_of, ungrouped
+from celeriac._core.model.handling import call_while_handling
+from celeriac._core.model.ports import Clock
+from celeriac._core.model.run import ExceptionInfo, Outcome
+
+TRACEBACK_CHARS_MAX = 65_536
+"""Longer tracebacks are cut in the middle, because an exception's text can be of any size."""
+
+_PACKAGE = __name__.partition(".")[0]
+
+_LINKS_MAX = 100
+"""The maximum number of chained exceptions to release. Chains are rarely longer than ten."""
+
+_E_RETRY_WITHOUT_RUN = (
+    "retry() has sent nothing, because it was called on another thread or in a task that was called as a function; "
+    "call it on the running task, in that task's own thread"
+)
+
+_INTERRUPTIONS = (SoftTimeLimitExceeded, TimeLimitExceeded, Terminated)
+
+HookFailed = Callable[[str, BaseException], None]
+"""A callback that receives a failed hook's name and exception. The task's outcome does not change."""
+
+
+def execute(
+    run: Run,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    clock: Clock,
+    *,
+    finalize: Callable[[Outcome], Outcome] | None = None,
+    run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any] | None = None,
+    hook_failed: HookFailed | None = None,
+) -> Outcome:
+    """Run the task of `run` with its hooks.
+
+    `finalize` is given the outcome of the body before the hooks see it and returns the one that counts. A coroutine
+    that the body returns is handed to `run_coroutine`. The outcome holds the live exception; a worker calls
+    `release` when it is done with it, so that no frame of the body outlives the run.
+    """
+    task = run.task
+    hooks = task._celeriac.own_hooks
+    run.parent = peek_run()
+    run.run_coroutine = run_coroutine
+    token = set_current_run(run)
+    try:
+        started = clock.monotonic()
+        try:
+            try:
+                # A time limit may interrupt only while this is set, so its exception is always caught below.
+                run.in_body = True
+                if run.broken_by is not None:
+                    raise run.broken_by
+                if task._celeriac.preload_function is not None:
+                    task._celeriac.ensure_preloaded()
+                if "before_start" in hooks:
+                    _call_to_end(run, partial(task.before_start, run.context.id or "", args, kwargs))
+                if run.durable is None:
+                    value = task._celeriac.perform(args, kwargs)
+                else:
+                    value = run.durable.perform(args, kwargs)
+                if type(value) is CoroutineType and run_coroutine is not None:
+                    value = run_body(run, value)
+            finally:
+                run.in_body = False
+                if run.guard is not None:
+                    run.guard.close()
+        except run.propagates:
+            raise
+        except BaseException as error:  # noqa: BLE001 - whatever a body raises is what became of it
+            if run.guard is not None:
+                # Another thread may have interrupted the finally block.
+                run.in_body = False
+                run.guard.close()
+            outcome = raised_outcome(error, clock.monotonic() - started)
+        else:
+            outcome = Outcome(states.SUCCESS, value, None, None, None, clock.monotonic() - started)
+        if run.output is not None:
+            run.output.finish(outcome.state)
+        if finalize is not None:
+            outcome = finalize(outcome)
+        if hooks or run.on_outcome is not None:
+            call_hooks(run, outcome, args, kwargs, hook_failed)
+        return outcome
+    finally:
+        leave_run(token)
+
+
+async def execute_async(
+    run: Run,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    clock: Clock,
+    *,
+    finalize: Callable[[Outcome], Outcome],
+    hook_failed: HookFailed,
+    translate: Callable[[BaseException], BaseException],
+) -> Outcome:
+    """Run a coroutine task on the running loop, like `execute`.
+
+    `translate` maps an exception from the body to the one to record. Each run needs its own `asyncio.Task`, because the
+    current run is a context variable.
+    """
+    task = run.task
+    task_id = run.context.id or ""
+    hooks = task._celeriac.own_hooks
+    set_current_run(run)
+    started = clock.monotonic()
+    try:
+        try:
+            run.in_body = True
+            if run.broken_by is not None:
+                raise run.broken_by
+            if task._celeriac.preload_function is not None:
+                await task._celeriac.aensure_preloaded()
+            if "before_start" in hooks and run.hooks is not None:
+                await run.hooks.acall(run, partial(task.before_start, task_id, args, kwargs))
+            if run.durable is None:
+                value = task._celeriac.perform(args, kwargs)
+            else:
+                value = run.durable.perform(args, kwargs)
+            if type(value) is CoroutineType:
+                value = await await_body(run, value)
+        finally:
+            run.in_body = False
+    except run.propagates:
+        raise
+    except BaseException as error:  # noqa: BLE001 - whatever a body raises is what became of it
+        outcome = raised_outcome(translate(error), clock.monotonic() - started)
+    else:
+        outcome = Outcome(states.SUCCESS, value, runtime_s=clock.monotonic() - started)
+    if run.output is not None:
+        await run.output.afinish(outcome.state)
+    outcome = finalize(outcome)
+    if hooks or run.on_outcome is not None:
+        call_hooks(run, outcome, args, kwargs, hook_failed)
+        if run.hooks is not None:
+            await run.hooks.call_deferred(run)
+    return outcome
+
+
+def run_body(run: Run, coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Like `await_body`, for a run that is not on an event loop."""
+    assert run.run_coroutine is not None
+    try:
+        return run.run_coroutine(await_body(run, coroutine))
+    except BaseException:
+        if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+            coroutine.close()  # interrupted before its first step
+        raise
+
+
+def raised_outcome(error: BaseException, runtime_s: float = 0.0) -> Outcome:
+    """Return the outcome of a body that raised `error`."""
+    error = ungrouped(error)
+    if isinstance(error, Retry) and error._has_no_run:  # noqa: SLF001 - not part of the public exception
+        failure = RuntimeError(_E_RETRY_WITHOUT_RUN)  # nothing was sent, so the state RETRY would never end
+        failure.__cause__ = error
+        error = failure
+    cause: BaseException = error
+    if isinstance(error, Suspended) and error.messages:
+        return Outcome(states.SUSPENDED, raised=error, runtime_s=runtime_s)
+    if isinstance(error, Revoked):
+        return Outcome(states.REVOKED, raised=error, runtime_s=runtime_s)
+    if isinstance(error, Retry):
+        state = states.RETRY
+        if isinstance(error.exc, BaseException):
+            cause = error.exc
+    elif isinstance(error, Ignore):
+        state = states.IGNORED
+    elif isinstance(error, Reject):
+        state = states.REJECTED
+    else:
+        state = states.FAILURE
+        if isinstance(error, MemoryError):  # free the body's variables first: to record the failure takes memory
+            traceback.clear_frames(error.__traceback__)
+    if state in (states.IGNORED, states.REJECTED):
+        return Outcome(state, error=error, raised=error, runtime_s=runtime_s)
+    return Outcome(
+        state, error=cause, raised=error, einfo=ExceptionInfo(error, traceback_text(error)), runtime_s=runtime_s
+    )
+
+
+def call_hooks(
+    run: Run,
+    outcome: Outcome,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    hook_failed: HookFailed | None = None,
+) -> None:
+    """Call the hooks that follow a run, in order. Their exceptions go to `hook_failed` and change nothing.
+
+    For a run on an event loop, they are only deferred.
+    """
+    if run.ended_by is not None and outcome.state != states.SUCCESS:
+        run.on_outcome = None
+        return  # the node decides the final state, and another run calls the hooks for it
+    task = run.task
+    state = outcome.state
+    if state == states.SUCCESS or outcome.raised is None:
+        _report_outcome(run, outcome, args, kwargs, hook_failed)
+    else:
+        call_while_handling(outcome.raised, partial(_report_outcome, run, outcome, args, kwargs, hook_failed))
+    if "after_return" in task._celeriac.own_hooks and state in (states.SUCCESS, states.FAILURE):
+        value = outcome.value if state == states.SUCCESS else outcome.error
+        # As in Celery, no einfo is passed here and no exception is being handled, even for failures.
+        _call(
+            run, "after_return", hook_failed, task.after_return, state, value, run.context.id or "", args, kwargs, None
+        )
+
+
+def _report_outcome(
+    run: Run, outcome: Outcome, args: Sequence[Any], kwargs: Mapping[str, Any], hook_failed: HookFailed | None
+) -> None:
+    """Call the hook for the outcome, then send its signal."""
+    task = run.task
+    state = outcome.state
+    error = outcome.error
+    task_id = run.context.id or ""
+    hooks = task._celeriac.own_hooks
+    if state == states.SUCCESS and "on_success" in hooks:
+        _call(run, "on_success", hook_failed, task.on_success, outcome.value, task_id, args, kwargs)
+    elif state == states.FAILURE and "on_failure" in hooks:
+        _call(run, "on_failure", hook_failed, task.on_failure, error, task_id, args, kwargs, outcome.einfo)
+    elif state == states.RETRY and "on_retry" in hooks:
+        _call(run, "on_retry", hook_failed, task.on_retry, error, task_id, args, kwargs, outcome.einfo)
+    # It refers to the run, so dropping it here lets the run be freed without a garbage collection.
+    on_outcome = run.on_outcome
+    run.on_outcome = None
+    if on_outcome is not None:
+        on_outcome(outcome)
+
+
+def _call(run: Run, name: str, hook_failed: HookFailed | None, hook: Callable[..., Any], *values: Any) -> None:
+    call = partial(hook, *values)
+    if run.is_on_loop and run.hooks is not None:
+        run.hooks.defer(name, partial(run.hooks.acall, run, call))
+        return
+    try:
+        _call_to_end(run, call)
+    except run.propagates:
+        raise
+    except BaseException as error:  # noqa: BLE001 - the task has ended; its hook cannot change how
+        if hook_failed is not None:
+            hook_failed(name, error)
+
+
+def _call_to_end(run: Run, hook: Callable[[], object]) -> object:
+    return hook() if run.hooks is None else run.hooks.call(run, hook)
+
+
+def traceback_text(error: BaseException) -> str:
+    """Format a traceback without Celeriac's own frames and with a bounded length. Never raises an Exception."""
+    try:
+        if isinstance(error, _INTERRUPTIONS):
+            _cut_handler_frames(error.__traceback__)
+        lines = traceback.format_exception(type(error), error, _users_part(error.__traceback__))
+        text = "".join(lines)
+    except Exception as failed:  # noqa: BLE001 - a __str__ or a source file may do anything
+        return f"{type(error).__qualname__}: <its traceback cannot be shown: {type(failed).__qualname__}>\n"
+    if len(text) <= TRACEBACK_CHARS_MAX:
+        return text
+    half = TRACEBACK_CHARS_MAX // 2
+    return f"{text[:half]}\n... {len(text) - 2 * half} characters ...\n{text[-half:]}"
+
+
+def _users_part(tb: TracebackType | None) -> TracebackType | None:
+    """Return the traceback from the first frame outside this package, or the last frame if there is none."""
+    while tb is not None and tb.tb_next is not None and _is_ours(tb):
+        tb = tb.tb_next
+    return tb
+
+
+def _cut_handler_frames(tb: TracebackType | None) -> None:
+    """End the traceback where the task was interrupted, dropping the signal handler's frames."""
+    last_of_users: TracebackType | None = None
+    while tb is not None:
+        if not _is_ours(tb):
+            last_of_users = tb
+        tb = tb.tb_next
+    if last_of_users is not None:
+        last_of_users.tb_next = None
+
+
+def _is_ours(tb: TracebackType) -> bool:
+    return str(tb.tb_frame.f_globals.get("__name__")).partition(".")[0] == _PACKAGE
+
+
+def release(error: BaseException | None) -> None:
+    """Clear the frames held by an exception and its causes and contexts.
+
+    This frees the body's local variables immediately instead of at the next garbage collection.
+    """
+    seen_ids: set[int] = set()
+    pending_errors = [error]
+    while pending_errors and len(seen_ids) < _LINKS_MAX:
+        link = pending_errors.pop()
+        if link is None or id(link) in seen_ids:
+            continue
+        seen_ids.add(id(link))
+        traceback.clear_frames(link.__traceback__)
+        # A class may forbid assignment to __traceback__, as a frozen dataclass does.
+        BaseException.with_traceback(link, None)
+        pending_errors += (link.__cause__, link.__context__)
+        pending_errors += members_of(link)
+        if isinstance(link, Retry) and isinstance(link.exc, BaseException):
+            pending_errors.append(link.exc)

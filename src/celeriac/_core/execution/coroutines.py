@@ -1,0 +1,325 @@
+"""Execution of coroutine tasks, one at a time, on a thread's persistent event loop."""
+
+from __future__ import annotations
+
+import contextvars
+import inspect
+import os
+import sys
+import threading
+import weakref
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from celeriac._core.execution.coroutine_interrupts import (
+    INTERRUPT_ERRORS,
+    GuardedCoroutine,
+    InterruptibleCoroutine,
+    is_between_steps,
+    unwrap_interrupt,
+)
+from celeriac._core.model.context import get_current_run, get_worker_run
+from celeriac._core.model.shield import Guard, shielded
+from celeriac._core.runtime.django_threads import adopt_locals
+from celeriac._core.runtime.event_loop import (
+    CLEANUP_S,
+    borrowed_loop,
+    close_loop,
+    loop_of_tasks,
+    preload_loop,
+    running_loop,
+)
+from celeriac._core.system.fork import after_fork
+from celeriac._core.system.processes import exit_forked_task, has_green_threads
+
+if TYPE_CHECKING:
+    import asyncio
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+_loops: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
+"""The persistent loops of all runners."""
+
+
+class CoroutineRunner:
+    """A callable that runs a coroutine to completion.
+
+    The thread that started the process uses the loop of the process, and so do all threads if start-up code has kept that
+    loop. Otherwise the thread that created the runner gets a loop on first use and keeps it, so that resources opened by
+    one task (such as connection pools) serve the next, and other threads use a new loop per coroutine. A forked process
+    creates its own loop. A thread whose loop is already running (an eager call in async code) blocks while another
+    thread runs the coroutine. Outside a worker, the loop of async preloads takes the place of that of the process.
+
+    Args:
+        guard: The guard of the creating thread, if other threads may interrupt it.
+    """
+
+    def __init__(self, guard: Guard | None = None) -> None:
+        self._guard = guard
+        self._thread = threading.get_ident()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._pid = 0
+        self.interruptible: InterruptibleCoroutine | None = None
+        """The coroutine that is being run, if it can be interrupted."""
+
+    def __call__(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run the coroutine and return its result, or raise its exception."""
+        import asyncio
+
+        if (borrowed := borrowed_loop.get()) is not None:
+            _prepared(borrowed.loop)
+            return borrowed.run(_unwrap_interrupts(coroutine), self)
+        if running_loop() is not None:
+            run_there: Callable[..., Any] = self if _may_wait_for_preload_loop() else asyncio.run
+            return call_on_new_thread(partial(_with_locals, run_there, coroutine))
+        run = get_worker_run()
+        # Outside a green pool, a loop in a greenlet would count as running in all greenlets.
+        is_movable = (run is None or run.custom_call is None) and not has_green_threads()
+        shared = loop_of_tasks()
+        if shared.is_idle_here():
+            run_to_end = self._run
+        elif shared.is_shared and is_movable and not shared.is_lent:
+            run_to_end = self._run_on_shared_loop
+        elif threading.get_ident() == self._thread:
+            run_to_end = self._run
+        else:
+            return asyncio.run(coroutine)
+        guard = self._guard
+        if guard is None:
+            return run_to_end(coroutine)
+        try:
+            guard.enter()
+        except BaseException:
+            coroutine.close()
+            raise
+        try:
+            return run_to_end(coroutine)
+        finally:
+            guard.leave()
+
+    def run_hook(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a worker's async hook. Beside a loop that runs tasks, it runs there, where their connections work."""
+        if self._guard is not None and loop_of_tasks().is_running() and not has_green_threads():
+            return shielded(self._run_on_shared_loop)(coroutine)
+        return self(coroutine)
+
+    def break_in(self, error: BaseException) -> bool:
+        """Raise `error` in the suspended coroutine. Called by a signal handler on the running thread.
+
+        Returns:
+            False if no coroutine is suspended. The handler must then raise the error itself.
+        """
+        import asyncio
+
+        interruptible = self.interruptible
+        task = None if interruptible is None else interruptible.task
+        if interruptible is None or task is None or task.done():
+            return False
+        is_current = running_loop() is not None and asyncio.current_task() is task
+        if is_current and not is_between_steps(inspect.currentframe()):
+            return False
+        task.get_loop().call_soon_threadsafe(interruptible.break_in, error)
+        return True
+
+    def wake_coroutine(self) -> None:
+        """Wake the suspended coroutine, if any, to deliver the guard's deferred interrupt. Called by another thread."""
+        interruptible = self.interruptible
+        if interruptible is not None and (task := interruptible.task) is not None:
+            with suppress(RuntimeError):  # closed: the thread is ending
+                task.get_loop().call_soon_threadsafe(self._deliver, interruptible)
+
+    def close(self) -> None:
+        """Cancel the remaining tasks of the runner's own loop and close it. Idempotent."""
+        loop = self._loop
+        self._loop = None
+        if loop is not None and not loop.is_closed() and self._pid == os.getpid():
+            close_loop(loop)
+
+    def _deliver(self, interruptible: InterruptibleCoroutine) -> None:
+        """Raise the guard's deferred interrupt in the suspended coroutine. Called on the loop's thread."""
+        guard = self._guard
+        if (
+            guard is not None
+            and interruptible is self.interruptible
+            and isinstance(guard.pending_interrupt, BaseException)
+        ):
+            error = guard.pending_interrupt
+            guard.pending_interrupt = None
+            interruptible.break_in(error)
+
+    def _run_on_shared_loop(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Wait while the thread that runs the loop of the process runs the coroutine."""
+        import asyncio
+        from concurrent.futures import Future
+
+        loop = _prepared(loop_of_tasks().running())
+        outcome: Future[Any] = Future()
+
+        async def report() -> None:
+            if self._guard is not None:  # other callers may be inside asgiref, whose own locals name their thread
+                adopt_locals()
+            self.interruptible = interruptible
+            loop.call_soon(self._deliver, interruptible)  # an interrupt that arrived before this step
+            try:
+                try:
+                    value = await _unwrap_interrupts(coroutine)
+                finally:
+                    self.interruptible = None
+            except BaseException as error:  # noqa: BLE001 - raised again in the caller
+                outcome.set_exception(error)
+            else:
+                outcome.set_result(value)
+
+        interruptible: Any = InterruptibleCoroutine(report())
+        loop.call_soon_threadsafe(lambda: setattr(interruptible, "task", asyncio.Task(interruptible, loop=loop)))
+        return outcome.result()  # no timeout: the task body may take any time
+
+    def _run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        import asyncio
+
+        shared = loop_of_tasks()
+        loop = _prepared(shared.get() if shared.is_idle_here() else self._own_loop())
+        unwrapped = _unwrap_interrupts(coroutine)
+        guard = self._guard
+        interruptible = InterruptibleCoroutine(unwrapped) if guard is None else GuardedCoroutine(unwrapped, guard)
+        # The type stubs require a real coroutine; asyncio only requires its methods.
+        body: Any = interruptible
+        # Bypass any task factory set by user code, which is meant for the user's own asyncio tasks.
+        task = asyncio.Task(body, loop=loop)
+        interruptible.task = task
+        self.interruptible = interruptible
+        try:
+            return loop.run_until_complete(task)
+        finally:
+            self.interruptible = None
+            if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+                coroutine.close()  # interrupted before its first step
+            if not task.done():
+                self._end(loop, task)
+            elif not task.cancelled():
+                task.exception()  # mark as retrieved, also if the loop propagated it (SystemExit)
+            if task.done():
+                interruptible.release_references()
+
+    def _own_loop(self) -> asyncio.AbstractEventLoop:
+        pid = os.getpid()
+        if self._loop is None or self._pid != pid or self._loop.is_closed():
+            import asyncio
+
+            self._loop = asyncio.new_event_loop()
+            self._pid = pid
+        return self._loop
+
+    @staticmethod
+    def _end(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) -> None:
+        import asyncio
+
+        task.cancel()
+        waiting = asyncio.wait([task], timeout=CLEANUP_S)
+        loop.run_until_complete(asyncio.Task(waiting, loop=loop))
+        if task.done() and not task.cancelled():
+            task.exception()  # mark as retrieved, so that asyncio does not warn
+
+
+def _prepared(loop: asyncio.AbstractEventLoop) -> asyncio.AbstractEventLoop:
+    """Set a persistent loop up for tasks when it is first used, and return it."""
+    if loop not in _loops:
+        # Imported lazily: they load asyncio.
+        from celeriac._core.execution.subtasks import track_subtasks
+        from celeriac._core.execution.thread_calls import track_thread_calls
+
+        track_subtasks(loop)
+        track_thread_calls(loop)
+        _loops.add(loop)
+    return loop
+
+
+async def _unwrap_interrupts(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Await the coroutine, converting a wrapped interrupt back to its original exception."""
+    try:
+        return await coroutine
+    except INTERRUPT_ERRORS as error:
+        broken_by = unwrap_interrupt(error)
+    finally:
+        run = get_current_run()
+        if run is not None and run.is_copy and not run.context.is_eager:  # the body forked; see `_end_copy`
+            exit_forked_task(sys.exc_info()[1])
+    raise broken_by
+
+
+def _end_copy() -> None:
+    """After a fork in a task: end the copy if it returns to the loop, where from Python 3.12 on it would wait for ever."""
+    run = get_current_run()
+    if run is not None and not run.context.is_eager:
+        for loop in _loops:
+            if loop.is_running():
+                loop.call_soon(exit_forked_task, None)
+
+
+if sys.version_info >= (3, 12):
+    after_fork(_end_copy)
+
+
+async def run_in_thread(call: Callable[[T], R], given: T) -> R:
+    """Return ``call(given)``, run on a new thread in the caller's context without blocking the loop.
+
+    Exceptions propagate. Cancellation is ignored until the call has finished.
+    """
+    import asyncio  # loaded already: this runs on a loop
+
+    loop = asyncio.get_running_loop()
+    over: asyncio.Future[None] = loop.create_future()
+    ends: list[R] = []
+    errors: list[BaseException] = []
+
+    def target() -> None:
+        try:
+            ends.append(call(given))
+        except BaseException as error:  # noqa: BLE001 - re-raised in the caller
+            errors.append(error)
+        with suppress(RuntimeError):  # the loop is closed, so the caller is gone
+            loop.call_soon_threadsafe(over.set_result, None)
+
+    threading.Thread(target=contextvars.copy_context().run, args=(target,), name="blocking-call", daemon=True).start()
+    while not over.done():
+        with suppress(asyncio.CancelledError):
+            await asyncio.wait([over])
+    if errors:
+        raise errors[0]
+    return ends[0]
+
+
+def _with_locals(run_coroutine: Callable[..., Any], coroutine: Coroutine[Any, Any, Any]) -> Any:
+    adopt_locals()
+    return run_coroutine(coroutine)
+
+
+def _may_wait_for_preload_loop() -> bool:
+    """Return whether async preloads are entered, and neither the caller nor a task that waits for it blocks their loop."""
+    if not preload_loop.is_shared or running_loop() is preload_loop.get():
+        return False
+    run = get_current_run()
+    return run is None or run.parent is None
+
+
+def call_on_new_thread(call: Callable[[], Any]) -> Any:
+    """Return ``call()``, made in the caller's context on a thread of its own, where no event loop is running."""
+    ends: list[Any] = []
+    errors: list[BaseException] = []
+
+    def target() -> None:
+        try:
+            ends.append(call())
+        except BaseException as error:  # noqa: BLE001 - re-raised in the caller
+            errors.append(error)
+
+    context = contextvars.copy_context()
+    thread = threading.Thread(target=context.run, args=(target,), name="coroutine", daemon=True)
+    thread.start()
+    thread.join()  # no timeout: the task body may take any time
+    if errors:
+        raise errors[0]
+    return ends[0]

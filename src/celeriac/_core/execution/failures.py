@@ -1,0 +1,159 @@
+"""Result records for failures.
+
+This covers exceptions, which must be recorded even if they cannot be serialized, and outcomes that no child reported:
+lost processes, hard time limits, expiry, revocation and invalid messages.
+"""
+
+from __future__ import annotations
+
+import os
+from traceback import walk_tb
+
+from msgspec.structs import replace
+
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.execution.body import traceback_text
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.model import errors, states
+from celeriac._core.model.call import RequestFields, RequestLabels
+from celeriac._core.model.errors import EncodeError, TaskError
+from celeriac._core.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac._core.model.message import ErrorSummary, Head, Record
+from celeriac._core.model.run import ExceptionInfo, Outcome, ResultPolicy, Runnable
+from celeriac._core.wire.exceptions import format_exception, shortened_error, shown_error
+from celeriac._core.wire.records import RecordHead, encode_failure
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.serializers import accepted_serializer
+
+_TEXT_CHARS_MAX = 1000
+_SUMMARY_CHARS_MAX = 200
+_OWN_PACKAGES = ("celeriac", "celery")
+_STANDARD_LIBRARY = os.__file__.removesuffix("os.py")
+
+
+def failure_record(
+    head: RecordHead,
+    error: BaseException,
+    traceback: str | None,
+    done_at: float,
+    state: str,
+    bytes_max: int | None = None,
+) -> Record:
+    """Encode the record of an exception, falling back to a shortened one if it is too large or not serializable."""
+    if isinstance(error, (SystemExit, KeyboardInterrupt)):
+        # A client that raises the stored exception, as Celery's does, would exit.
+        error = TaskError(f"the task ended with {format_exception(error)}")
+    try:
+        record = encode_failure(head, error, traceback, done_at, state)
+        require_fit(len(record.payload), bytes_max, "the exception")
+    except Exception:  # noqa: BLE001 - encoding an exception calls user code
+        short = shortened_error(error, _TEXT_CHARS_MAX)
+        bare = RecordHead(head.task_id, expires_s=head.expires_s, reply_to=head.reply_to)
+        tail = traceback[-_TEXT_CHARS_MAX:] if traceback else None
+        try:
+            return encode_failure(replace(bare, serializer=head.serializer), short, tail, done_at, state)
+        except EncodeError:  # the serializer refuses even text; JSON never does
+            return encode_failure(bare, short, tail, done_at, state)
+    return record
+
+
+def summarize_error(error: BaseException, task_module: str = "", errbacks_ran: bool = False) -> ErrorSummary:
+    """Summarize the exception of a task that is defined in `task_module`. Call it before the frames are released."""
+    try:
+        text = str(error.reason if isinstance(error, errors.Reject) else error)
+    except Exception:  # noqa: BLE001 - `__str__` is user code
+        text = format_exception(error)
+    name, text, line = (
+        writable(each[:_SUMMARY_CHARS_MAX]) for each in (type(error).__name__, text, _raising_line(error, task_module))
+    )
+    return ErrorSummary(name, text, line, errbacks_ran)
+
+
+def shown_outcome(call: object, outcome: Outcome) -> Outcome:
+    """Return an outcome for logs and events. Of an encrypted task, it has no value and no texts of exceptions."""
+    if not hides_all(call):
+        return outcome
+    error, raised = (None if each is None else shown_error(call, each) for each in (outcome.error, outcome.raised))
+    einfo = None if outcome.einfo is None or error is None else ExceptionInfo(error, traceback_text(error))
+    return Outcome(
+        state=outcome.state, value=None, error=error, raised=raised, einfo=einfo, runtime_s=outcome.runtime_s
+    )
+
+
+def _raising_line(error: BaseException, task_module: str) -> str:
+    """Return the innermost line of the application in the traceback, else that of a library, else an empty string.
+
+    The path starts at the top package, so that it is the same in every release directory and on every machine.
+    """
+    best = ""
+    is_application = False
+    for frame, number in walk_tb(error.__traceback__):
+        path = frame.f_code.co_filename
+        module = str(frame.f_globals.get("__name__"))
+        package = module.partition(".")[0]
+        if package in _OWN_PACKAGES or path.startswith("<"):
+            continue
+        is_own = package == task_module.partition(".")[0] or not _is_library(path)
+        if is_own or not is_application:
+            parts = path.split(os.sep)  # noqa: PTH206
+            depth = module.count(".") + 1 + (parts[-1] == "__init__.py")
+            best = f"{'/'.join(parts[-depth:])}:{number}"
+            is_application = is_own
+    return best
+
+
+def _is_library(path: str) -> bool:
+    # The frames of compiled extensions have relative paths.
+    return "-packages" in path or path.startswith(_STANDARD_LIBRARY) or not os.path.isabs(path)  # noqa: PTH117
+
+
+def writable(text: str) -> str:
+    """Escape lone surrogates, so that informational text cannot make the outcome unencodable."""
+    return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode("utf-8")
+
+
+def require_fit(size: int, size_max: int | None, what: str) -> None:
+    """Raise EncodeError if `what` is larger than the setting allows."""
+    if size_max is not None and size > size_max:
+        raise EncodeError(
+            f"{what} is {size} bytes, over the limit of {size_max} (setting task_body_bytes_max): "
+            "store large data elsewhere and pass a reference to it, or raise the limit"
+        )
+
+
+def exception_of(final: FinalState) -> BaseException:
+    """Create the exception that a final state names."""
+    cls = TypeError if final.error == "TypeError" else getattr(errors, final.error)
+    exc: BaseException = cls(*final.args)
+    return exc
+
+
+def final_record(final: FinalState, head: Head, reply_to: str, results: ResultPolicy, wall: float) -> Record:
+    """Encode the record of `final` for the task of `head`."""
+    record_head = RecordHead(
+        task_id=head.id,
+        group_id=head.group,
+        parent_id=head.parent_id,
+        # As in Celery: an empty list for a known task, and no value for an unknown one.
+        children=() if head.task else None,
+        expires_s=results.expires_s,
+        reply_to=reply_to,
+        serializer=accepted_serializer(results.serializer, results.accept),
+    )
+    return encode_failure(record_head, exception_of(final), traceback=None, done_at=wall, state=final.state)
+
+
+def shown_result(task: Runnable, labels: RequestLabels | RequestFields, value: object) -> str:
+    """Return the text of a return value for logs and events."""
+    is_encrypted = not labels.kwargsrepr and hides_all(labels)
+    return ENCRYPTED_TEXT if is_encrypted else saferepr(value, task.resultrepr_maxsize)
+
+
+def log_outcome(task: Runnable, fields: RequestFields, outcome: Outcome, *, has_follow_ups: bool) -> None:
+    """Log the end of a run, without what is encrypted."""
+    text = None
+    is_expected = outcome.state == states.FAILURE and isinstance(outcome.error, task.throws)
+    if hides_all(fields):
+        outcome = shown_outcome(fields, outcome)
+        text = ENCRYPTED_TEXT
+    log_tasks.task_ended(task, fields, outcome, has_follow_ups, text, is_expected)

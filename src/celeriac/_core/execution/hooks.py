@@ -1,0 +1,159 @@
+"""Where the hooks and signal receivers of a run are called: plain ones off the event loop, and coroutines on one.
+
+A token resets a context variable only in the `Context` that has set it. So hooks that leave the run's thread or asyncio
+task all enter one context of their own, and the values are copied into it before each call and back afterwards.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from contextlib import nullcontext
+from contextvars import Context, ContextVar, Token, copy_context
+from inspect import iscoroutinefunction
+from operator import attrgetter
+from types import CoroutineType
+from typing import Any
+
+from celeriac._core.execution.coroutines import run_in_thread
+from celeriac._core.execution.signals import RUN_SIGNALS
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.model.context import Run, is_batch_item
+from celeriac._core.model.handling import await_while_handling
+from celeriac._core.runtime.django_threads import adopt_locals, check_shared_query_thread, lent_connections
+from celeriac._core.runtime.off_loop import THREADS_MAX, OffLoopCall, call_with_queries, refuses_queries, thread_pool
+
+_Tokens = dict[ContextVar[Any], Token[Any]]
+_had_coroutines = attrgetter("had_coroutines")
+
+
+class RunHooks:
+    """The `HookCaller` of one run. It does not refer to the run, which is then freed without a garbage collection.
+
+    Args:
+        run_coroutine: Runs a coroutine to its end, for a run that is not on an event loop.
+    """
+
+    __slots__ = ("_context", "_run_coroutine", "_stays_in_place", "deferred")
+
+    def __init__(self, run_coroutine: Callable[[Coroutine[Any, Any, Any]], Any]) -> None:
+        self._run_coroutine = run_coroutine
+        self._context: _HookContext | None = None
+        self._stays_in_place: bool | None = None
+        self.deferred: list[tuple[str, Callable[[], Awaitable[object]], BaseException | None]] = []
+
+    def call(self, run: Run, hook: Callable[[], Any]) -> Any:
+        """Call a hook to its end, for a run that is not on an event loop."""
+        if self._stays_in_place is None:
+            self._stays_in_place = not (_has_coroutine_hooks(run) or _blocks_a_loop(run))
+        if self._stays_in_place:
+            value = hook()
+        else:
+            with self._hook_context() as context:
+                context.run(adopt_locals)
+                value = call_with_queries(hook, context) if _blocks_a_loop(run) else context.run(hook)
+        if type(value) is not CoroutineType:
+            return value
+        with nullcontext() if refuses_queries() else lent_connections(), self._hook_context() as context:
+            return self._run_coroutine(await_while_handling(sys.exc_info()[1], _InContext(value, context)))
+
+    async def acall(self, run: Run, hook: Callable[[], Any]) -> Any:
+        """Call a hook to its end without blocking the running loop."""
+        with self._hook_context() as context:
+            value = hook() if iscoroutinefunction(hook) else await self._call_on_thread(run, hook, context)
+            if type(value) is not CoroutineType:
+                return value
+            check_shared_query_thread()
+            return await _InContext(value, context)
+
+    def defer(self, name: str, call: Callable[[], Awaitable[object]]) -> None:
+        """Keep the call of a hook or the delivery of a signal for `call_deferred`, with the exception being handled."""
+        self.deferred.append((name, call, sys.exc_info()[1]))
+
+    async def call_deferred(self, run: Run) -> None:
+        """Make the deferred calls in their order. Their exceptions are logged and change nothing."""
+        while self.deferred:
+            name, call, handled = self.deferred.pop(0)
+            try:
+                await await_while_handling(handled, call())
+            except run.propagates:
+                raise
+            except BaseException as error:  # noqa: BLE001 - SystemExit, for example, must not end the child
+                assert run.context.fields is not None
+                log_tasks.hook_failed(run.context.fields, name, error)
+
+    async def _call_on_thread(self, run: Run, hook: Callable[[], Any], context: Context) -> Any:
+        import asyncio  # loaded already: this runs on a loop
+
+        from celeriac._core.execution.thread_calls import stop_thread_calls  # imported lazily: it loads asyncio
+
+        threads_max = 1 if is_batch_item(run) else THREADS_MAX  # the items of a batch keep their order
+        call = OffLoopCall(hook, context, thread_pool("hooks", threads_max))
+        try:
+            await asyncio.get_running_loop().run_in_executor(call.executor, call.run)
+        except asyncio.CancelledError:
+            if run.interrupted_by is None or not await run_in_thread(stop_thread_calls, run):
+                self._context = None  # the abandoned call is still inside it
+            raise
+        return call.result()
+
+    def _hook_context(self) -> _HookContext:
+        self._context = self._context or _HookContext()
+        return self._context
+
+
+def _has_coroutine_hooks(run: Run) -> bool:
+    task = run.task
+    return any(map(_had_coroutines, RUN_SIGNALS)) or any(
+        iscoroutinefunction(getattr(task, name)) for name in task._celeriac.own_hooks
+    )
+
+
+def _blocks_a_loop(run: Run) -> bool:
+    """Return whether async code has called a coroutine task eagerly, so that its hooks could not query on this thread."""
+    return run.context.is_eager and refuses_queries() and run.task._celeriac.runs_on_loop
+
+
+class _HookContext:
+    """Gives the context of a run's hooks, with the caller's values. At the end of the block, the caller gets its values."""
+
+    def __init__(self) -> None:
+        self._context = Context()
+        self._added_inside: _Tokens = {}
+        self._added_outside: _Tokens = {}
+
+    def __enter__(self) -> Context:
+        self._context.run(_take_values, copy_context(), self._added_inside)
+        return self._context
+
+    def __exit__(self, *_: object) -> None:
+        _take_values(self._context.copy(), self._added_outside)
+        adopt_locals()
+
+
+def _take_values(source: Context, added: _Tokens) -> None:
+    """Make the current context equal to `source`. `added` keeps the tokens, without which no variable can be unset."""
+    for variable in [variable for variable in added if variable not in source]:
+        variable.reset(added.pop(variable))
+    for variable, value in source.items():
+        token = variable.set(value)
+        if token.old_value is Token.MISSING:
+            added[variable] = token
+
+
+class _InContext(Generator[Any, Any, Any]):
+    """An awaitable that makes each step of a coroutine in `context`, instead of that of its asyncio task."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, Any], context: Context) -> None:
+        self._coroutine = coroutine
+        self._context = context
+
+    def __await__(self) -> _InContext:
+        self._context.run(adopt_locals)
+        return self
+
+    def send(self, value: Any) -> Any:
+        return self._context.run(self._coroutine.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._context.run(self._coroutine.throw, *error)

@@ -1,0 +1,220 @@
+"""The functions that tasks name as their `preload`. A process calls each once, and keeps its context manager entered."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import threading
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncContextDecorator,
+    ContextDecorator,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from contextvars import Context
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from celeriac._core.execution.coroutines import CoroutineRunner, call_on_new_thread, run_in_thread
+from celeriac._core.model.context import detached
+from celeriac._core.runtime.event_loop import borrowed_loop, preload_loop, running_loop, share_a_loop
+from celeriac._core.system.fork import after_fork
+
+if TYPE_CHECKING:
+    import asyncio
+
+log = logging.getLogger("celeriac.worker")
+
+Preload = Callable[[], object]
+
+_LEAVE_S = 5.0
+"""How long a context manager gets to end on the loop of a test, as it does in a worker."""
+
+
+class Preloads:
+    """The preloads that this process has called. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._inherited: list[object] = []
+        self._reset()
+
+    def _reset(self) -> None:
+        self._loaded: dict[Preload, Callable[[], object] | None] = {}
+        """In the order of loading, each with the function that leaves its context manager, if it has one."""
+        self._loading: set[Preload] = set()
+        self._locks: dict[Preload, threading.RLock] = {}
+        self._loop_locks: dict[tuple[object, Preload], asyncio.Lock] = {}
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The event loop of the latest async preload, if one is loaded."""
+
+    def load(self, function: Preload) -> None:
+        """Call a preload, or wait for the thread that does, unless it is loaded. After an exception it is not loaded."""
+        if function in self._loaded:
+            return
+        with self._locks.setdefault(function, threading.RLock()):
+            if function in self._loaded or function in self._loading:  # it may run its own task, to warm up
+                return
+            self._loading.add(function)
+            try:
+                with detached():
+                    self._loaded[function] = self._call(function)
+            finally:
+                self._loading.discard(function)
+
+    async def aload(self, function: Preload) -> None:
+        """Like `load`, without blocking the event loop. Coroutines that wait go on in the order of their arrival."""
+        import asyncio  # loaded already: this runs on a loop
+
+        key = (asyncio.get_running_loop(), function)
+        lock = self._loop_locks.get(key)
+        if function in self._loaded and not (lock is not None and lock.locked()):
+            return
+        async with self._loop_locks.setdefault(key, asyncio.Lock()):
+            if function not in self._loaded:
+                await run_in_thread(self.load, function)
+
+    def _call(self, function: Preload) -> Callable[[], object] | None:
+        """Call a preload, and return the function that leaves its context manager, if it is one."""
+        value: Any = function()
+        if isinstance(value, Coroutine):
+            self.loop = share_a_loop()
+            CoroutineRunner()(value)
+            return None
+        # What an ordinary function returns is not ours to close: it may be a client that `functools.cache` keeps.
+        if not isinstance(value, (ContextDecorator, AsyncContextDecorator)) and not isinstance(function, type):
+            return None
+        if isinstance(value, AbstractAsyncContextManager):
+            held = _HeldContext(function, value, on_error=partial(self._loaded.pop, function, None))
+            self.loop = share_a_loop()
+            CoroutineRunner()(held.enter(self.loop))
+            return held.leave
+        if not isinstance(value, AbstractContextManager):
+            return None
+        value.__enter__()
+        return partial(value.__exit__, None, None, None)
+
+    def unload(self) -> None:
+        """Leave the context managers, the latest first, and log their errors. Later runs load their preloads again."""
+        while self._loaded:
+            function, leave = self._loaded.popitem()
+            try:
+                if leave is not None:
+                    leave()
+            except Exception as error:  # noqa: BLE001 - the others must be left too
+                _log_error(function, error)
+        self._loop_locks.clear()
+        self.loop = None
+        preload_loop.is_shared = False
+        if running_loop() is None:
+            preload_loop.close()
+        else:
+            call_on_new_thread(preload_loop.close)
+
+    @contextmanager
+    def for_sandbox(self) -> Generator[None]:
+        """Load the preloads anew within the block, on a loop that runs on the caller's thread, and unload them after it."""
+        self.unload()
+        was_lent = preload_loop.is_lent
+        preload_loop.is_lent = True
+        try:
+            yield
+        finally:
+            self.unload()
+            preload_loop.is_lent = was_lent
+
+    def forget(self) -> None:
+        """Drop the parent's preloads in a forked process. They are never finalized, which would close its connections."""
+        self._inherited.append(self._loaded)
+        self._reset()
+
+
+class _HeldContext:
+    """An async context manager that one asyncio task both enters and leaves, as task groups and cancel scopes require.
+
+    Args:
+        on_error: Called if it ends with an error after it was entered, as a task group does when a member fails.
+    """
+
+    _holder: asyncio.Task[None]
+    _is_over: asyncio.Event
+
+    def __init__(
+        self, function: Preload, manager: AbstractAsyncContextManager[object], on_error: Callable[[], object]
+    ) -> None:
+        self._function = function
+        self._manager = manager
+        self._on_error = on_error
+        self._is_on_test_loop = borrowed_loop.get() is not None
+
+    async def enter(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Return when the context manager has been entered on `loop`, or raise its exception."""
+        import asyncio
+
+        if asyncio.get_running_loop() is not loop:
+            raise RuntimeError(
+                f"the preload {name_of(self._function)} cannot be entered, because a task that waits for this one "
+                "blocks the event loop; run a task with this preload before that one"
+            )
+        entered: asyncio.Future[None] = loop.create_future()
+        self._is_over = asyncio.Event()
+        self._holder = Context().run(loop.create_task, self._hold(entered))  # not as part of the current run
+        await asyncio.wait([entered, self._holder], return_when=asyncio.FIRST_COMPLETED)
+        if not entered.done():
+            self._holder.result()
+
+    async def _hold(self, entered: asyncio.Future[None]) -> None:
+        import asyncio
+
+        try:
+            async with self._manager:
+                entered.set_result(None)
+                # A test's loop may end before the sandbox does. The code after a bare `yield` must run then too.
+                with suppress(asyncio.CancelledError) if self._is_on_test_loop else nullcontext():
+                    await self._is_over.wait()
+        except Exception as error:
+            if not entered.done():
+                raise
+            _log_error(self._function, error)
+            self._on_error()
+
+    def leave(self) -> None:
+        """Leave the context manager, unless its loop was closed because the process has failed or the test is over."""
+        import asyncio
+
+        loop = self._holder.get_loop()
+        if loop.is_closed():
+            return
+        if not self._is_on_test_loop:
+            CoroutineRunner()(self._leave())
+        elif running_loop() is not None:  # the caller cannot wait
+            loop.call_soon_threadsafe(self._is_over.set)
+        elif loop.is_running():
+            asyncio.run_coroutine_threadsafe(self._leave(), loop).result(_LEAVE_S)
+        else:
+            loop.run_until_complete(asyncio.wait_for(self._leave(), _LEAVE_S))
+
+    async def _leave(self) -> None:
+        import asyncio
+
+        self._is_over.set()
+        await asyncio.wait([self._holder])
+
+
+def name_of(function: Preload) -> str:
+    """Return the name of a preload for messages."""
+    return getattr(function, "__qualname__", None) or repr(function)
+
+
+def _log_error(function: Preload, error: Exception) -> None:
+    log.error(
+        "The preload %s ended with an error", name_of(function), exc_info=error, extra={"action": "preload_ended"}
+    )
+
+
+preloads = Preloads()
+after_fork(preloads.forget)
+atexit.register(preloads.unload)

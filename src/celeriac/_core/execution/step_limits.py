@@ -1,0 +1,292 @@
+"""The soft time limit of one step of a durable task.
+
+The node times whole tasks. A step is timed in its own process, because the steps of one run may be on several threads,
+greenlets or asyncio tasks, and only the one whose time is over must be interrupted. Code that waits in an event loop or
+a hub is interrupted by a timer there. Code that keeps its thread is interrupted by the timer thread: with a signal on the
+main thread, and with an asynchronous exception on any other.
+"""
+
+from __future__ import annotations
+
+import importlib
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+from celeriac._core.execution.coroutine_interrupts import (
+    INTERRUPT_ERRORS,
+    GuardedCoroutine,
+    is_between_steps,
+    unwrap_interrupt,
+)
+from celeriac._core.execution.coroutines import CoroutineRunner
+from celeriac._core.execution.green_threads import call_in_hub
+from celeriac._core.execution.thread_interrupts import ThreadGuard
+from celeriac._core.execution.timer_thread import timer_thread
+from celeriac._core.model.context import Run, environment_of, time_limits_of
+from celeriac._core.model.errors import SoftTimeLimitExceeded
+from celeriac._core.model.shield import shield
+from celeriac._core.runtime.event_loop import running_loop
+from celeriac._core.system.processes import has_green_threads
+
+if TYPE_CHECKING:
+    import asyncio
+
+_creation_lock = threading.Lock()
+
+
+def limit_step(run: Run, soft_time_limit_s: float) -> AbstractContextManager[None]:
+    """Return a block that raises `SoftTimeLimitExceeded` when its time is over, in a function or in a coroutine.
+
+    The error is raised at most once, never after the block, and never in a shielded section. A coroutine that is
+    waiting is cancelled, as by `asyncio.timeout`: it sees `CancelledError`, and the block raises the error.
+
+    The task's own soft limit is not raised while a block runs. If it becomes due meanwhile, it starts anew when the last
+    block ends. In the sandbox, the limit is on the virtual clock. An eager run has no time limits.
+
+    Args:
+        run: The run of the task.
+        soft_time_limit_s: The seconds from entering the block until the error.
+    """
+    if run.context.is_eager or run.context.called_directly:
+        return nullcontext()
+    with _creation_lock:
+        if run.step_limits is None:
+            run.step_limits = StepLimits(run)
+    return _limited(run, run.step_limits, soft_time_limit_s)
+
+
+def postponement_s(run: Run | None, error: BaseException) -> float:
+    """Return 0 if an interrupt from the node may be raised in a run now, or else the seconds after which to ask again."""
+    if run is None or run.step_limits is None or not isinstance(error, SoftTimeLimitExceeded):
+        return 0.0
+    limits: StepLimits = run.step_limits
+    return limits.postpone_task_limit()
+
+
+class StepLimits:
+    """The limits of the steps that one run is in, and their effect on the task's own soft limit."""
+
+    def __init__(self, run: Run) -> None:
+        clock = environment_of(run.context).virtual_clock
+        self.is_virtual = clock is not None
+        self.now: Callable[[], float] = time.monotonic if clock is None else clock.monotonic
+        self._began_at = self.now()
+        self._task_limit_s, _ = time_limits_of(run.context)
+        self._running: set[_Limit] = set()
+        self._is_task_limit_due = False
+        self._task_limit_at = 0.0
+        """When the task's soft limit ends, if it has started anew."""
+
+    def add(self, limit: _Limit) -> None:
+        """Record that a block has begun."""
+        self._running.add(limit)
+
+    def remove(self, limit: _Limit) -> None:
+        """Record that a block has ended. Idempotent."""
+        if self._is_task_limit_due and self._task_limit_s and limit in self._running:
+            self._task_limit_at = self.now() + self._task_limit_s
+        self._running.discard(limit)
+        if not self._running:
+            self._is_task_limit_due = False
+
+    def postpone_task_limit(self) -> float:
+        """Return 0 if the task's soft limit, which the node has reported, applies now, or else the least time until then."""
+        now = self.now()
+        if now < self._task_limit_at:
+            return self._task_limit_at - now
+        if not self._running:
+            return 0.0
+        if self._task_limit_s is None:  # set by remote control, of which only the node knows
+            self._task_limit_s = now - self._began_at
+        self._is_task_limit_due = True
+        return self._task_limit_s
+
+    def next_at(self) -> float | None:
+        """Return the next time at which a limit ends, if there is one. For the sandbox."""
+        now = self.now()
+        times = [self._task_limit_at, *(limit.at for limit in tuple(self._running))]
+        return min((at for at in times if at > now), default=None)
+
+    def raise_if_due(self) -> None:
+        """Raise the error of the caller's block if its time is over. For the sandbox."""
+        for limit in tuple(self._running):
+            if limit.at <= self.now():
+                limit.raise_in_caller(None)
+
+
+@contextmanager
+def _limited(run: Run, limits: StepLimits, limit_s: float) -> Iterator[None]:
+    limit = _Limit(run, limits.now() + limit_s)
+    try:
+        try:
+            limits.add(limit)
+            if not limits.is_virtual:
+                limit.start_timers(limit_s)
+            yield
+        finally:
+            limit.close()
+    except BaseException as error:
+        limit.close()  # again, because the interrupt may have arrived in the first call
+        replacement = limit.replacement_of(error)
+        if replacement is None:
+            raise
+        raise replacement from None
+    finally:
+        limits.remove(limit)
+
+
+class _Limit:
+    """The limit of one block. Create and close it in the code that it interrupts."""
+
+    def __init__(self, run: Run, at: float) -> None:
+        self.at = at
+        self._run = run
+        self._error = SoftTimeLimitExceeded()
+        self._guard = shield.mine
+        self._task = _current_task()
+        self._earlier_cancellations = _cancellations_of(self._task)
+        self._is_armed = True
+        """False once the error is on its way or the block has ended."""
+        self._has_cancelled = False
+        self._must_uncancel = False
+        self._awaited_calls: list[Any] = []
+        """The run's calls on other threads that were still awaited when the coroutine was cancelled."""
+        self._cancel_timer: Callable[[], None] | None = None
+
+    def start_timers(self, limit_s: float) -> None:
+        """Arrange for the error to be raised, wherever the block is when its time is over."""
+        is_green = has_green_threads()
+        if self._task is not None:
+            self._cancel_timer = self._task.get_loop().call_later(limit_s, self._cancel_task).cancel
+        elif is_green:
+            greenlet = importlib.import_module("greenlet").getcurrent()
+            self._cancel_timer = call_in_hub(limit_s, partial(self._throw_into, greenlet))
+        if timer_thread.signal_at(self.at, self.raise_in_caller) or is_green:
+            return
+        if self._task is not None:
+            # In any other asyncio task, an asynchronous exception could arrive in the code of the loop.
+            coroutine: object = self._task.get_coro()
+            if not isinstance(coroutine, GuardedCoroutine):
+                return
+        elif not isinstance(self._guard, ThreadGuard) and not self._guard.inside:  # a thread that the body has started
+            self._guard = ThreadGuard()
+            shield.mine = self._guard
+        timer_thread.call_at(self.at, self._send_to_thread)
+
+    def close(self) -> None:
+        """Make sure that the error does not arrive later. One that was already sent is raised here. Idempotent."""
+        self._disarm()
+        cancel_timer = self._cancel_timer
+        self._cancel_timer = None
+        if cancel_timer is not None:
+            cancel_timer()
+        if self._must_uncancel:
+            self._must_uncancel = False
+            getattr(self._task, "uncancel", int)()  # Python counts cancellations from 3.11 on
+            self._interrupt_abandoned_calls()
+        guard = self._guard
+        if guard is shield.mine:
+            guard.enter()
+            guard.withdraw(self._error)
+            guard.leave()
+
+    def replacement_of(self, error: BaseException) -> BaseException | None:
+        """Return the exception that the block raises in place of `error`, or None to raise that."""
+        if isinstance(error, SoftTimeLimitExceeded):
+            original = unwrap_interrupt(error)
+            return None if original is error else original
+        if not self._has_cancelled or isinstance(error, INTERRUPT_ERRORS):
+            return None
+        from asyncio import CancelledError  # loaded already: the block is in a coroutine
+
+        if isinstance(error, CancelledError) and _cancellations_of(self._task) <= self._earlier_cancellations:
+            return self._error.with_traceback(error.__traceback__)
+        return None
+
+    def raise_in_caller(self, frame: FrameType | None) -> None:
+        """Raise the error if the caller is the code in the block. A signal handler passes the frame that it interrupts."""
+        if not self._may_interrupt() or shield.mine is not self._guard:
+            return
+        if self._task is not None and (_current_task() is not self._task or is_between_steps(frame)):
+            return
+        if not self._defer_if_shielded():
+            self._disarm()
+            raise self._error
+
+    def _disarm(self) -> None:
+        self._is_armed = False
+        timer_thread.cancel(self.raise_in_caller)
+        timer_thread.cancel(self._send_to_thread)
+
+    def _may_interrupt(self) -> bool:
+        # The error must not take the place of a hard limit or a termination.
+        return self._is_armed and self._run.ended_by is None
+
+    def _defer_if_shielded(self) -> bool:
+        """If the block is in a shielded section, have the error raised at the end of that and return True."""
+        guard = self._guard
+        if not guard.inside:
+            return False
+        # Between the steps of a guarded coroutine, the section ends in that coroutine, which may be another one.
+        is_own_section = self._task is None or not isinstance(guard, ThreadGuard)
+        if is_own_section and guard.pending_interrupt is None:
+            self._disarm()
+            guard.pending_interrupt = self._error
+        return True
+
+    def _throw_into(self, greenlet: Any) -> None:
+        """Raise the error where the block's greenlet waits. Called by the hub."""
+        if self._may_interrupt() and not self._defer_if_shielded():
+            self._disarm()
+            greenlet.throw(self._error)
+
+    def _cancel_task(self) -> None:
+        """Cancel what the block's coroutine awaits. Called by the loop."""
+        assert self._task is not None
+        if self._guard.withdraw(self._error) or self._may_interrupt():
+            self._disarm()
+            self._has_cancelled = True
+            self._must_uncancel = True
+            self._awaited_calls = [call for call in tuple(self._run.thread_calls or ()) if not call.is_abandoned]
+            self._task.cancel()
+
+    def _interrupt_abandoned_calls(self) -> None:
+        """Stop what the cancelled coroutine has left on other threads, so that it does not run beside a retry."""
+        for call in self._awaited_calls:
+            if call.is_abandoned:
+                call.interrupt(SoftTimeLimitExceeded())
+
+    def _send_to_thread(self) -> None:
+        """Send the error to the block's thread. Called by the watchdog."""
+        guard = self._guard
+        if not isinstance(guard, ThreadGuard) or not self._may_interrupt():
+            return
+        if guard.send_interrupt(self._error, self._accept):
+            runner = self._run.run_coroutine
+            if self._task is None and guard is self._run.guard and isinstance(runner, CoroutineRunner):
+                runner.wake_coroutine()
+
+    def _accept(self) -> bool:
+        """Return whether another thread may send the error now. If so, it must."""
+        if not self._may_interrupt() or (self._task is not None and self._guard.inside):
+            return False
+        self._disarm()
+        return True
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    if running_loop() is None:
+        return None
+    import asyncio  # loaded already: this runs on a loop
+
+    return asyncio.current_task()
+
+
+def _cancellations_of(task: asyncio.Task[Any] | None) -> int:
+    """Return how many cancellations of a task are pending, or 0 before Python 3.11."""
+    return int(getattr(task, "cancelling", int)())

@@ -1,0 +1,524 @@
+"""Workflow handling at the end of a run: successors are encoded and committed with the outcome.
+
+`celeriac._core.rules.workflow.advance` decides which steps follow an outcome; this module turns them into messages and
+records. Both are part of the run's single settlement, so a crash neither loses nor repeats a step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from types import CoroutineType
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac._core.execution.body import raised_outcome
+from celeriac._core.execution.chords import (
+    ChordPosition,
+    HeaderOutcome,
+    WorkflowEnv,
+    chord_position,
+    header_of,
+    header_outcome,
+    join_chords,
+    resolve_next_step,
+    retry_backend_call,
+    skipped_positions,
+)
+from celeriac._core.execution.coroutines import CoroutineRunner
+from celeriac._core.execution.failures import failure_record
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.model import states
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.canvas import FollowingSteps, Leaf, Node
+from celeriac._core.model.chords import UNLOCK_TASK, ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.context import Context, Run, enter_run, leave_run
+from celeriac._core.model.derived_ids import DerivedIds
+from celeriac._core.model.dumped import PassedResult
+from celeriac._core.model.durable import NOTIFY_TASK, caller_of
+from celeriac._core.model.errors import (
+    BackendError,
+    BackendUnavailable,
+    CeleriacError,
+    DecodeError,
+    EncodeError,
+    ImproperlyConfigured,
+    Interruption,
+    MaxRetriesExceededError,
+    SoftTimeLimitExceeded,
+    TaskError,
+    TimeLimitExceeded,
+)
+from celeriac._core.model.handling import call_while_handling
+from celeriac._core.model.message import Message, Record
+from celeriac._core.model.result_handle import tuple_if_handle
+from celeriac._core.model.run import ChordCounter, Outcome, Runnable
+from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.model.unfit import UNFIT_PROPERTY
+from celeriac._core.rules.workflow.advance import Links, after_success, errback_starts
+from celeriac._core.rules.workflow.chords import first_tasks
+from celeriac._core.rules.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
+from celeriac._core.wire.exceptions import caught_error_record, format_exception
+from celeriac._core.wire.records import RecordHead
+from celeriac._core.wire.serialization.serializers import JSON
+from celeriac._core.wire.signatures import iter_task_ids, node_of, plain
+
+E_CANNOT_JOIN = (
+    "a chord follows, but the result store of this worker does not support chords; set result_backend to one that "
+    "does, for instance redis://"
+)
+
+_ORDINARY_ERRORS = (MaxRetriesExceededError, SoftTimeLimitExceeded)
+_UNLIMITED_S = 1e9
+_PARENTS_MAX = 200
+"""The maximum number of recorded parents of a child result. Serializers fail at about twice this depth."""
+
+
+class Workflow(Struct, eq=False):
+    """The workflow state of one run.
+
+    It is created before the body runs, so that invalid links fail the task before it has any effect.
+    """
+
+    env: WorkflowEnv
+    tasks: Mapping[str, Runnable]
+    run: Run
+    fields: RequestFields
+    links: Links
+    messages: tuple[Message, ...] = ()
+    """The encoded messages of the successors."""
+    records: tuple[Record, ...] = ()
+    """The records of the tasks that will not run because this one did not succeed."""
+    position: ChordPosition | None = None
+    """The task's position in a chord header, if any."""
+    children: list[Any] = []
+    """The results of successors that were added to the run's children."""
+    headers: list[ChordHeader] = []
+    """The headers of the chords that these messages start."""
+    errbacks_ran: bool = False
+    """Whether the end of this run has called or sent error callbacks: its own, or those of a chord's body."""
+    own_id_secret: str = ""
+    """Replaces the secret of a state store that is down. A repeated run then gives its callbacks other ids."""
+
+    def preload_id_secret(self) -> None:
+        """Read the secret for the ids of callbacks before the body, so that an outage only delays the task.
+
+        Raises BackendError if the state store fails.
+        """
+        if self.links.callbacks:
+            with suppress(ImproperlyConfigured):  # it fails the task if the callbacks are sent
+                self.run.task._celeriac.id_secret(self.run)
+
+    def succeed(self, value: Any) -> None:
+        """Encode the successors of a successful run. Any error fails the task, so no step is silently skipped.
+
+        Raises:
+            CeleriacError: A successor cannot be sent (EncodeError if it cannot be encoded).
+            NotImplementedError: A chord follows and the result store does not support chords.
+        """
+        run = self.run
+        links = self.links
+        if run.retry_calls:  # the retry takes the workflow over
+            return
+        if not (links.callbacks or links.next_step):  # the common case: only a chord header task
+            return
+        if run.dump_result is not None:
+            value = PassedResult(value, run.dump_result)
+        step = None if links.callbacks else links.next_step[0]
+        if type(step) is Leaf and step.options.get("task_id") and "reply_to" in step.options:
+            # The usual step of a chain: one task that already has its id.
+            args = step.args if step.immutable else (value, *step.args)
+            self.messages = tuple(self._encoded(SendCall(step, links.rest or ()), args))
+            self.children = [((step.options["task_id"], None), None)]
+        else:
+            ids = self.derived_ids(self.fields.id, states.SUCCESS)
+            followed = after_success(links, value, ids)
+            self.messages = tuple(self.messages_of(followed.starts))
+            self.children = [*map(_tuple_of, followed.children)]
+        for child in self.children:
+            run.task.add_trail(child)
+
+    def discard_success(self) -> None:
+        """Discard everything that was encoded for a success."""
+        self.messages = ()
+        self.records = ()
+        self.headers.clear()
+        if self.children:
+            kept = self.run.context.children
+            kept[:] = [child for child in kept if child not in self.children]
+            self.children.clear()
+
+    def end(self, outcome: Outcome) -> None:
+        """Encode the consequences of an outcome other than success.
+
+        FAILURE, including a final rejection, calls or sends the error callbacks. FAILURE and REVOKED propagate to the
+        rest of the chain. Raises BackendError if the secret for the ids of error callbacks cannot be read.
+        """
+        self.discard_success()
+        run = self.run
+        state = states.FAILURE if outcome.state == states.REJECTED else outcome.state
+        error = outcome.error
+        if state not in (*states.PROPAGATE_STATES, states.IGNORED) or error is None or run.retry_calls:
+            return
+        if run.ended_by is not None:  # the node determines the final state and concludes it in another run
+            return
+        remaining = [*map(plain, self.fields.chain or ())]
+        if state == states.IGNORED:  # `Ignore` itself would end the caller without a result
+            error = TaskError(f"task {self.fields.task}[{self.fields.id}] has raised Ignore, so it has no result")
+        else:
+            self.records = tuple(self._ended(remaining, state, error, outcome.traceback))
+        token = enter_run(run)
+        try:
+            self.messages = tuple(self._errors_for_callers(remaining, error))
+            if state == states.FAILURE and self.fields.task == UNLOCK_TASK and self.fields.chain:
+                self.messages += tuple(self._body_errbacks(self.fields.chain, error, outcome.traceback))
+            elif state == states.FAILURE:
+                self.messages += tuple(
+                    self._failed(self.links.errbacks, self.fields.id, run.context, error, outcome.traceback)
+                )
+        finally:
+            leave_run(token)
+
+    def count_in_chord(self, outcome: Outcome) -> None:
+        """Count this task and its skipped successors in their chords, then register new chords.
+
+        Call it last. Raises BackendError if the result store fails.
+        """
+        if self.run.retry_calls:
+            return
+        if outcome.state == states.SUCCESS and self.position is None and not self.headers:
+            return
+        token = enter_run(self.run)
+        try:
+            counted = self._as_counted(outcome)
+            ends = () if counted is None else self._ends(counted)
+            records = list[Record]()
+            for item in join_chords(self, ends) if ends else ():
+                if isinstance(item, Message):
+                    self.messages = (*self.messages, item)
+                else:
+                    records.append(item)
+            self.records = (*self.records, *records)
+            if self.headers:
+                retry_backend_call(partial(self._counter().register_chords, self.headers))
+        finally:
+            leave_run(token)
+
+    def _as_counted(self, outcome: Outcome) -> Outcome | None:
+        """Return the outcome with which a run counts in its chords, or None if they go on waiting.
+
+        A task that is written for Celery raises Ignore after it has stored its own state, or has sent a call that takes
+        its place.
+        """
+        if outcome.state != states.IGNORED or not follows_celery():
+            return outcome
+        if self.position is None and not any(skipped_positions(map(plain, self.fields.chain or ()), "")):
+            return None
+        if self.run.context.is_eager:  # nothing else could complete the chord
+            return Outcome(states.SUCCESS)
+        state, value = retry_backend_call(partial(self.run.task._celeriac.read_state, self.fields.id))
+        if state == states.SUCCESS:
+            return Outcome(states.SUCCESS, value=value)
+        if state not in states.PROPAGATE_STATES:
+            return None
+        return raised_outcome(value) if isinstance(value, Exception) else outcome
+
+    def _ends(self, outcome: Outcome) -> Sequence[HeaderOutcome]:
+        """Return the outcomes of the chord header tasks that end with this run, unless the node counts them."""
+        env = self.env
+        own = self.position
+        error = outcome.error
+        if outcome.state == states.SUCCESS:
+            if own is None:
+                return ()
+            offload = None if env.results.blob_bytes_min is None else self._offload_entry
+            value = tuple_if_handle(outcome.value)
+            if self.run.dump_result is not None:
+                value = PassedResult(value, self.run.dump_result)
+            end = header_outcome(env, own, states.SUCCESS, value, offload=offload)
+            # If the node cannot count a result, it runs the task again.
+            if (
+                env.deferred is not None
+                and self.run.task._celeriac.policy.acks_late is not False
+                and env.deferred.defer(end.part)
+            ):
+                return ()
+            return (end,)
+        if error is None or outcome.state == states.RETRY or self.run.ended_by is not None:  # the last as in `end`
+            return ()
+        state = states.REVOKED if outcome.state == states.REVOKED else states.FAILURE
+        skipped = skipped_positions(map(plain, self.fields.chain or ()), self.fields.reply_to)
+        keep_s = self._keep_s(outcome.state, error)
+        # Only the first entry names this task, because Redis would count equal entries as one.
+        ends = [
+            header_outcome(env, position, states.FAILURE, error, "" if at or own else self.fields.id, keep_s)
+            for at, position in enumerate(skipped)
+        ]
+        return ends if own is None else [header_outcome(env, own, state, error, keep_s=keep_s), *ends]
+
+    def _offload_entry(self, entry: bytes) -> bytes | None:
+        """Move a large header result to the blob store. If that fails, keep it inline so that the task is not run again."""
+        try:
+            return self.run.task._celeriac.large_bodies().offload_bytes(entry)
+        except (BackendError, ImproperlyConfigured) as error:
+            log_tasks.blob_offload_failed(self.fields, error)
+            return None
+
+    def _keep_s(self, state: str, error: BaseException) -> float:
+        """Return for how long the message of this run may be kept for a retry. The node decides whether it is."""
+        task = self.run.task
+        results = self.env.results
+        policy = task._celeriac.policy
+        if state == states.REVOKED:
+            return 0.0
+        # Most of our own errors, such as a lost process, may make a dead letter whatever the policy says.
+        is_ordinary = not isinstance(error, (CeleriacError, Interruption)) or isinstance(error, _ORDINARY_ERRORS)
+        if isinstance(error, TimeLimitExceeded):
+            is_ordinary = policy.acks_on_timeout is not False
+        elif isinstance(error, TypeError):
+            is_ordinary = UNFIT_PROPERTY not in self.fields.properties
+        if state != states.FAILURE or not is_ordinary or policy.acks_on_failure is False:
+            return results.dead_expires_s or _UNLIMITED_S
+        with suppress(TypeError):  # the task has changed `throws` since it was checked
+            if isinstance(error, task.throws):
+                return 0.0
+        is_kept = policy.keep_failures and results.keeps_failures
+        return (results.failure_limits.expires_s or _UNLIMITED_S) if is_kept else 0.0
+
+    # The `ChordWorkflow` protocol.
+
+    def _counter(self) -> ChordCounter:
+        return self.run.task._celeriac if self.env.counter is None else self.env.counter
+
+    def count(self, part: HeaderResult) -> CompletedHeader | None:
+        """Record a finished header task. Return all header results if it completed the chord."""
+        if self.env.deferred is not None:
+            self.env.deferred.record(self.run.task, part.group_id)
+        return self._counter().add_result(part)
+
+    def restore_entry(self, reference: bytes) -> bytes:
+        """Return a header result from the blob store."""
+        return self.run.task._celeriac.large_bodies().restore_bytes(reference)
+
+    def derived_ids(self, origin_id: str, purpose: str) -> DerivedIds:
+        """Return ids for steps that have none."""
+        return DerivedIds(origin_id, purpose, self._id_secret)
+
+    def _id_secret(self) -> str:
+        return self.own_id_secret or retry_backend_call(partial(self.run.task._celeriac.id_secret, self.run))
+
+    def body_failed(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
+        """Yield the failure records and error callback messages of a chord body that will not run."""
+        reported = f"{type(error).__name__}: {error}\n"
+        remaining = [*map(plain, position.following)]
+        yield from self._ended(remaining, states.FAILURE, error, reported)
+        yield from self._errors_for_callers(remaining, error)
+        yield from self._body_errbacks(position.following, error, reported)
+
+    def _body_errbacks(
+        self, following: FollowingSteps, error: BaseException, traceback: str | None
+    ) -> Iterator[Message]:
+        """Call or send the error callbacks of a chord body, as if its first tasks had failed."""
+        try:
+            body = resolve_next_step(following).node
+        except DecodeError:  # the body is unreadable, so its error callbacks are unknown
+            return
+        for leaf in first_tasks(body):
+            task_id = str(leaf.options.get("task_id"))
+            context = Context(id=task_id, task=leaf.task, args=list(leaf.args), kwargs=dict(leaf.kwargs))
+            yield from self._failed(leaf.errlinks, task_id, context, error, traceback)
+
+    def messages_of(self, actions: Iterable[StartAction]) -> list[Message]:
+        """Encode the messages of the start actions, and collect new chords for `count_in_chord` to register.
+
+        Raises CeleriacError or NotImplementedError.
+        """
+        messages: list[Message] = []
+        headers: list[ChordHeader] = []
+        if self.env.counter is None:
+            actions = self.run.task._celeriac.share_chords(actions)
+        for start in actions:
+            if isinstance(start, BeginChord):
+                if not self._counter().has_chord_store():
+                    raise NotImplementedError(E_CANNOT_JOIN)
+                headers.append(header_of(start, self.env.serializer, self.env.results.expires_s))
+            elif encoded := self._encoded(start, start.leaf.args):
+                messages += encoded
+            elif headers:  # an override has passed the call on by itself, so it may finish before this run does
+                retry_backend_call(partial(self._counter().register_chords, headers))
+                headers = []
+        self.headers += headers
+        return messages
+
+    def _encoded(self, send: SendCall, args: Sequence[Any]) -> Sequence[Message]:
+        leaf = send.leaf
+        try:
+            return self.run.task._celeriac.follow_ups(leaf.task, args, leaf.kwargs, options_of(send))
+        except Exception as exc:
+            cls = EncodeError if isinstance(exc, EncodeError) else CeleriacError
+            raise cls(f"the next task {leaf.task} cannot be sent: {format_exception(exc)}") from exc
+
+    def _ended(
+        self, signatures: Sequence[Any], state: str, error: BaseException, traceback: str | None
+    ) -> Iterator[Record]:
+        """Yield a record for each task that will not run."""
+        results = self.env.results
+        now = self.env.clock.wall()
+        seen = {self.fields.id}
+        for signature in signatures:
+            for task_id, options in iter_task_ids(signature):
+                if task_id not in seen:
+                    seen.add(task_id)
+                    group = options.get("group_id")
+                    reply_to = options.get("reply_to")
+                    head = RecordHead(
+                        task_id,
+                        group if isinstance(group, str) else None,
+                        expires_s=results.expires_s,
+                        reply_to=reply_to if isinstance(reply_to, str) else "",
+                        serializer=self.env.serializer,
+                    )
+                    yield failure_record(head, error, traceback, now, state, results.body_bytes_max)
+
+    def _errors_for_callers(self, signatures: Sequence[Any], error: BaseException) -> Iterator[Message]:
+        """Yield the messages that pass an error to the durable tasks that wait for these steps, which will not run."""
+        for _, options in (found for signature in signatures for found in iter_task_ids(signature)):
+            if caller_of(options):
+                kept = {
+                    name: options[name] for name in ("task_id", "queue", "serializer", "headers") if name in options
+                }
+                try:
+                    args = (caught_error_record(error, JSON.dumps), True)
+                    yield from self.run.task._celeriac.follow_ups(NOTIFY_TASK, args, {}, kept)
+                except Exception as exc:  # noqa: BLE001 - logged; the task has already failed
+                    log_tasks.errback_failed(self.fields, NOTIFY_TASK, exc)
+
+    def _failed(
+        self,
+        errbacks: Sequence[Node],
+        failed_id: str,
+        context: Context,
+        error: BaseException,
+        traceback: str | None,
+    ) -> Iterator[Message]:
+        """Call the error callbacks that run inline, and yield the messages of the others."""
+        sent: list[Node] = []
+        errbacks = [each for each in errbacks if not (type(each) is Leaf and each.task == NOTIFY_TASK)]  # for Celery
+        self.errbacks_ran |= bool(errbacks)
+        for errback in errbacks:
+            task = self._called(errback)
+            if task is not None and isinstance(errback, Leaf):
+                self._call(task, errback, context, error, traceback)
+            else:
+                sent.append(errback)
+        try:
+            new_id = self.derived_ids(failed_id, states.FAILURE)
+            actions = errback_starts(sent, failed_id, self.links.reply_to, new_id)
+        except BackendUnavailable:  # the run is repeated, so that they are not lost
+            raise
+        except Exception as exc:  # noqa: BLE001 - logged; the task has already failed
+            log_tasks.errback_failed(self.fields, "all of them", exc)
+            return
+        for start in actions:
+            try:
+                messages = self.messages_of([start])
+            except Exception as exc:  # noqa: BLE001 - as above; the others are sent
+                name = start.leaf.task if isinstance(start, SendCall) else "a chord"
+                log_tasks.errback_failed(self.fields, name, exc)
+            else:
+                yield from messages
+
+    def calls_in_place(self) -> bool:
+        """Return whether any error callback is called inline instead of being sent."""
+        return any(self._called(errback) is not None for errback in self.links.errbacks)
+
+    def _called(self, errback: Node) -> Runnable | None:
+        """Return the task to call inline for this error callback, or None if the callback is sent."""
+        if not isinstance(errback, Leaf):
+            return None
+        task = self.tasks.get(errback.task)
+        return task if task is not None and task._celeriac.takes_errors(errback) else None
+
+    def _call(
+        self, task: Runnable, errback: Leaf, context: Context, error: BaseException, traceback: str | None
+    ) -> None:
+        given = () if errback.immutable else (context, error, traceback)
+        try:
+            call_while_handling(error, partial(_call_to_end, task, (*given, *errback.args), errback.kwargs))
+        except self.run.propagates:
+            raise
+        except BaseException as exc:  # noqa: BLE001 - user code; the task has failed already
+            log_tasks.errback_failed(self.fields, errback.task, exc)
+
+
+def _call_to_end(task: Runnable, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    task._celeriac.ensure_preloaded()
+    if (models := task._celeriac.models()) is not None:
+        args, kwargs = models.load_errback_arguments(args, kwargs)
+    value = task(*args, **kwargs)
+    if type(value) is not CoroutineType:
+        return
+    runner = CoroutineRunner()
+    try:
+        runner(value)
+    finally:
+        runner.close()
+
+
+def read_workflow(env: WorkflowEnv, tasks: Mapping[str, Runnable], run: Run, fields: RequestFields) -> Workflow:
+    """Read the workflow of a task from its message.
+
+    Raises:
+        DecodeError: The links are invalid.
+        NotImplementedError: The task is in a chord and the result store does not support chords.
+    """
+    callbacks = tuple(map(node_of, fields.callbacks)) if fields.callbacks else ()
+    errbacks = tuple(map(node_of, fields.errbacks)) if fields.errbacks else ()
+    if fields.chain:
+        step = resolve_next_step(fields.chain)
+        links = Links(callbacks, errbacks, next_step=(step.node,), rest=step.rest, reply_to=fields.reply_to)
+    else:
+        links = Links(callbacks, errbacks, reply_to=fields.reply_to)
+    position = None
+    if fields.chord:
+        if not (run.task._celeriac if env.counter is None else env.counter).has_chord_store():
+            raise NotImplementedError(
+                "the message belongs to a chord, but this result store does not support chords; "
+                "revive it on a worker whose result store does"
+            )
+        if fields.group:
+            position = chord_position(fields.id, fields.group, fields.group_index, fields.chord, fields.reply_to)
+    return Workflow(env, tasks, run, fields, links, position=position)
+
+
+def fallback_workflow(env: WorkflowEnv, tasks: Mapping[str, Runnable], run: Run, fields: RequestFields) -> Workflow:
+    """Build a partial workflow for unreadable links, so that the failure propagates as far as possible."""
+    position = None
+    if fields.chord and fields.group:
+        with suppress(DecodeError):
+            position = chord_position(fields.id, fields.group, fields.group_index, fields.chord, fields.reply_to)
+    links = Links(errbacks=tuple(_readable(fields.errbacks)), reply_to=fields.reply_to)
+    return Workflow(env, tasks, run, fields, links, position=position)
+
+
+def _readable(signatures: Sequence[Any] | None) -> Iterator[Node]:
+    for signature in signatures or ():
+        try:
+            yield node_of(signature)
+        except DecodeError:
+            continue
+
+
+def _tuple_of(handle: Handle) -> tuple[Any, Any]:
+    """Return the nested tuple that records a child result, with at most `_PARENTS_MAX` parents."""
+    line = [handle]
+    while line[-1].parent is not None and len(line) <= _PARENTS_MAX:
+        line.append(line[-1].parent)
+    reported: tuple[Any, Any] | None = None
+    for one in reversed(line):
+        members = None if one.members is None else [_tuple_of(member) for member in one.members]
+        reported = (one.id, reported), members
+    assert reported is not None
+    return reported

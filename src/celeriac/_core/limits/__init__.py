@@ -1,0 +1,1 @@
+"""Limits, lanes and their keys."""

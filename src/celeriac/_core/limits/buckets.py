@@ -1,0 +1,298 @@
+"""The arithmetic of cluster-wide limits. A *bucket* is one limit or, for a limit with `by`, one key of it.
+
+A start needs a turn of the rate and a place under the concurrency. Turns are granted only when they are nearly due, so
+that a task which waits for one limit holds nothing of another. Nodes that are refused queue up in the record, because
+otherwise the one that is nearest to the store would always win. All times are POSIX seconds.
+
+A start with a cost takes that many turns. It waits only for the first of them, so a large call cannot starve.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from math import floor, inf
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._core.model.policy import SharedLimit
+
+POLL_MIN_S = 0.02
+_POLL_MAX_S = 1.0
+_POLL_SHARE = 1 / 8
+"""While all places are taken, a node asks again after this share of the time for which it has waited."""
+_OVERDUE_S = 0.5
+"""A node queues up for a place only after this time, because the place is unused until that node asks again."""
+_ABSENT_S = 0.25
+"""A waiter that is this late loses its position."""
+_LATE_S = 0.05
+"""A turn that is due for less than this is probably about to be taken."""
+RESERVE_SHARE = 0.5
+"""A reserve is granted only while at most this share of the places is taken, by all nodes together."""
+_MINUTE_S = 60.0
+_IDLE_KEEP_S = 2 * _MINUTE_S
+_RUNNING_KEEP_S = 30 * 86400.0
+"""The lifetime of an unchanged record with runs, so that those of a killed node are removed eventually."""
+_KEEP_MAX_S = 3650 * 86400.0
+"""Stores refuse the lifetime that an absurd cost or hold would give."""
+
+
+class Waiter(Struct, frozen=True, array_like=True):
+    """A node that only this bucket has refused, or a durable step (`_features/durable/step_turns.py`)."""
+
+    node: str
+    until: float
+    cost: float = 1.0
+    is_step: bool = False
+    line: str = ""
+    """The `Asker.line` of a step."""
+
+
+class BucketRecord(Struct, frozen=True, omit_defaults=True):
+    """The stored state of a bucket."""
+
+    last_at: float | None = None
+    """The latest turn that was granted."""
+    interval_s: float = 0.0
+    """The interval at the latest request."""
+    line: str = ""
+    """The `Asker.line` that the latest start was granted to."""
+    running: dict[str, int] = {}
+    """The number of places that each node holds. Runs count only while the bucket has a concurrency limit."""
+    waiters: tuple[Waiter, ...] = ()
+    minute: int = 0
+    starts: int = 0
+    """The starts that were granted in the minute with the number `minute`."""
+    starts_before: int = 0
+    """Those of the minute before it."""
+    cost: float = 1.0
+    """The number of intervals from `last_at` to the next turn: the cost of that start, with the corrections since."""
+    held_until: float = 0.0
+    """No turn comes before this. It is apart from `cost`, so that neither a refund nor a new rate shortens it."""
+    hold_s: float = 0.0
+    """The length of a hold that no start has followed yet."""
+
+    def next_turn_at(self, interval_s: float) -> float:
+        """Return the earliest time of the next start, which may be long past."""
+        if self.last_at is None or not interval_s:
+            return self.held_until or -inf
+        return max(self.held_until, self.last_at + self.cost * interval_s)
+
+    @property
+    def keep_s(self) -> float:
+        """How long the record has an effect if it does not change."""
+        closed_s = self.hold_s + self.interval_s * (self.cost + cost_of(self.waiters))
+        return max(_RUNNING_KEEP_S if self.running else 0.0, min(_KEEP_MAX_S, _IDLE_KEEP_S + closed_s))
+
+
+class Asker(Struct, frozen=True, kw_only=True):
+    """Who asks for starts, and when."""
+
+    node: str
+    line: str
+    """The queue, the task and the keys of the jobs. Another node may not consume that queue. For a step, its fair lane."""
+    now: float
+    ahead_s: float
+    """Turns are granted this long before they are due, which leaves time for the answer."""
+    catch_up_s: float
+    """A turn that is at most this late does not postpone the next one. Otherwise latency would lower the rate."""
+    costs: Mapping[str, Sequence[float]] = {}
+    """For each limit with a cost, that of each start that is wanted."""
+
+    def cost(self, limit: SharedLimit, index: int = 0) -> float:
+        """Return the cost of one of the starts."""
+        return self.costs[limit.name][index] if limit.name in self.costs else 1.0
+
+    def offset_s(self, limit: SharedLimit, index: int) -> float:
+        """Return the time from the first of the starts to another."""
+        turns = sum(self.costs[limit.name][:index]) if limit.name in self.costs else index
+        return turns * limit.interval_s
+
+
+def cost_of(waiters: Sequence[Waiter]) -> float:
+    """Return the number of turns that these waiters will take."""
+    return sum(waiter.cost for waiter in waiters)
+
+
+def bucket_id(name: str, digest: str) -> str:
+    """Return what identifies a bucket on every node, given the limit's name and the digest of the key."""
+    return f"{name}:{digest}"
+
+
+class Decision(Struct, frozen=True):
+    """The outcome of a request. `records` and `refusals` have one item for each bucket."""
+
+    starts: tuple[float, ...]
+    records: Sequence[BucketRecord]
+    refusals: Sequence[bool]
+
+
+def decide(
+    limits: Sequence[SharedLimit], records: Sequence[BucketRecord], asker: Asker, wanted: int, waited_s: Sequence[float]
+) -> Decision:
+    """Grant up to `wanted` starts from all the buckets, each of which has refused the asker for its `waited_s`."""
+    records = [at_interval(record, limit.interval_s) for limit, record in zip(limits, records, strict=True)]
+    buckets = list(zip(limits, records, strict=True))
+    amounts = [allowed(limit, record, asker) for limit, record in buckets]
+    refusals = [not amount for amount in amounts]
+    count = int(min(wanted, *amounts))
+    if count:
+        turns = [(first_turn_at(limit, record, asker), limit) for limit, record in buckets]
+        starts = tuple(max(at + asker.offset_s(limit, index) for at, limit in turns) for index in range(count))
+        return Decision(starts, [granted(limit, record, asker, count) for limit, record in buckets], refusals)
+    changed = [without_waiter(record, asker) for record in records]
+    if sum(refusals) == 1:  # a position in one bucket would hold up others while the asker waits for a second one
+        index = refusals.index(True)
+        changed[index] = with_waiter(limits[index], records[index], asker, waited_s[index])
+    return Decision((), changed, refusals)
+
+
+def at_interval(record: BucketRecord, interval_s: float) -> BucketRecord:
+    """Return the record under this rate. Waiters would come back at the times of another rate, so they are dropped."""
+    return record if record.interval_s == interval_s else replace(record, interval_s=interval_s, waiters=())
+
+
+def allowed(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
+    """Return how many starts a bucket allows now, which may be infinite."""
+    before = waiters_before(record, asker)
+    return max(0, min(free_places(limit, record) - len(before), _due_turns(limit, record, asker, cost_of(before))))
+
+
+def free_places(limit: SharedLimit, record: BucketRecord) -> float:
+    """Return how many more runs the concurrency allows, which may be negative or infinite."""
+    return limit.concurrency_max - sum(record.running.values()) if limit.concurrency_max else inf
+
+
+def spare_places(limit: SharedLimit, record: BucketRecord, now: float) -> float:
+    """Return how many places a request may get if some are a reserve, which may be negative or infinite."""
+    if limit.interval_s or any(waiter.until > now for waiter in record.waiters):
+        return 0
+    if not limit.concurrency_max:
+        return inf
+    return floor(limit.concurrency_max * RESERVE_SHARE) - sum(record.running.values())
+
+
+def first_turn_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
+    """Return the time of the next turn of the rate."""
+    due_at = record.next_turn_at(limit.interval_s)
+    return due_at if due_at >= asker.now - asker.catch_up_s else asker.now
+
+
+def _due_turns(limit: SharedLimit, record: BucketRecord, asker: Asker, cost_before: float) -> float:
+    due_s = asker.now + asker.ahead_s - first_turn_at(limit, record, asker)
+    if not limit.interval_s:
+        return inf if due_s >= 0 else 0
+    turns = max(-1.0, due_s / limit.interval_s - cost_before)
+    if limit.name not in asker.costs:
+        return floor(turns) + 1
+    return sum(taken <= turns for taken in accumulate(asker.costs[limit.name], initial=0.0))
+
+
+def waiters_before(record: BucketRecord, asker: Asker) -> list[Waiter]:
+    """Return the waiters that are ahead of the asker."""
+    before: list[Waiter] = []
+    for waiter in record.waiters:
+        if waiter.node == asker.node:
+            break
+        if waiter.until > asker.now:
+            before.append(waiter)
+    return before
+
+
+def granted(limit: SharedLimit, record: BucketRecord, asker: Asker, count: int) -> BucketRecord:
+    """Return the record after `count` starts that it allows."""
+    minute = floor(asker.now / _MINUTE_S)
+    counts = {record.minute - 1: record.starts_before, record.minute: record.starts}
+    if limit.concurrency_max:
+        record = with_places(record, asker.node, record.running.get(asker.node, 0) + count)
+    return replace(
+        without_waiter(record, asker),
+        last_at=first_turn_at(limit, record, asker) + asker.offset_s(limit, count - 1),
+        cost=asker.cost(limit, count - 1),
+        hold_s=0.0,
+        line=asker.line,
+        minute=minute,
+        starts=counts.get(minute, 0) + count,
+        starts_before=counts.get(minute - 1, 0),
+    )
+
+
+def corrected(record: BucketRecord, now: float, difference: float) -> BucketRecord:
+    """Return the record after a start has cost `difference` more than it was charged. Idle time is not saved up."""
+    if record.last_at is not None and record.last_at + record.cost * record.interval_s > now:
+        return replace(record, cost=max(0.0, record.cost + difference))
+    return replace(record, last_at=now, cost=difference) if difference > 0 else record
+
+
+def with_hold(record: BucketRecord, now: float, hold_s: float) -> BucketRecord:
+    """Return the record that allows no start for at least `hold_s`."""
+    hold_s = min(hold_s, _KEEP_MAX_S)
+    return replace(record, held_until=now + hold_s, hold_s=hold_s) if now + hold_s > record.held_until else record
+
+
+def reopened(record: BucketRecord, now: float) -> BucketRecord:
+    """Return the record without a hold, and without the wait that a cost has caused."""
+    is_charged = record.cost > 1 and record.next_turn_at(record.interval_s) > now
+    if record.held_until <= now and not is_charged:
+        return record
+    return replace(record, cost=min(1.0, record.cost), held_until=0.0, hold_s=0.0, waiters=())
+
+
+def with_places(record: BucketRecord, node: str, count: int) -> BucketRecord:
+    """Return the record in which a node holds `count` places."""
+    running = {**record.running, node: count}
+    return replace(record, running={name: held for name, held in running.items() if held})
+
+
+def without_waiter(record: BucketRecord, asker: Asker) -> BucketRecord:
+    """Return the record in which neither the asker nor an absent node waits."""
+    waiters = [waiter for waiter in record.waiters if waiter.node != asker.node and waiter.until > asker.now]
+    return replace(record, waiters=tuple(waiters))
+
+
+def with_waiter(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> BucketRecord:
+    """Return the record after it alone has refused an asker that has waited for `waited_s`."""
+    is_full = free_places(limit, record) <= len(waiters_before(record, asker))
+    # A place that other jobs of the same line hold is not worth a handover.
+    if is_full and (waited_s < _OVERDUE_S or record.line == asker.line):
+        return record
+    asks_at = retry_at(limit, record, asker, waited_s)
+    if any(waiter.node == asker.node and waiter.until >= asks_at + _ABSENT_S / 2 for waiter in record.waiters):
+        return record
+    return queued(record, Waiter(asker.node, asks_at + asker.ahead_s + _ABSENT_S, asker.cost(limit)), asker.now)
+
+
+def queued(record: BucketRecord, waiter: Waiter, now: float) -> BucketRecord:
+    """Return the record in which a waiter keeps its position, or else is the last."""
+    waiters = {other.node: other for other in record.waiters if other.until > now}
+    waiters[waiter.node] = waiter
+    return replace(record, waiters=tuple(waiters.values()))
+
+
+def due_at(limit: SharedLimit, record: BucketRecord, asker: Asker) -> float:
+    """Return the time from which it is worth asking for the next turn of the rate, which may be in the past."""
+    return first_turn_at(limit, record, asker) - asker.ahead_s / 2
+
+
+def retry_at(limit: SharedLimit, record: BucketRecord, asker: Asker, waited_s: float) -> float:
+    """Return when to ask again a bucket that allows no start."""
+    before = waiters_before(record, asker)
+    own_turn_at = due_at(limit, record, asker) + cost_of(before) * limit.interval_s
+    at = min([own_turn_at, *(waiter.until for waiter in before)])
+    is_full = free_places(limit, record) <= len(before)
+    poll_s = min(_POLL_MAX_S, waited_s * _POLL_SHARE) if is_full else 0.0
+    return max(at, asker.now + max(POLL_MIN_S, poll_s))
+
+
+def is_used_up(limit: SharedLimit, record: BucketRecord, now: float) -> bool:
+    """Return whether a bucket holds tasks up now, as an observer sees it between two requests of the workers."""
+    has_no_turn = record.next_turn_at(limit.interval_s) > now - _LATE_S
+    return has_no_turn or free_places(limit, record) <= 0
+
+
+def starts_in_last_minute(record: BucketRecord, now: float) -> int:
+    """Estimate the starts in the 60 seconds before `now`, as if those of the previous minute were spread evenly."""
+    minute, elapsed_s = divmod(now, _MINUTE_S)
+    counts = {record.minute - 1: record.starts_before, record.minute: record.starts}
+    return counts.get(int(minute), 0) + round(counts.get(int(minute) - 1, 0) * (1 - elapsed_s / _MINUTE_S))

@@ -1,0 +1,83 @@
+"""The names of lanes: ``fair:PARAMETER:DIGEST``, ``order:PARAMETER:DIGEST`` and ``limit:TASK:DIGEST``.
+
+A name holds a digest and not the value, which may be long or secret. Names must stay the same across releases, because
+an ordered key whose lane changes loses its order.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from functools import lru_cache
+from typing import Any
+
+from celeriac._core.limits.definitions import joint_digest, limit_keys
+from celeriac._core.limits.keys import argument_values, check_has_text, digest_of, key_of
+from celeriac._core.model.policy import LaneRule, TaskPolicy
+
+LANE_HEADER = "celeriac_lane"
+"""The header in which a sender passes the lane, for workers that cannot decode the body."""
+FAIR = "fair:"
+ORDER = "order:"
+LIMIT = "limit:"
+UNKEYED_LIMIT = "limit::"
+"""The start of the lane of limits without a key. Redis keeps such a backlog visible in the queue's list."""
+
+_LABEL_CHARS_MAX = 40
+_NOT_IN_LABEL = re.compile(r"[^\w.,-]", re.ASCII)
+_SOURCE_CHARS = 16
+
+
+def lane_of(policy: TaskPolicy, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the lane to which a call of a task is sent, or "" for none.
+
+    Raises:
+        TypeError: The argument of `fair_by` or `ordered_by` cannot be a key.
+        Exception: The key of a limit cannot be compared.
+    """
+    if policy.lane is not None:
+        return rule_lane(policy.lane, args, kwargs)
+    if policy.limits is not None and policy.limits.key_groups:
+        return limit_lane(policy.name, joint_digest(limit_keys(policy.limits, args, kwargs)))
+    return ""
+
+
+def rule_lane(rule: LaneRule, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    """Return the lane of a call under `fair_by` or `ordered_by`. Raises as `keyed_lane` does."""
+    values = argument_values(rule.by, args, kwargs)
+    return keyed_lane(
+        ORDER if rule.is_ordered else FAIR, dict(zip(rule.names, values, strict=True)), rule.read_secret()
+    )
+
+
+def keyed_lane(kind: str, key: Mapping[str, Any], secret: bytes) -> str:
+    """Return the `FAIR` or `ORDER` lane for these parameter names and values. Raises TypeError for an invalid value."""
+    names = tuple(sorted(key))
+    for name in names:
+        check_has_text(name, key[name])
+    return _prefix(kind, names) + key_of([(name, key[name]) for name in names], secret).digest
+
+
+def is_lane_of(rule: LaneRule, lane: str) -> bool:
+    """Return whether a lane has the kind and the parameters of a task's `fair_by` or `ordered_by`."""
+    return lane.startswith(_prefix(ORDER if rule.is_ordered else FAIR, rule.names))
+
+
+def limit_lane(task: str, key: str) -> str:
+    """Return the lane of a task's limit. `key` is the `joint_digest` of a call's keys."""
+    return _prefix(LIMIT if key else UNKEYED_LIMIT, (task,)) + digest_of([task, key])
+
+
+def pause_lane(task: str) -> str:
+    """Return the lane in which a paused task without limits waits. Its suffix is short to fit `LANE_CHARS_MAX`."""
+    return f"{limit_lane(task, '')}:p"
+
+
+def lane_within(limit: str, source: str) -> str:
+    """Return the lane in which a message from the lane `source` waits for a limit. Fair lanes go on taking turns there."""
+    return f"{limit}:{digest_of(source)[:_SOURCE_CHARS]}" if source.startswith(FAIR) else limit
+
+
+@lru_cache(maxsize=1024)
+def _prefix(kind: str, names: tuple[str, ...]) -> str:
+    return f"{kind}{_NOT_IN_LABEL.sub('_', ','.join(sorted(names)))[-_LABEL_CHARS_MAX:]}:"

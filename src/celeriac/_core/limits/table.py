@@ -1,0 +1,350 @@
+"""Cluster-wide limits in the state store, as workers and operators share them.
+
+| Key | Value |
+|---|---|
+| ``limit:bucket:NAME:DIGEST`` | The `BucketRecord` of a limit, or of one of its keys. |
+| ``limit:node:ID`` | Exists while the node's lease lasts. Its places count only that long. |
+| ``limit:overrides:SHARD:NAME`` | What operators have set, by digest. The shard is the digest's first two digits. That for all keys has an empty digest. |
+| ``limit:changes`` | The latest overrides that were changed and turns that came nearer, for the nodes whose tasks wait. |
+| ``paused-tasks`` | The names of the paused tasks. |
+| ``limit:keys:NAME`` | The keys that were used last. A key-value store cannot list them. |
+| ``limit:steps`` | The limits that durable steps have used. No task declares them. |
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._core.limits.buckets import BucketRecord, at_interval, bucket_id
+from celeriac._core.limits.definitions import LIMIT_KEYS_HEADER, LimitKeys, limit_keys, rate_interval_s
+from celeriac._core.limits.keys import Key
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
+from celeriac._core.model.message import Message
+from celeriac._core.model.policy import KeyArgument, SharedLimit, TaskLimits, key_label
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.wire.protocol2 import decode_request
+
+T = TypeVar("T")
+
+RECENT_KEYS_MAX = 100
+_RECENT_KEEP_S = 86400.0
+_CHANGES_KEY = "limit:changes"
+_STEPS_KEY = "limit:steps"
+_STEPS_KEEP_S = 30 * 86400.0
+_PAUSED_KEY = "paused-tasks"
+_CHANGES_MAX = 100
+_SHARDS = tuple(f"{number:02x}" for number in range(256))
+"""A request reads only one of them, so a limit can have an override for each of many thousand customers."""
+_CONFLICTS_MAX = 1000
+_KEY_CHARS_MAX = 100
+_encode = msgspec.json.encode
+
+
+class Override(Struct, frozen=True, omit_defaults=True):
+    """What an operator has set for a limit or one of its keys. None leaves a value alone, and "" or 0 lifts it."""
+
+    rate: str | None = None
+    concurrency_max: int | None = None
+    text: str = ""
+    """The key, unless it is hidden."""
+
+    def apply(self, limit: SharedLimit) -> SharedLimit:
+        """Return the limit with these values."""
+        if self.rate is not None:
+            limit = replace(limit, rate=self.rate, interval_s=rate_interval_s(self.rate))
+        if self.concurrency_max is not None:
+            limit = replace(limit, concurrency_max=self.concurrency_max)
+        return limit
+
+
+class Changes(Struct, frozen=True):
+    """The number of changes to overrides so far, and the latest ones as the limit's name and the key's digest."""
+
+    count: int = 0
+    latest: tuple[tuple[str, str], ...] = ()
+
+
+class _StepLimit(Struct, frozen=True):
+    """The definition of a limit, as a step of `task` has last used it."""
+
+    task: str
+    name: str
+    rate: str
+    by: tuple[str, ...]
+    hides_key: bool
+
+    def as_shared(self) -> SharedLimit:
+        by = tuple(map(KeyArgument, self.by))
+        return SharedLimit(self.name, rate_interval_s(self.rate), by=by, rate=self.rate, hides_key=self.hides_key)
+
+
+class StoredBucket(Struct, frozen=True):
+    """A bucket as it was read."""
+
+    id: str
+    limit: SharedLimit
+    """With the overrides."""
+    record: BucketRecord
+    is_overridden: bool
+    """Whether it has an override of its own."""
+    data: bytes | None
+    """The stored form of the record, which a write must find unchanged."""
+
+
+def shown_key(limit: SharedLimit, key: Key) -> str:
+    """Return the text of a key that may be stored, or "" if it is hidden."""
+    if limit.hides_key:
+        return ""
+    text = key.text if len(key.text) <= _KEY_CHARS_MAX else f"{key.text[:_KEY_CHARS_MAX]}…"
+    return text.encode("utf-8", "replace").decode()
+
+
+def keys_of_message(message: Message, limits: TaskLimits, accept: Collection[str]) -> LimitKeys | None:
+    """Return the keys of a message from its arguments, or else from its header, or else None. It never raises."""
+    if message.content_type != BLOB:
+        with suppress(Exception):
+            fields = decode_request(message, accept)
+            return limit_keys(limits, fields.args, fields.kwargs)
+    with suppress(Exception):
+        digests = json.loads(message.headers)[LIMIT_KEYS_HEADER]
+        labels = map(key_label, limits.key_groups)
+        return {label: Key(text="", digest=bytes.fromhex(digests[label][:32]).hex()) for label in labels}
+    return None
+
+
+class LimitTable:
+    """The limits in one store. Thread-safe; methods raise the errors of `AtomicKvStore`."""
+
+    def __init__(self, kv: AtomicKvStore) -> None:
+        self._kv = kv
+
+    # Buckets
+
+    def read_buckets(self, wanted: Sequence[tuple[SharedLimit, str]]) -> list[StoredBucket]:
+        """Read buckets, each given as its limit and the digest of its key, in one round trip."""
+        keys: list[str] = []
+        for limit, digest in wanted:
+            keys += _bucket_key(bucket_id(limit.name, digest)), *_override_keys(limit.name, digest).values()
+        keys = list(dict.fromkeys(keys))
+        found = dict(zip(keys, self._kv.get_many(keys), strict=True))
+        buckets: list[StoredBucket] = []
+        for declared, digest in wanted:
+            limit = declared
+            override = None
+            for scope, key in _override_keys(limit.name, digest).items():
+                override = _decode(found[key], dict[str, Override], {}).get(scope)
+                limit = limit if override is None else override.apply(limit)
+            name = bucket_id(limit.name, digest)
+            data = found[_bucket_key(name)]
+            buckets.append(
+                StoredBucket(name, limit, _decode_record(data), is_overridden=override is not None, data=data)
+            )
+        return buckets
+
+    def observe_buckets(self, wanted: Sequence[tuple[SharedLimit, str]]) -> list[StoredBucket]:
+        """Like `read_buckets`, but without the places of dead nodes. The result must not be written."""
+        buckets = self.read_buckets(wanted) if wanted else []
+        live = self.live_nodes({node for bucket in buckets for node in bucket.record.running})
+        observed: list[StoredBucket] = []
+        for bucket in buckets:
+            running = {node: count for node, count in bucket.record.running.items() if node in live}
+            observed.append(replace(bucket, record=replace(bucket.record, running=running)))
+        return observed
+
+    def write_bucket(self, bucket: StoredBucket, record: BucketRecord) -> StoredBucket | None:
+        """Replace a bucket's record and return the bucket, or return None if another node has changed it."""
+        if record == bucket.record:
+            return bucket
+        data = _encode(record)
+        if not self._kv.compare_and_set(_bucket_key(bucket.id), bucket.data, data, record.keep_s):
+            return None
+        return replace(bucket, record=record, data=data)
+
+    def write_buckets(
+        self, stored: Sequence[StoredBucket], before: Sequence[BucketRecord], after: Sequence[BucketRecord]
+    ) -> bool:
+        """Write the records of all buckets, or of none, and return whether they were written.
+
+        If undoing a write fails too, a turn of the rate is lost.
+        """
+        undo: list[tuple[StoredBucket, BucketRecord]] = []
+        for bucket, old, new in zip(stored, before, after, strict=True):
+            written = self.write_bucket(bucket, new)
+            if written is None:
+                for each, record in undo:
+                    self.write_bucket(each, record)
+                return False
+            undo.append((written, old))
+        return True
+
+    def adjust_bucket(
+        self, limit: SharedLimit, digest: str, change: Callable[[BucketRecord, float], BucketRecord], now: float
+    ) -> bool:
+        """Replace a record with what `change` makes of it at `now`, and return whether that differs.
+
+        If the next turn comes earlier, the nodes that wait for it are told.
+        """
+        for _ in range(_CONFLICTS_MAX):
+            (bucket,) = self.read_buckets([(limit, digest)])
+            interval_s = bucket.limit.interval_s
+            before = at_interval(bucket.record, interval_s)
+            after = change(before, now)
+            if after == before or self.write_bucket(bucket, after) is not None:
+                if after.next_turn_at(interval_s) < before.next_turn_at(interval_s):
+                    self._announce(limit.name, digest)
+                return after != before
+        raise BackendUnavailable(f"the limit {limit.name!r} changes too often to be written")
+
+    def change_bucket(self, name: str, change: Callable[[BucketRecord], BucketRecord]) -> bool:
+        """Try once to change the record of a bucket, given by its id. Return False if another node was faster."""
+        (data,) = self._kv.get_many([_bucket_key(name)])
+        before = _decode_record(data)
+        after = change(before)
+        return after == before or self._kv.compare_and_set(_bucket_key(name), data, _encode(after), after.keep_s)
+
+    # Nodes
+
+    def renew_lease(self, node: str, lease_s: float) -> bool:
+        """Begin or extend a node's lease, and return whether it had one."""
+        had_lease = self._kv.compare_and_set(_lease_key(node), b"1", b"1", lease_s)
+        if not had_lease:
+            self._kv.add_if_absent(_lease_key(node), b"1", lease_s)
+        return had_lease
+
+    def end_lease(self, node: str) -> None:
+        """End a node's lease, which frees all its places."""
+        self._kv.delete_many([_lease_key(node)])
+
+    def live_nodes(self, nodes: Iterable[str]) -> set[str]:
+        """Return those nodes that have a lease."""
+        names = list(nodes)
+        leases = self._kv.get_many([_lease_key(node) for node in names]) if names else ()
+        return {node for node, lease in zip(names, leases, strict=True) if lease}
+
+    # Overrides
+
+    def key_overrides(self, name: str) -> dict[str, Override]:
+        """Return the overrides of a limit's single keys, by digest."""
+        shards = self._kv.get_many([_shard_key(name, shard) for shard in _SHARDS])
+        return {digest: one for data in shards for digest, one in _decode(data, dict[str, Override], {}).items()}
+
+    def change_override(self, name: str, digest: str, change: Callable[[Override | None], Override | None]) -> bool:
+        """Replace an override with what `change` makes of it, where None is none. Return whether it existed."""
+
+        def change_shard(shard: dict[str, Override]) -> dict[str, Override]:
+            others = {each: one for each, one in shard.items() if each != digest}
+            changed = change(shard.get(digest))
+            return others if changed is None else {**others, digest: changed}
+
+        before = self._update(_shard_key(name, digest[:2]), dict[str, Override], {}, change_shard, keep_s=None)
+        self._announce(name, digest)
+        return digest in before
+
+    def _announce(self, name: str, digest: str) -> None:
+        def announce(changes: Changes) -> Changes:
+            return Changes(changes.count + 1, (*changes.latest, (name, digest))[-_CHANGES_MAX:])
+
+        self._update(_CHANGES_KEY, Changes, Changes(), announce, keep_s=None)
+
+    def changes(self) -> Changes:
+        """Return the latest changes to overrides."""
+        return _decode(self._kv.get_many([_CHANGES_KEY])[0], Changes, Changes())
+
+    # Pauses
+
+    def paused_tasks(self) -> frozenset[str]:
+        """Return the names of the paused tasks."""
+        return frozenset(_decode(self._kv.get_many([_PAUSED_KEY])[0], list[str], []))
+
+    def set_paused(self, task: str, *, is_paused: bool) -> None:
+        """Add a task to `paused_tasks`, or remove it."""
+        if is_paused:
+            self._update(_PAUSED_KEY, set[str], set(), lambda tasks: tasks | {task}, keep_s=None)
+        else:
+            self._update(_PAUSED_KEY, set[str], set(), lambda tasks: tasks - {task}, keep_s=None)
+
+    # Steps
+
+    def step_limits(self) -> list[tuple[str, SharedLimit]]:
+        """Return the limits that steps have used last, each after the name of its task."""
+        entries = _decode(self._kv.get_many([_STEPS_KEY])[0], list[_StepLimit], [])
+        return [(entry.task, entry.as_shared()) for entry in entries]
+
+    def add_step_limit(self, task: str, limit: SharedLimit) -> None:
+        """Add a limit to `step_limits`."""
+        new = _StepLimit(task, limit.name, limit.rate, tuple(argument.name for argument in limit.by), limit.hides_key)
+
+        def add(entries: list[_StepLimit]) -> list[_StepLimit]:
+            others = [entry for entry in entries if (entry.task, entry.name) != (task, limit.name)]
+            return [new, *others][:RECENT_KEYS_MAX]
+
+        self._update(_STEPS_KEY, list[_StepLimit], [], add, keep_s=_STEPS_KEEP_S)
+
+    # Keys
+
+    def recent_keys(self, name: str) -> dict[str, str]:
+        """Return the texts of a limit's keys that were used last, by digest."""
+        return _decode(self._kv.get_many([_recent_key(name)])[0], dict[str, str], {})
+
+    def add_recent_keys(self, name: str, texts: Mapping[str, str]) -> None:
+        """Add keys to `recent_keys`."""
+
+        def add(known: dict[str, str]) -> dict[str, str]:
+            older = [item for item in known.items() if item[0] not in texts]
+            return dict([*texts.items(), *older][:RECENT_KEYS_MAX])
+
+        self._update(_recent_key(name), dict[str, str], {}, add, keep_s=_RECENT_KEEP_S)
+
+    def _update(self, key: str, kind: type[T], empty: T, change: Callable[[T], T], keep_s: float | None) -> T:
+        """Change a value atomically, and return it as it was."""
+        for _ in range(_CONFLICTS_MAX):
+            (data,) = self._kv.get_many([key])
+            before = _decode(data, kind, empty)
+            after = change(before)
+            if self._kv.compare_and_set(key, data, None if after == empty else _encode(after), keep_s):
+                return before
+        raise BackendUnavailable(f"the key {key!r} of the state store changes too often to be written")
+
+
+def known_pauses(open_store: Callable[[str], AtomicKvStore]) -> frozenset[str]:
+    """Return the paused tasks for a report that is worth having without them: none if no state store answers."""
+    with suppress(ImproperlyConfigured, BackendError):
+        return LimitTable(open_store("paused tasks")).paused_tasks()
+    return frozenset()
+
+
+def _decode(data: bytes | None, kind: type[T], empty: T) -> T:
+    return empty if data is None else msgspec.json.decode(data, type=kind)
+
+
+def _decode_record(data: bytes | None) -> BucketRecord:
+    return _decode(data, BucketRecord, BucketRecord())
+
+
+def _override_keys(name: str, digest: str) -> dict[str, str]:
+    """Return the keys with the overrides of a bucket by their scope, with the one that prevails last."""
+    return {"": _shard_key(name, ""), digest: _shard_key(name, digest[:2])}
+
+
+def _shard_key(name: str, shard: str) -> str:
+    return f"limit:overrides:{shard}:{name}"
+
+
+def _bucket_key(name: str) -> str:
+    return f"limit:bucket:{name}"
+
+
+def _lease_key(node: str) -> str:
+    return f"limit:node:{node}"
+
+
+def _recent_key(name: str) -> str:
+    return f"limit:keys:{name}"

@@ -1,0 +1,143 @@
+"""A task call before encoding (`Call`) and after decoding (`RequestFields`).
+
+Both are plain data. `celeriac._core.wire` turns a `Call` into a `Message`, and a `Message` into `RequestFields`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from datetime import datetime
+from typing import Any, Union
+
+from msgspec import Struct
+
+from celeriac._core.model.canvas import Node
+from celeriac._core.model.message import Priority, Routing
+
+Signature = Mapping[str, Any]
+"""A signature in its wire form: ``task, args, kwargs, options, subtask_type, immutable``."""
+
+Linked = Union[Signature, Node]
+"""A callback or chain step. Encoding converts a node to its wire form."""
+
+
+class Call(Struct, frozen=True, gc=False, kw_only=True):
+    """A task call that is ready to be encoded. Only `id`, `task` and `queue` are required.
+
+    Naive datetimes are read as UTC. The caller must not change `args`, `kwargs` or the other containers while the call
+    is in use.
+    """
+
+    id: str
+    task: str
+    queue: str
+    args: Sequence[Any] = ()
+    kwargs: Mapping[str, Any] = {}
+    eta: datetime | None = None
+    expires: datetime | None = None
+    priority: Priority = None
+    serializer: str = "json"
+    compression: str | None = None
+    """The compression's name or MIME type, or None for no compression."""
+    retries: int = 0
+    time_limit_s: float | None = None
+    soft_time_limit_s: float | None = None
+    root_id: str | None = None
+    """The id of the workflow's first task. None means this task."""
+    parent_id: str | None = None
+    group: str | None = None
+    group_index: int | None = None
+    shadow: str | None = None
+    argsrepr: str | None = None
+    """The text that logs show for `args`. With None, the encoder generates it."""
+    kwargsrepr: str | None = None
+    origin: str = ""
+    ignore_result: bool | None = None
+    replaced_task_nesting: int = 0
+    stamped_headers: Sequence[str] | None = None
+    stamps: Mapping[str, Any] = {}
+    headers: Mapping[str, Any] = {}
+    """Custom headers. They are sent with the protocol's headers and cannot replace `task`, `id` or `compression`."""
+    reply_to: str = ""
+    callbacks: Sequence[Linked] | None = None
+    errbacks: Sequence[Linked] | None = None
+    chain: Sequence[Linked] | None = None
+    """The remaining chain steps in reverse order: the next task is the last item."""
+    chord: Linked | None = None
+    properties: Mapping[str, Any] = {}
+    """Additional message properties from the caller."""
+    exchange: str = ""
+    """The exchange to publish to. If empty, the message goes directly to `queue`."""
+    routing_key: str = ""
+    lane: str = ""
+    ordered: bool = False
+    """See `Message.lane` and `Message.ordered`."""
+    routing: Routing | None = None
+    """See `Message.routing`."""
+    confirm_publish: bool | None = None
+    """See `Message.confirm_publish`."""
+
+
+class RequestLabels(Struct, frozen=True, gc=False):
+    """The few of the `RequestFields` that the record and the log line of a success need. Each is the header of its name."""
+
+    id: str
+    task: str
+    shadow: str | None = None
+    group: str | None = None
+    parent_id: str | None = None
+    argsrepr: str = ""
+    kwargsrepr: str = ""
+
+
+class RequestFields(Struct, frozen=True, gc=False):
+    """The decoded contents of a task message. Datetimes are as they were sent; a naive one is in UTC."""
+
+    id: str
+    task: str
+    queue: str
+    args: Sequence[Any] = ()
+    kwargs: Mapping[str, Any] = {}
+    eta: datetime | None = None
+    expires: datetime | None = None
+    priority: Priority = None
+    content_type: str = "application/json"
+    content_encoding: str = "utf-8"
+    compression: str | None = None
+    """The value of the compression header: usually a MIME type, rarely a name."""
+    retries: int = 0
+    time_limit_s: float | None = None
+    soft_time_limit_s: float | None = None
+    root_id: str | None = None
+    parent_id: str | None = None
+    group: str | None = None
+    group_index: int | None = None
+    shadow: str | None = None
+    argsrepr: str = ""
+    kwargsrepr: str = ""
+    origin: str = ""
+    ignore_result: bool | None = None
+    replaced_task_nesting: int = 0
+    stamped_headers: Sequence[str] | None = None
+    stamps: Mapping[str, Any] = {}
+    headers: Mapping[str, Any] = {}
+    """The caller's custom headers, without those of the protocol."""
+    reply_to: str = ""
+    callbacks: Sequence[Signature] | None = None
+    errbacks: Sequence[Signature] | None = None
+    chain: Sequence[Signature] | None = None
+    chord: Signature | None = None
+    properties: Mapping[str, Any] = {}
+    lang: str = ""
+    """The language that the producer's library declares."""
+    protocol: int = 2
+    """The version of the message protocol: 1 or 2."""
+    lane: str = ""
+    """The lane that the broker has delivered the message from."""
+    routing: Routing | None = None
+    """The exchange and the routing key that the sender used, or None if it named only the queue."""
+
+    @property
+    def is_linked(self) -> bool:
+        """Whether the message has callbacks, error callbacks, a chain or a chord."""
+        return bool(self.callbacks or self.errbacks or self.chain or self.chord)

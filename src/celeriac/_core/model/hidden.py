@@ -1,0 +1,130 @@
+"""Hiding of the arguments that `task_hidden_arguments` names, and of all the data of an encrypted task."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._core.model.introspection import signature_of
+
+MASK = "********"
+ENCRYPTED_TEXT = "<encrypted>"
+"""Shown instead of an encrypted task's data. `hides_all` recognizes it as the `argsrepr` of a call."""
+_DEPTH_MAX = 32
+_TOKEN = re.compile(r"""('(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?)(: )?|(\w+)(=)?|[][(){},]""")
+
+_Described = TypeVar("_Described", bound=Struct)
+
+
+class HiddenArguments(Struct, frozen=True):
+    """The arguments of one task that are not shown."""
+
+    pattern: str
+    """A regular expression for the names of parameters and keys."""
+    positions: tuple[int, ...] = ()
+    rest_from: int | None = None
+    """The position of ``*args``, if its name is hidden."""
+    is_all: bool = False
+    """Whether the task is encrypted. Its results and the texts of its exceptions are then hidden too."""
+
+    @classmethod
+    def of(cls, names: Iterable[str], function: Callable[..., Any] | None = None) -> HiddenArguments | None:
+        """Return what to hide of a task's function, or None without names. ``*`` in a name stands for any text."""
+        pattern = "|".join(".*".join(map(re.escape, name.split("*"))) for name in names)
+        if not pattern:
+            return None
+        positions = []
+        rest_from = None
+        with suppress(TypeError, ValueError):  # built-in or compiled: it has no signature
+            for index, one in enumerate(signature_of(function).parameters.values() if function else ()):
+                if _matches(pattern, one.name) and one.kind is one.VAR_POSITIONAL:
+                    rest_from = index
+                elif _matches(pattern, one.name) and one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD}:
+                    positions.append(index)
+        return cls(pattern, tuple(positions), rest_from)
+
+    def has_name(self, name: object) -> bool:
+        """Return whether a parameter or a key is hidden. Case is ignored."""
+        return isinstance(name, str) and _matches(self.pattern, name)
+
+    def in_values(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], depth: int = _DEPTH_MAX
+    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """Return copies of a call's arguments with `MASK` for what is hidden, and for containers beyond `depth`."""
+        if self.is_all:
+            return (ENCRYPTED_TEXT,), {}
+        shown = [MASK if self._has_position(index) else self._in_value(arg, depth) for index, arg in enumerate(args)]
+        return shown if isinstance(args, list) else tuple(shown), self._in_value(kwargs, depth + 1)
+
+    def in_value(self, value: Any) -> Any:
+        """Return a copy of any value with `MASK` for what its hidden keys hold."""
+        return self._in_value(value, _DEPTH_MAX)
+
+    def in_reprs(self, args: str, kwargs: str) -> tuple[str, str]:
+        """Return the `repr` of a call's arguments with `MASK` for what is hidden. They may be cut off, or already masked."""
+        if self.is_all:
+            return ENCRYPTED_TEXT, ""
+        return self._in_text(args, has_positions=args.startswith(("(", "["))), self._in_text(kwargs, False)
+
+    def in_fields(self, described: _Described) -> _Described:
+        """Return a copy of a struct that has `argsrepr` and `kwargsrepr`, with these masked."""
+        args, kwargs = self.in_reprs(getattr(described, "argsrepr"), getattr(described, "kwargsrepr"))  # noqa: B009
+        return replace(described, argsrepr=args, kwargsrepr=kwargs)
+
+    def _has_position(self, index: int) -> bool:
+        return index in self.positions or (self.rest_from is not None and index >= self.rest_from)
+
+    def _in_value(self, value: Any, depth: int) -> Any:
+        if not isinstance(value, Mapping) and type(value) not in (list, tuple):
+            return value
+        if depth <= 0:
+            return MASK
+        if isinstance(value, Mapping):
+            return {key: MASK if self.has_name(key) else self._in_value(item, depth - 1) for key, item in value.items()}
+        return type(value)(self._in_value(item, depth - 1) for item in value)
+
+    def _in_text(self, text: str, has_positions: bool) -> str:
+        parts: list[str] = []
+        copied = 0
+        depth = 0
+        index = 0
+        hidden_depth = None  # the depth of the value that is being skipped
+        for token in _TOKEN.finditer(text):
+            mark = token[0]
+            (string, colon, word, equals) = token.groups()
+            is_closing = mark in {")", "]", "}"}
+            if hidden_depth == depth and (is_closing or mark == ","):
+                hidden_depth = None
+                copied = token.start()
+            depth += (mark in {"(", "[", "{"}) - is_closing
+            if hidden_depth is not None:
+                continue
+            if has_positions and depth == 1 and (mark == "," or token.start() == 0):
+                index += mark == ","
+                hides = self._has_position(index) and text[token.end() :] not in {")", "]", "...)"}
+            else:
+                hides = self.has_name(string[1:-1] if colon else equals and word)
+            if hides:
+                parts += text[copied : token.end()], " " * (mark == ","), repr(MASK)
+                hidden_depth = depth
+        return "".join(parts) + (text[copied:] if hidden_depth is None else "")
+
+
+ALL_HIDDEN = HiddenArguments(".*", is_all=True)
+
+
+def hides_all(call: object) -> bool:
+    """Return whether a call, a head or a request is of an encrypted task."""
+    # Any sender may choose this `argsrepr`, but then there is a `kwargsrepr` too.
+    return getattr(call, "argsrepr", None) == ENCRYPTED_TEXT and not getattr(call, "kwargsrepr", None)
+
+
+@lru_cache(maxsize=4096)
+def _matches(pattern: str, name: str) -> bool:
+    return re.fullmatch(pattern, name, re.IGNORECASE | re.DOTALL) is not None

@@ -1,0 +1,330 @@
+"""The base class of all brokers."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import ClassVar, NamedTuple
+
+from celeriac._core.model.errors import BrokerRejected, CeleriacError
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.message import (
+    Claim,
+    Delivery,
+    Message,
+    PeekedMessage,
+    Receipt,
+    Settlement,
+    SettleResult,
+)
+from celeriac._core.model.ports.adapter import StoreAdapter
+from celeriac._core.model.ports.admin import BrokerAdmin
+from celeriac._core.model.ports.backlog import Backlog
+from celeriac._core.model.ports.bus import Bus
+from celeriac._core.model.ports.failures import FailureStore
+from celeriac._core.model.ports.lanes import Lanes
+from celeriac._core.model.ports.markers import ForeignState, KeyMarkers, Markers
+from celeriac._core.model.ports.optional_state import OptionalState
+from celeriac._core.model.ports.topology import Topology
+from celeriac._core.model.ports.transactions import Transactions
+from celeriac._core.model.ports.transfer import BrokerTransfer
+from celeriac._core.model.ports.wakeups import Wakeups
+from celeriac._core.model.requirements import BrokerUsage, Requirements
+from celeriac._core.model.server_clock import ServerClock
+
+WorkTest = Callable[[Sequence[PeekedMessage]], bool]
+"""Returns whether a worker is needed for one of some waiting messages."""
+
+
+class SlotTableFile(NamedTuple):
+    """Shared memory for a node's slot table (see `celeriac._core.pools.slot_table`) that outlives the node."""
+
+    fd: int
+    """The broker owns the descriptor and closes it."""
+    offset: int
+    """Where the table starts, in bytes. A multiple of the page size."""
+
+
+class Broker(StoreAdapter):
+    """A store of message queues.
+
+    A subclass sets `facts` and implements `open`, `close` and the four abstract methods here. The other methods are
+    hooks whose defaults suit a simple store. Each further capability is a *part*: an attribute that holds an object or
+    None. Facts and parts can be read before `open`, but the methods of a part need an open broker.
+    """
+
+    takes_several_urls: ClassVar[bool] = False
+    """Whether the constructor accepts several URLs, joined by semicolons."""
+    has_exchanges: ClassVar[bool] = False
+    """Whether the broker routes by exchanges. With this or `needs_state`, the option ``entities`` returns the queues."""
+    needs_state: ClassVar[bool] = False
+    """Whether the constructor receives the option ``state``: the unopened store of ``state_backend``, or None."""
+    priority_max: ClassVar[int] = 9
+    """The highest priority number that the broker accepts."""
+    default_lease_s: ClassVar[float] = 6.0
+    """The default of ``worker_lease_s``."""
+
+    facts: BrokerFacts
+    """The broker's guarantees."""
+    admin: BrokerAdmin | None = None
+    """Counts, purges and pauses queues, and handles dead letters and cancellations."""
+    backlog: Backlog | None = None
+    """Searches, moves and deletes waiting messages one by one."""
+    bus: Bus | None = None
+    """Broadcasts remote control commands and events."""
+    failures: FailureStore | None = None
+    """Keeps failed tasks. A broker without it never receives `Bury.failed`, `Bury.error` or `Bury.message`."""
+    lanes: Lanes | None = None
+    """Keeps each message in its `Message.lane`. Present exactly if ``facts.lanes`` is ``ordered``."""
+    topology: Topology | None = None
+    """Declares queues, and binds them to exchanges."""
+    transactions: Transactions | None = None
+    """Joins the transactions of a database that callers also use for their own data."""
+    wakeups: Wakeups | None = None
+    """Lets a node wait for messages without a thread."""
+
+    def optional_state(self) -> OptionalState | None:
+        """Return the state store if a worker may go on during its outage. By default None: the worker waits."""
+        return None
+
+    @abstractmethod
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Store messages, and return once all are accepted at the durability that `facts` declares.
+
+        Queues are declared on first use, and waiting consumers are woken. With `facts.confirms_are_optional`, the call
+        may return earlier; see `Message.confirm_publish`.
+
+        Args:
+            messages: The messages to store. One with `eta_at` is held until it is due.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached. Nothing was stored if `facts.batch_is_atomic`.
+            BrokerRejected: The broker refuses a message.
+        """
+
+    @abstractmethod
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Claim messages, returning as soon as at least one is available.
+
+        Claiming and leasing are one atomic step. Within a queue, higher priorities come first, then publishing order if
+        `facts.ordered`. Paused queues deliver nothing.
+
+        Args:
+            queues: The queues to claim from. Those with messages take turns, unless ``queue_order_strategy`` applies.
+            limit: The maximum number of messages.
+            wait_s: Seconds to wait for a message. 0 polls once, or returns what a server that pushes has sent so far.
+
+        Returns:
+            The claimed messages, or an empty sequence after about `wait_s`.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+        """
+
+    @abstractmethod
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+        """Commit verdicts together with their records and follow-up messages.
+
+        With `facts.atomic_commit` this is one transaction, and records go to the backend with the same `store_id`. With
+        other brokers the caller publishes, writes and acknowledges in that order. The call returns promptly, even while
+        another thread is blocked in `take`.
+
+        Args:
+            settlements: The verdicts, with their records and follow-ups.
+            then_take: Messages to claim in the same call. Ignored unless `facts.claims_in_settle`.
+
+        Raises:
+            BrokerRejected: The broker lacks `facts.atomic_commit`, and a settlement has records, or has follow-ups
+                without `facts.atomic_follow_ups`.
+        """
+
+    @abstractmethod
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Renew the lease on all claims of this lease owner, in one write however many there are.
+
+        The method must return promptly even while another thread is blocked in `take`.
+
+        Args:
+            receipts: The claims to check.
+            lease_s: The new lease duration in seconds.
+
+        Returns:
+            Those of `receipts` that are no longer held.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+        """
+
+    def check_rights(self, queue: str, *, sends: bool = False) -> None:
+        """Ask the server, if it can tell beforehand, whether this user may consume a queue. Changes nothing.
+
+        Args:
+            queue: The queue, which need not exist.
+            sends: Whether the user must also be allowed to send to it.
+
+        Raises:
+            AccessDenied: A right is missing. The message names it.
+        """
+
+    def requirements(self, usage: BrokerUsage) -> Requirements | None:
+        """Return what an app needs on the server, or None if the broker cannot tell. Does not connect."""
+        return None
+
+    def server_clock(self) -> ServerClock | None:
+        """Return the server's clock if that decides when a message is due, always as the same object.
+
+        A node then converts the `eta_at` of follow-ups to it, and warns if its own clock differs.
+        """
+        return None
+
+    def transfer(self) -> BrokerTransfer:
+        """Return what ``celeriac migrate`` lists and fills the open store with, if ``facts.is_movable``."""
+        raise NotImplementedError
+
+    def stop_consuming(self, queues: Sequence[str]) -> None:
+        """Tell a server that pushes messages to send no more from these queues, until the next `take`. Never raises.
+
+        Messages that have arrived but were not taken return to their queues soon. Claims stay valid.
+        """
+
+    def advertise_work(self, queues: Sequence[str], has_work: WorkTest) -> None:
+        """Show autoscalers that these queues, or all if none is given, have work that the server's count leaves out."""
+
+    def advertise_work_at_close(self, has_work: WorkTest) -> None:
+        """Make `close` do as `advertise_work` does, for the queues that this broker has consumed."""
+
+    def push_delay_s(self) -> float:
+        """Return the seconds from a settlement to the arrival of the next message, if the server pushes messages.
+
+        A node prefetches for this time. It measures by itself how long `settle` and `take` wait for the server.
+        """
+        return 0.0
+
+    # ---------------------------------------------------------------- hooks for the identity in a state store
+
+    def default_identity(self) -> str:
+        """Return the identity that the open broker gets in a state store that does not know it yet.
+
+        Without `markers` it is always the identity, and must be equal in all processes that share the queues.
+        """
+        return self.facts.queues_id
+
+    def markers(self) -> Markers | None:
+        """Return the markers by which the open broker is recognized at any address, or None if it can keep none."""
+        return KeyMarkers(self.transfer()) if self.facts.is_movable else None
+
+    def foreign_state(self) -> Sequence[ForeignState]:
+        """Return what the broker's state store keeps under other identities. It lists the store's keys, which is slow."""
+        return ()
+
+    # ---------------------------------------------------------------- hooks for lease owners that die
+
+    def sweep(self) -> int:
+        """Requeue the claims of dead lease owners and remove expired data, in one small batch.
+
+        A node calls this about once a second.
+
+        Returns:
+            The number of requeued messages. Only one process sweeps at a time, and the others return 0.
+        """
+        return 0
+
+    def may_have_parked(self) -> bool:
+        """Return False if nothing was parked at the last sweep, so that workers need not query for parked messages.
+
+        With hundreds of workers, that sweep may be half a minute old.
+        """
+        return True
+
+    def report_running(self, keys: Sequence[int]) -> None:
+        """Record which messages this lease owner is running. If the owner dies, each of them counts a crash.
+
+        A node calls this if ``facts.run_tracking`` is ``reported``.
+
+        Args:
+            keys: The receipt keys of all running messages. They replace the previous set.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+        """
+
+    def report_slots(self, slots: int) -> None:
+        """Record how many tasks this lease owner can run at once. A node calls this once, before it takes messages."""
+
+    def register_owner(self, slot_table_bytes: int) -> SlotTableFile | None:
+        """Register this process as a lease owner whose death other processes detect at once.
+
+        `sweep` then counts a crash only for the messages that the dead owner's slot table shows as running.
+
+        Args:
+            slot_table_bytes: The size of the slot table in bytes.
+
+        Returns:
+            The memory for the table, or None if the node has to provide it.
+        """
+        return None
+
+    def is_registered(self) -> bool:
+        """Return whether other processes can still see that this lease owner is alive. True before `register_owner`.
+
+        False means that its files were removed or replaced. Other processes then treat its claims as lost, so it must
+        stop and register again.
+        """
+        return True
+
+    # ---------------------------------------------------------------- hooks for brokers without `atomic_commit`
+
+    def stale_receipts(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """Return those of `receipts` that are known to be lost, without a round trip. Nothing is written for them."""
+        return ()
+
+    def record_start(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """Record that deliveries are about to run, so that the death of this lease owner counts a crash for each.
+
+        Never raises. If the server cannot record a delivery now, the task runs without this protection.
+
+        Args:
+            receipts: The deliveries that have `needs_start_record`, or the repeated one that a worker with a single
+                process runs next.
+
+        Returns:
+            The receipts that are no longer held. Their tasks must not run.
+        """
+        with suppress(CeleriacError):  # see above
+            self.report_running([receipt.key for receipt in receipts if isinstance(receipt.key, int)])
+        return ()
+
+    def flush_acks(self) -> None:
+        """Wait until the server has received every acknowledgement, or the connection is lost. Never raises."""
+
+    def publish_follow_ups(self, follow_ups: Sequence[tuple[Receipt, list[Message]]]) -> None:
+        """Publish the messages that follow from deliveries. Raises as `publish`.
+
+        A broker may mark them, so that those of a repeated run are recognised, and may skip those of a stale receipt.
+
+        Args:
+            follow_ups: Each delivery with its messages. The call empties the lists. If it raises, they keep what has to
+                be published again.
+        """
+        for _, messages in follow_ups:
+            publish_and_clear(self, messages)
+
+
+def why_no_failures(broker: Broker) -> str:
+    """Return the reason why a broker lacks `Broker.failures`, with the remedy."""
+    reason = f"the {broker.facts.name} broker does not keep failures"
+    if broker.needs_state:
+        return f"{reason} without a suitable state store; set state_backend to a Redis, PostgreSQL, MySQL or SQLite URL"
+    return f"{reason}, only dead letters; SQLite, Redis and SQL databases keep both"
+
+
+def publish_and_clear(broker: Broker, messages: list[Message]) -> None:
+    """Publish `messages` and empty the list. If `Broker.publish` raises, it keeps what has to be published again."""
+    try:
+        broker.publish(tuple(messages))
+    except BrokerRejected as exc:
+        if exc.refused is not None:
+            messages[:] = [messages[at] for at in exc.refused]
+        raise
+    messages.clear()

@@ -1,0 +1,119 @@
+"""The port through which a result backend counts the header results of chords."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import ClassVar
+
+from celeriac._core.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
+
+
+class ChordStore(ABC):
+    """The part `Backend.chords`: counts the header results of chords.
+
+    Each method is atomic for all users of the store and must be idempotent: after `BackendUnavailable` the caller
+    cannot know whether the call took effect, and repeats it.
+    """
+
+    counts_in_batches: ClassVar[bool] = False
+    """Whether `add_results` records many header results in one request."""
+    is_resumable: ClassVar[bool] = False
+    """Whether a failed header task can be counted again, after `withdraw_failures`.
+
+    A result without `HeaderResult.is_failure` then replaces the same task's result with it. A chord that completes with
+    failures *has failed*: it keeps its results and goes on counting, but it cannot complete again until each failure
+    has been withdrawn or replaced. From then on it is an open chord like any other.
+
+    A failed chord expires after the longest `HeaderResult.keep_s` of its failures, but not within six hours. If that
+    is 0, it completes for good instead. The oldest failed chords are deleted to stay within `HeaderResult.limits`.
+    """
+
+    def shared_form(self) -> SharedForm | None:
+        """Return the form in which Celery's workers can complete a chord that this thread sends now. Does not connect.
+
+        None means that the store has no special form for that.
+        """
+        return None
+
+    def is_counting(self, group_id: str) -> bool:
+        """Return False if the chord is known not to be completed by the ordinary count, like one in a `SharedForm`."""
+        return True
+
+    @abstractmethod
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        """Record the sizes of chord headers.
+
+        Call this before sending the first header task. A result that arrives earlier is counted but cannot complete the
+        chord.
+
+        Args:
+            headers: The chords that are about to start.
+
+        Raises:
+            BackendUnavailable: The headers may have been recorded; retry.
+        """
+
+    @abstractmethod
+    def add_header_task(self, group_id: str, task_id: str, expires_s: float | None) -> None:
+        """Add one task to a chord header.
+
+        Call this while at least one header task is still uncounted, ideally from that task.
+
+        Args:
+            group_id: The id of the header group.
+            task_id: The id of the added task.
+            expires_s: The chord's lifetime in seconds from now, or None.
+
+        Raises:
+            BackendUnavailable: The task may have been added; retry.
+        """
+
+    @abstractmethod
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        """Record one finished header task. Repeated calls count it once.
+
+        Args:
+            part: The task's id, position and encoded result.
+
+        Returns:
+            All header results if this task completed the chord, else None. Only the completing task receives them, and
+                it receives them again if the call is repeated. Once they have expired, it receives no entries.
+
+        Raises:
+            BackendUnavailable: The result may have been recorded; retry.
+        """
+
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
+        """Record finished header tasks of one chord like `add_result`, but never complete the chord. Idempotent.
+
+        Args:
+            parts: At least one result. All have the same `group_id` and `expires_s`.
+
+        Returns:
+            The ids of the tasks for which `add_result` would return the header's results. These are not recorded.
+                Without `counts_in_batches`, that is all of them.
+
+        Raises:
+            BackendUnavailable: Some results may have been recorded; retry.
+        """
+        return [part.task_id for part in parts]
+
+    def withdraw_failures(
+        self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
+    ) -> ChordFailures | None:
+        """Make a chord wait again for those of the given tasks that it has counted as failures. Atomic and idempotent.
+
+        Args:
+            group_id: The id of the header group.
+            tasks: The `HeaderResult.index` of at most 500 tasks, by id.
+            dry_run: Change nothing.
+
+        Returns:
+            The state before the call, or None if the chord is unknown, has expired or has completed for good.
+                Without `is_resumable`, always None.
+
+        Raises:
+            BackendUnavailable: The failures may have been withdrawn; retry.
+        """
+        return None

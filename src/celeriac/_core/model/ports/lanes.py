@@ -1,0 +1,99 @@
+"""Lanes: parts of a queue that take turns, and that can deliver one message at a time."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from celeriac._core.model.message import PeekedMessage
+from celeriac._core.model.ports.backlog import ScannedMessage
+
+
+class Lane(NamedTuple):
+    """The state of one lane of a queue."""
+
+    name: str
+    waiting: int
+    """The number of ready and delayed messages. Delayed ones may be left out unless the lane is ordered."""
+    first: PeekedMessage | None
+    """The message that holds up an ordered lane, also if it is claimed, or the next one of any other lane."""
+    is_estimate: bool = False
+    """Whether the lane is so long that `waiting` is a lower bound, or comes from a sample."""
+    is_parked: bool = False
+    """Whether `first` is parked. Its state is then ``delayed``."""
+
+
+class LaneCount(NamedTuple):
+    """The ready messages of one lane, as `Depth` counts them. Delayed ones that have just become due may be left out."""
+
+    name: str
+    due: int
+    first: ScannedMessage | None
+    """The next message, or None if the lane is ordered and one that is claimed, delayed or parked holds it up."""
+
+
+class LaneCounts(NamedTuple):
+    """The ready messages in the lanes of a queue."""
+
+    total: int
+    """The number in all lanes, also in those that are not listed."""
+    lanes: Sequence[LaneCount]
+    """The longest first."""
+
+
+class Lanes(ABC):
+    """The part `Broker.lanes`, of a broker that keeps each message in its `Message.lane`.
+
+    Within a queue and priority, the lanes that are not ordered take turns. A lane that is alone can fill a whole claim. A
+    claim interleaves the lanes that it takes from. Within a lane, messages keep their publishing order, and a released
+    one returns to its place. With `Release.keeps_turn`, its lane also gets back its turn.
+
+    The messages without a lane and the first ones of all ordered lanes together count as one more lane, in which the
+    oldest goes first. Of many ordered lanes, a claim may compare only some. Ordered lanes have the priority in the
+    consumer's option ``task_default_priority``.
+
+    Of an ordered lane, only the first message is ever claimed, by any lease owner. It stays first when it is released,
+    when its lease ends, and while it is parked. A follow-up with the id, queue and lane of the settled message (a retry)
+    inherits its place, and holds up the lane until it is due. Otherwise the lane is freed by an acknowledgement, a
+    burial or a deletion, which wakes a consumer. A revived dead letter goes last. Another message with an `eta_at`
+    takes its place when it is published.
+
+    A message that is moved to another queue keeps its lane, and never overtakes a claimed one there. A message that
+    waits for an earlier one of its lane counts as ready. An empty lane leaves nothing in the store, unless it is paused.
+    """
+
+    @abstractmethod
+    def skip_lanes(self, names: frozenset[str]) -> None:
+        """Leave these lanes, in any queue, out of this broker's later claims and waits. Replaces the previous set.
+
+        It makes no request to the store. Other lease owners are not affected, and are still woken for these lanes. A
+        lane that leaves the set is considered by the next claim, without a further wakeup.
+        """
+
+    @abstractmethod
+    def largest_lanes(self, queue: str, limit: int) -> Sequence[Lane]:
+        """Return up to `limit` named lanes, the longest first. The cost does not grow with the backlog."""
+
+    @abstractmethod
+    def count_lanes(self, queue: str, limit: int) -> LaneCounts:
+        """Count the ready messages in lanes, and list up to `limit` lanes. It may cost as much as `BrokerAdmin.depth`."""
+
+    @abstractmethod
+    def lane(self, queue: str, name: str) -> Lane | None:
+        """Return one lane, or None if it is empty. The cost does not grow with the backlog."""
+
+    @abstractmethod
+    def pause_lanes(self, queue: str, names: Sequence[str], label: str) -> None:
+        """Stop deliveries from these lanes of a queue to all lease owners, also if the lanes are empty now.
+
+        The state is kept in the store with `label`, a text for operators. Raises `BrokerRejected` for an invalid name.
+        """
+
+    @abstractmethod
+    def resume_lanes(self, queue: str, names: Sequence[str]) -> None:
+        """Resume deliveries from those of these lanes that are paused, and wake a consumer."""
+
+    @abstractmethod
+    def paused_lanes(self, queue: str) -> Mapping[str, str]:
+        """Return the label of each paused lane of a queue, by its name."""

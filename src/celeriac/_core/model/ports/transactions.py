@@ -1,0 +1,94 @@
+"""The port for publishing in the caller's database transaction, and for running a task in one."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager
+from typing import Any, Protocol, TypeVar
+
+from celeriac._core.model.atomic import AtomicCall
+from celeriac._core.model.message import Message, Record
+
+T = TypeVar("T")
+
+
+class Transactions(ABC):
+    """The part `Broker.transactions`, of a broker in a database that callers also use for their own data."""
+
+    implicit: ImplicitTransactions | None = None
+    """The transactions of a framework that the broker joins by itself."""
+
+    @abstractmethod
+    def publish_in(self, transaction: Any, messages: Sequence[Message]) -> None:
+        """Store messages in the caller's transaction, which the caller commits or rolls back.
+
+        Raises:
+            BrokerRejected: `transaction` does not belong to the broker's database, or a message is refused.
+            BrokerUnavailable: The transaction has failed. The caller must roll it back.
+        """
+
+    @abstractmethod
+    def task_transaction(self, outer: TaskTransaction | None = None) -> TaskTransaction:
+        """Return the transaction, not yet begun, that commits an atomic task's writes with the record of its completion.
+
+        Args:
+            outer: The transaction of a task that calls this one. Inside it, the new one is a savepoint.
+        """
+
+
+class ImplicitTransactions(Protocol):
+    """The transactions that a framework keeps for each thread, and that a broker joins without being passed one."""
+
+    is_default: bool
+    """Whether these are the transactions that `Task.delay_on_commit` refers to."""
+
+    def current(self) -> object:
+        """Return None outside a transaction, else a value that is equal only within the same savepoint."""
+        ...
+
+    def joined(self) -> AbstractContextManager[None]:
+        """Return a block in which a store in the same database reads and writes in the caller's transaction, if there is one."""
+        ...
+
+    def run_sync(self, call: Callable[[], T]) -> Awaitable[T]:
+        """Run `call` on the thread on which the framework runs the queries of the calling coroutine."""
+        ...
+
+
+class TaskTransaction(Protocol):
+    """The transaction of one run of an atomic task. It stays on the thread that began it."""
+
+    @property
+    def connection(self) -> Any:
+        """The SQLAlchemy connection, or None if the transaction is a framework's, which the broker joins by itself."""
+        ...
+
+    def begin(self, call: AtomicCall | None) -> Record | None:
+        """Begin, after ending the transaction of any earlier delivery. If `call` has committed, only return its record.
+
+        Raises:
+            BrokerUnavailable: The database cannot be reached, or this delivery must not run now.
+        """
+        ...
+
+    def record(self, record: Record) -> None:
+        """Add the completion record of the call.
+
+        Raises:
+            TransactionBroken: The transaction has ended or failed.
+            BrokerUnavailable: The message is no longer claimed.
+        """
+        ...
+
+    def commit(self) -> None:
+        """Commit. After an error, which does not prove that nothing was committed, call `rollback`."""
+        ...
+
+    def rollback(self) -> None:
+        """Roll back what is not committed. Idempotent."""
+        ...
+
+    def may_repeat(self, error: BaseException) -> bool:
+        """Return, after `rollback`, whether `error` came from a conflict, a lost connection or a lost claim."""
+        ...

@@ -1,0 +1,373 @@
+"""The interface of a runnable task, which `Task` implements, and the outcome of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import TracebackType
+from typing import Any, Literal, Protocol, TypeVar
+
+from msgspec import Struct
+
+from celeriac._core.model.atomic import AtomicCall
+from celeriac._core.model.blobs import BodyOffloader
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.canvas import Leaf
+from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.dumped import ErrbackLoader
+from celeriac._core.model.durable import Duplicate, DurableControl, DurableJob
+from celeriac._core.model.equal_calls import CallGate
+from celeriac._core.model.failures import FailureLimits
+from celeriac._core.model.message import Message, Record, Verdict
+from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.ports import AtomicKvStore
+
+_Result = TypeVar("_Result")
+
+DiscardReason = Literal[
+    "expired", "revoked", "superseded", "overlapped", "duplicate", "unregistered", "unfit", "undecodable"
+]
+"""Why a worker has ended a call without running it."""
+
+
+class ResultPolicy(Struct, frozen=True):
+    """The settings for encoding and storing results."""
+
+    serializer: str = "json"
+    compression: str | None = None
+    """The compression of results (`result_compression`)."""
+    accept: tuple[str, ...] = ("json",)
+    """Content types that task messages may have (`accept_content`)."""
+    expires_s: float | None = 86400.0
+    extended: bool = False
+    track_started: bool = False
+    body_bytes_max: int | None = None
+    """The largest result or message body in bytes (`task_body_bytes_max`), or None for no limit."""
+    blob_bytes_min: int | None = None
+    """The size in bytes from which bodies and results go to the blob store, or None to disable that."""
+    is_disabled: bool = False
+    """Whether there is no result store. Results are then not encoded, so they may be of any type."""
+    written_by_task: bool = False
+    """Whether a task's process writes its records. Backends that are written for Celery need the task's request."""
+    keeps_failures: bool = True
+    """False if the broker is known to keep no failures."""
+    failure_limits: FailureLimits = FailureLimits()
+    dead_expires_s: float | None = 30 * 86400.0
+    """How long dead letters are kept. With `failure_limits`, it bounds what a failed chord keeps for a retry."""
+
+    def lifetime_s(self, task: TaskPolicy | None) -> float | None:
+        """Return how long a task's result is kept. That of a unique task outlasts its period, because equal calls get it."""
+        if task is None or task.unique is None or self.expires_s is None:
+            return self.expires_s
+        return task.unique.for_s + self.expires_s
+
+
+class _Base:
+    """Python allows adding a base to a class later only if it has one already. The `celery` package adds billiard's."""
+
+
+class ExceptionInfo(_Base):
+    """An exception with its formatted traceback, passed to task hooks as `einfo`.
+
+    Args:
+        exception: The exception that was raised.
+        traceback: The formatted traceback, which `str()` also returns.
+    """
+
+    def __init__(self, exception: BaseException, traceback: str, internal: bool = False) -> None:
+        self.exception = exception
+        self.type = type(exception)
+        self.traceback = traceback
+        self.internal = internal
+
+    @property
+    def tb(self) -> TracebackType | None:
+        """The traceback object. It is available while the hooks run and released afterwards."""
+        return self.exception.__traceback__
+
+    @property
+    def exc_info(self) -> tuple[Any, BaseException, TracebackType | None]:
+        """The (class, exception, traceback) tuple for ``logger.error(..., exc_info=...)``."""
+        return self.type, self.exception, self.tb
+
+    def __str__(self) -> str:
+        return self.traceback
+
+    def __repr__(self) -> str:
+        return f"<ExceptionInfo: {self.type.__name__}>"
+
+
+class Outcome(Struct, frozen=True):
+    """The outcome of one run.
+
+    Attributes:
+        state: SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, or for a durable task SUSPENDED or REVOKED.
+        value: The return value of the body.
+        error: The exception that readers of the result see. For RETRY it is the cause of the retry.
+        raised: The exception that the body raised.
+    """
+
+    state: str
+    value: Any = None
+    error: BaseException | None = None
+    raised: BaseException | None = None
+    einfo: ExceptionInfo | None = None
+    runtime_s: float = 0.0
+
+    @property
+    def traceback(self) -> str | None:
+        """The formatted traceback, or None if there is none."""
+        return None if self.einfo is None else self.einfo.traceback
+
+
+class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
+    """The outcome of a run as text, for task events."""
+
+    text: str | None = None
+    """The result or the exception as text."""
+    traceback: str | None = None
+    rejected: bool = False
+    """Whether the task rejected its message without requeueing it."""
+    is_expected: bool = False
+    """Whether the exception is one of those in the task's `throws`, or a retry that no exception has caused."""
+    error: Record | None = None
+    """The exception as a JSON record, for the hooks of `Task.Request`."""
+    log: bytes = b""
+    """The last lines that the run has logged, as `LogTail.data`."""
+    durable_steps: tuple[tuple[str, float], ...] = ()
+    """The first steps that the run has recorded, with their durations in seconds."""
+    discard_reason: DiscardReason | None = None
+    """Set if the child has decided that the call ends without a run."""
+
+
+class Usage(Struct, frozen=True, gc=False, array_like=True):
+    """What a run has used, together with the very short runs of its task just before it."""
+
+    runs: int
+    cpu_s: float
+    growth_bytes: int | None = None
+    """The change of the process's resident memory, or None if other tasks were running in it."""
+    is_first: bool = False
+    """Whether the process had not run the task before."""
+
+
+class JobResult(Struct, frozen=True, gc=False):
+    """The outcome of one job, with the encoded records and messages that must be committed with it."""
+
+    state: str
+    verdict: Verdict
+    runtime_s: float = 0.0
+    records: tuple[Record, ...] = ()
+    follow_ups: tuple[Message, ...] = ()
+    summary: OutcomeSummary | None = None
+    """The summary for task events. Unless the job's frame requests it, it is None or has no texts."""
+    retires: bool = False
+    """Whether the process must be replaced, because the job has left a blocked thread in it."""
+    split: str | None = None
+    """The value of the task's `stats_by`, if it may be shown."""
+    usage: Usage | None = None
+
+
+class ChordCounter(Protocol):
+    """The access to the chord store that a workflow needs."""
+
+    def has_chord_store(self) -> bool:
+        """Return whether a chord store is available."""
+        ...
+
+    def register_chords(self, headers: Sequence[ChordHeader]) -> None:
+        """Record the sizes of chord headers. See `celeriac._core.model.ports.ChordStore`."""
+        ...
+
+    def add_result(self, part: HeaderResult) -> CompletedHeader | None:
+        """Record one finished header task. See `celeriac._core.model.ports.ChordStore`."""
+        ...
+
+
+class RunnableInternals(ChordCounter, Protocol):
+    """The engine's side of a registered task, as workers and workflows use it.
+
+    Header results are counted by the result backend of the task's app, which is opened on demand.
+    """
+
+    is_durable: bool
+    is_atomic: bool
+    batch_buffer: Any
+    preload_function: Callable[[], object] | None
+
+    def share_chords(self, actions: Iterable[Any]) -> Iterable[Any]:
+        """Return start actions with their chords in a form that Celery completes too, if the app asks for that."""
+        ...
+
+    def add_results(self, parts: Sequence[HeaderResult]) -> Sequence[str]:
+        """Record finished header tasks of one chord. See `celeriac._core.model.ports.ChordStore`."""
+        ...
+
+    def models(self) -> ErrbackLoader | None:
+        """Return the codecs of the task's annotations, or None if there are none."""
+        ...
+
+    def takes_errors(self, errback: Leaf) -> bool:
+        """Return True if this error callback is called in place, with request, exception and traceback."""
+        ...
+
+    def follow_ups(
+        self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
+    ) -> Sequence[Message]:
+        """Return the messages for calling `name`, a task of the same app, after the current run.
+
+        Nothing is sent, but the errors are the same as for sending the call.
+        """
+        ...
+
+    def id_secret(self, run: Any) -> str:
+        """Return the secret for the ids of the tasks that follow from a `Run`. May raise BackendError."""
+        ...
+
+    def large_bodies(self) -> BodyOffloader:
+        """Return the app's converter of large bodies.
+
+        Raises:
+            ImproperlyConfigured: No blob store is configured.
+        """
+        ...
+
+    @property
+    def own_hooks(self) -> frozenset[str]:
+        """The names of the hooks that the task defines. Only these are called."""
+        ...
+
+    @property
+    def retried_errors(self) -> tuple[type[BaseException], ...]:
+        """The classes in ``autoretry_for``."""
+        ...
+
+    @property
+    def runs_on_loop(self) -> bool:
+        """Whether the task is called on an event loop."""
+        ...
+
+    @property
+    def policy(self) -> TaskPolicy:
+        """The resolved options that the node needs."""
+        ...
+
+    def option(self, name: str) -> Any:
+        """Return an option as the task declares it, or None."""
+        ...
+
+    def usual_queue(self) -> str | None:
+        """Return the queue of a call without arguments and options, or None if the routes cannot tell."""
+        ...
+
+    def ensure_preloaded(self) -> None:
+        """Call the task's preload unless this process has done so. Raises its exception."""
+        ...
+
+    async def aensure_preloaded(self) -> None:
+        """Like `ensure_preloaded`, without blocking the event loop."""
+        ...
+
+    def write_record(self, record: Record) -> None:
+        """Write a record to the task's result backend."""
+        ...
+
+    def read_state(self, task_id: str) -> tuple[str, Any]:
+        """Return the stored state of a call, and its value or exception. Raises BackendError."""
+        ...
+
+    def open_state_store(self, needed_by: str) -> AtomicKvStore:
+        """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+        ...
+
+    def open_gate(self, fields: RequestFields) -> CallGate:
+        """Return what decides whether a delivery of a unique or debounced task runs."""
+        ...
+
+    def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
+        """Claim the journal of the current run, or return how to settle a message that must not run.
+
+        If the job has a final state, record that end and return None. Raises BackendUnavailable or BrokerUnavailable.
+        """
+        ...
+
+    def revoke_journals(self, task_ids: Sequence[str], running: Mapping[str, str], *, terminate: bool) -> set[str]:
+        """Record a revocation in the journals of the app's durable tasks, and wake those that wait.
+
+        Args:
+            task_ids: Any tasks. Those without a journal are left out.
+            running: The names of durable tasks that have started, by id. They may not have written a journal yet.
+            terminate: Whether they must not clean up.
+
+        Returns:
+            Those of `task_ids` that have begun and not ended.
+        """
+        ...
+
+    def find_completion(self, call: AtomicCall) -> Record | None:
+        """Return the record with which an atomic call has committed, or else keep its earlier runs from committing."""
+        ...
+
+    def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run the body with automatic retries applied. A coroutine is returned without being awaited."""
+        ...
+
+
+class Runnable(Protocol):
+    """A registered task, as `celeriac._core.execution.body` runs it.
+
+    The hooks are user code. An exception in `before_start` fails the task. Exceptions in the other hooks do not change
+    its outcome.
+    """
+
+    name: str
+    throws: tuple[type[BaseException], ...]
+    resultrepr_maxsize: int
+    rate_limit: str | float | None
+
+    @property
+    def _celeriac(self) -> RunnableInternals: ...
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Run the body as a plain function."""
+        ...
+
+    def add_trail(self, result: _Result) -> _Result:
+        """Record a result, or its `as_tuple` form, as a child of the current run."""
+        ...
+
+    @property
+    def run(self) -> Callable[..., Any]:
+        """The task's function, with its decorators."""
+        ...
+
+    def before_start(self, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Called before the body, within its time limits."""
+        ...
+
+    def on_success(self, retval: Any, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Called after a success, once the result is encoded."""
+        ...
+
+    def on_failure(
+        self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
+    ) -> Any:
+        """Called after a failure."""
+        ...
+
+    def on_retry(
+        self, exc: BaseException, task_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], einfo: Any
+    ) -> Any:
+        """Called after a run that requested a retry. `exc` is the cause."""
+        ...
+
+    def after_return(
+        self,
+        status: str,
+        retval: Any,
+        task_id: str,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        einfo: Any,
+    ) -> Any:
+        """Called last, for SUCCESS and FAILURE. `einfo` is always None."""
+        ...

@@ -1,0 +1,36 @@
+"""The exceptions that stop a task which shares its process, at its hard time limit or on request."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from celeriac._core.model.errors import Interruption, Terminated, TimeLimitExceeded
+
+
+class TaskExit(SystemExit):
+    """Raised in a task that has to stop.
+
+    It is no `Exception`. A task that handles all its errors would go on until its process is killed, with the other tasks
+    in it, or would return and count as done. Each cause has a class, because only that reaches another thread.
+    """
+
+    reported_as: ClassVar[type[Interruption]]
+
+
+class TimeLimitExit(TaskExit):
+    """The task has reached its hard time limit. `args[0]` is the limit in seconds."""
+
+    reported_as = TimeLimitExceeded
+
+
+class TerminateExit(TaskExit):
+    """The task is terminated. `args[0]` is the number of the signal."""
+
+    reported_as = Terminated
+
+
+def reported_error(error: BaseException) -> BaseException:
+    """Return the exception that logs and results show for a task that has ended with `error`."""
+    if not isinstance(error, TaskExit):
+        return error
+    return error.reported_as(*error.args).with_traceback(error.__traceback__)

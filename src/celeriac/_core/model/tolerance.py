@@ -1,0 +1,79 @@
+"""The handling of mistakes that Celeriac refuses and Celery lets pass, such as a misspelled option, and of
+options that have no effect.
+"""
+
+from __future__ import annotations
+
+import sys
+import warnings
+from typing import Any, Protocol
+
+from celeriac._core.model.errors import CeleriacWarning, NoEffectWarning
+
+_LIBRARY = frozenset({"celeriac", "celery", "collections"})
+"""The packages between the application and a warning. `conf.update` is a method of `collections.abc`."""
+_REPORTED_MAX = 1000
+_reported: set[str] = set()
+"""The warnings that were issued."""
+
+
+class Converter(Protocol):
+    """Converts the forms of values that only Celery accepts. Any other value is returned unchanged."""
+
+    warnings: dict[str, str]
+    """The text of each warning about a value, and the name of its setting or option."""
+
+    def convert_setting(self, name: str, value: Any) -> Any:
+        """Return the value to use for a known setting."""
+        ...
+
+    def convert_option(self, name: str, value: Any) -> Any:
+        """Return the value to use for an option of a call. None means that it is not given."""
+        ...
+
+
+_converter: Converter | None = None
+
+
+def tolerate_mistakes(converter: Converter) -> None:
+    """Make this process convert values, and warn of mistakes. The ``celery`` compatibility package calls this."""
+    global _converter
+    _converter = converter
+
+
+def get_converter() -> Converter | None:
+    """Return the converter of values, or None while mistakes are refused."""
+    return _converter
+
+
+def follows_celery() -> bool:
+    """Return whether the compatibility package is in use, for the rules of objects that belong to no app."""
+    return _converter is not None
+
+
+def convert_or_raise(name: str, value: Any, error: Exception) -> Any:
+    """Return what to use in place of the invalid value of an option, or raise `error` if there is nothing."""
+    converted = value if _converter is None else _converter.convert_option(name, value)
+    if converted is value:
+        raise error
+    return converted
+
+
+def refuse_or_warn(error: Exception, consequence: str) -> None:
+    """Raise `error` or, if mistakes are tolerated, warn once of it and of what the caller does instead."""
+    if _converter is None:
+        raise error
+    text = f"{error} ({consequence})"
+    if text not in _reported and len(_reported) < _REPORTED_MAX:
+        _reported.add(text)
+        warnings.warn(text, CeleriacWarning, stacklevel=2)
+
+
+def warn_no_effect(text: str) -> None:
+    """Issue a NoEffectWarning for the nearest line of the application, so that Python shows it once for that line."""
+    level = 1
+    frame = sys._getframe()  # noqa: SLF001 - `inspect` is slow to import
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARY:
+        frame = frame.f_back
+        level += 1
+    warnings.warn(text, NoEffectWarning, stacklevel=level)

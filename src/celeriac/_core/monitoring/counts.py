@@ -1,0 +1,379 @@
+"""The one definition of a queue's counts, for commands, the console, metrics and ``--autoscale``.
+
+A broker counts every message that is due and unclaimed as ready (`Depth`). Which of them could start also depends on
+pauses, on the order of lanes and on limits, and only the workers know what they hold for a limit.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
+from math import inf
+from typing import NamedTuple
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._core.limits.buckets import bucket_id, free_places, is_used_up
+from celeriac._core.limits.definitions import NO_KEY
+from celeriac._core.limits.lanes import FAIR, LIMIT, pause_lane
+from celeriac._core.limits.table import LimitTable, StoredBucket, keys_of_message, known_pauses
+from celeriac._core.model.errors import BackendError, ImproperlyConfigured
+from celeriac._core.model.message import CountLimits, Depth, Message, PeekedMessage
+from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy, key_label
+from celeriac._core.model.ports import AtomicKvStore, Broker
+from celeriac._core.model.ports.lanes import LaneCount
+from celeriac._core.monitoring.depths import periodic_reuse_s
+from celeriac._core.monitoring.queue_age import fronts_of, view_ready_at
+from celeriac._core.monitoring.worker_registry import LOST_S, Holding, WorkerRecord, WorkerRegistry
+
+LANES_MAX = 200
+"""The number of lanes of a queue that are examined. The others are taken to be like the shortest of these."""
+_SHORTEST_LANES = 20
+DELAYED_SAMPLE_SIZE = 200
+"""The number of delayed messages of a queue that are examined for spent timers."""
+_SAMPLE_REUSE_S = 10.0
+_RATE_AHEAD_S = 1.0
+"""Under a cluster-wide rate that is not used up, the starts of this much time count as ready."""
+
+
+class QueueCounts(Struct, frozen=True):
+    """The number of tasks in a queue, by state. Each task is in one state."""
+
+    queue: str
+    ready: int = 0
+    """Tasks that a free worker could start now, including delayed ones that are due."""
+    blocked: int = 0
+    """Tasks that are due, and wait for a limit, for an earlier task with their key, or for the end of a pause."""
+    delayed: int = 0
+    """Tasks that wait for their ETA or their retry, and durable tasks that are suspended."""
+    running: int = 0
+    """Tasks that a worker runs, or has claimed for its next free slot."""
+    dead: int = 0
+    parked: int = 0
+    paused: bool = False
+    failed: int = 0
+    """The kept failures, which `dead` does not include."""
+    is_estimate: bool = False
+    """Whether the queue is so long that the counts are reused, or come from only a part of it."""
+
+    @property
+    def waiting(self) -> int:
+        """The tasks that are ready, blocked or delayed."""
+        return self.ready + self.blocked + self.delayed
+
+
+class ReadyAge(NamedTuple):
+    """How long the oldest ready task of a queue has waited since it was due. It is 0 if none is ready."""
+
+    seconds: float
+    is_lower_bound: bool = False
+    """Whether a task does not tell when it was sent, so that its wait counts from when the counter first saw it."""
+
+
+class _OpenLane(NamedTuple):
+    """A lane from which `starts` tasks could start, with `first` as the first. It was closed until `opened_at`."""
+
+    starts: int
+    first: PeekedMessage
+    opened_at: float = 0.0
+
+
+class _LaneSplit(NamedTuple):
+    """What the lanes of a queue contribute to its counts."""
+
+    blocked: int = 0
+    open_lanes: Mapping[str, _OpenLane] = {}
+    known: Collection[str] = ()
+    """The names of the lanes that were examined or are paused."""
+    is_estimate: bool = False
+    examined_at: float = 0.0
+    """The POSIX time before the lanes were read."""
+    total: int = 0
+    """The number of ready and blocked tasks in lanes."""
+
+    def after(self, earlier: _LaneSplit) -> _LaneSplit:
+        """Return this split with what an earlier one shows about when its lanes have opened.
+
+        Brokers do not record when a task gets its turn. Without this, the time for which it was blocked would count.
+        """
+        lanes = {
+            name: lane._replace(opened_at=max(lane.opened_at, earlier.blocked_until(name, lane.first.message)))
+            for name, lane in self.open_lanes.items()
+        }
+        return self._replace(open_lanes=lanes)
+
+    def blocked_until(self, name: str, message: Message) -> float:
+        """Return the last POSIX time at which a message of a lane is known to have been blocked, or 0."""
+        lane = self.open_lanes.get(name)
+        if lane is None:
+            return self.examined_at if name in self.known else 0.0
+        if message.ordered and message.id != lane.first.message.id:
+            return self.examined_at
+        return lane.opened_at
+
+
+class QueueCounter:
+    """Derives the counts of queues from those of their broker. Thread-safe; methods raise the broker's errors.
+
+    Without a state store, or while that is unavailable, no task counts as blocked by a limit.
+
+    Args:
+        broker: Returns the open broker.
+        store: Returns the open state store, or raises `ImproperlyConfigured` or `BackendError`.
+        policies: Returns the policies of the known tasks, by name.
+        formats: Returns the formats in which arguments may be decoded, for the keys of limits.
+        without_spent_timers: Leaves out the timers of those waits of durable tasks that have ended early.
+        clock: Returns the POSIX time by which limits are kept.
+    """
+
+    def __init__(
+        self,
+        broker: Callable[[], Broker],
+        store: Callable[[], AtomicKvStore],
+        policies: Callable[[], Mapping[str, TaskPolicy]],
+        formats: Callable[[], Collection[str]],
+        without_spent_timers: Callable[[Sequence[PeekedMessage]], Sequence[PeekedMessage]],
+        clock: Callable[[], float] = time.time,
+    ) -> None:
+        self._broker = broker
+        self._store = store
+        self._policies = policies
+        self._formats = formats
+        self._without_spent_timers = without_spent_timers
+        self._clock = clock
+        self._spent_shares: dict[str, tuple[float, float]] = {}
+        """By queue, the monotonic time of the last sample of its delayed messages, and the share of spent timers."""
+        self._splits: dict[str, tuple[float, _LaneSplit]] = {}
+        """By queue, the last examination of its lanes, and its monotonic time."""
+        self._ready: dict[str, int] = {}
+        """By queue, the last `Depth.ready`. While that count is reused, so is the examination that belongs to it."""
+        self._seen_at: dict[str, dict[str, float]] = {}
+        """By queue and task id, when each first message that has no time was first seen."""
+        self._oldest_at: dict[str, float] = {}
+        """By queue, the POSIX time since which its oldest task was last seen ready."""
+        self._idle_at: dict[str, float] = {}
+        """By queue, the POSIX time at which it was last seen paused or empty. A retried failure keeps its older time."""
+
+    def count(self, depths: Sequence[Depth], workers: Sequence[WorkerRecord] | None = None) -> list[QueueCounts]:
+        """Return the counts for each of `depths`. `workers` replaces those that the state store lists."""
+        if workers is None:
+            is_idle = self._broker().facts.admin_sees_all and not any(each.ready or each.claimed for each in depths)
+            workers = () if is_idle else self._live_workers()
+        return [self._without_spent(self._count(depth, workers), depth) for depth in depths]
+
+    def _without_spent(self, counts: QueueCounts, depth: Depth) -> QueueCounts:
+        """Subtract the spent timers from the delayed messages. An app without durable tasks makes no request for that."""
+        backlog = self._broker().backlog
+        if backlog is None or not depth.delayed or not any(task.is_durable for task in self._policies().values()):
+            return counts
+        if depth.delayed <= DELAYED_SAMPLE_SIZE:
+            admin = self._broker().admin
+            assert admin is not None
+            spent_count = self._count_spent(admin.peek(depth.queue, depth.delayed, "delayed"))
+            return replace(counts, delayed=max(0, counts.delayed - spent_count))
+        read_at, share = self._spent_shares.get(depth.queue, (-inf, 0.0))
+        if time.monotonic() > read_at + max(_SAMPLE_REUSE_S, periodic_reuse_s(depth.delayed)):
+            views = backlog.sample(depth.queue, "delayed", DELAYED_SAMPLE_SIZE, depth.delayed)
+            share = self._count_spent(views) / max(1, len(views))
+            self._spent_shares[depth.queue] = (time.monotonic(), share)
+        delayed = max(0, counts.delayed - round(depth.delayed * share))
+        return replace(counts, delayed=delayed, is_estimate=counts.is_estimate or share > 0)
+
+    def _count_spent(self, views: Sequence[PeekedMessage]) -> int:
+        return len(views) - len(self._without_spent_timers(views))
+
+    def count_ready(self, queues: Sequence[str], limit: int, workers: Sequence[WorkerRecord]) -> int:
+        """Return the number of ready tasks in these queues, or `limit` if there are more."""
+        admin = self._broker().admin
+        assert admin is not None
+        total = 0
+        for depth in admin.depth_up_to(queues, CountLimits(ready=limit, in_lanes=limit)):
+            if depth.is_lower_bound and not depth.paused:  # all that were counted may be blocked
+                split = self._split_of(depth.queue, workers, may_reuse=True)
+                total += split.total - split.blocked
+                total += sum(each.ready for each in admin.depth_up_to([depth.queue], CountLimits(ready=limit)))
+            else:
+                total += self._count(depth, workers).ready
+        return min(total, limit)
+
+    def _count(self, depth: Depth, workers: Sequence[WorkerRecord]) -> QueueCounts:
+        holdings = [each.holdings[depth.queue] for each in workers if depth.queue in each.holdings]
+        depth = self._with_skipped(depth, holdings)
+        if depth.paused or not depth.ready:
+            self._idle_at[depth.queue] = time.time()
+            split = _LaneSplit(blocked=depth.ready)
+        else:
+            is_reused = depth.is_estimate and self._ready.get(depth.queue) == depth.ready
+            self._ready[depth.queue] = depth.ready
+            split = self._split_of(depth.queue, workers, may_reuse=is_reused)
+        # The figures are from different moments, so none may take more than the broker has counted.
+        blocked = min(split.blocked, depth.ready)
+        claimed = depth.claimed
+        if not self._broker().facts.admin_sees_all:
+            claimed = max(claimed, sum(each.claimed for each in holdings))
+        limited = min(claimed, sum(each.limited for each in holdings))
+        deferred = sum(each.deferred for each in holdings)
+        if self._broker().facts.admin_sees_all:
+            deferred = min(deferred, depth.delayed)
+        return QueueCounts(
+            depth.queue,
+            ready=depth.ready - blocked,
+            blocked=blocked + limited + deferred,
+            delayed=max(0, depth.delayed - deferred),
+            running=claimed - limited,
+            dead=depth.dead,
+            parked=depth.parked,
+            paused=depth.paused,
+            failed=depth.failed,
+            is_estimate=depth.is_estimate or split.is_estimate,
+        )
+
+    def _with_skipped(self, depth: Depth, holdings: Sequence[Holding]) -> Depth:
+        """Count the messages as ready that workers with a full pool hold for a moment. They can be the whole queue."""
+        skipped = [each.skipped for each in holdings]
+        if not any(skipped):
+            return depth
+        if not self._broker().facts.admin_sees_all:
+            return replace(depth, ready=max(depth.ready, *skipped))  # workers skip the same messages in turn
+        unreported = max(0, depth.claimed - sum(each.claimed for each in holdings))
+        held = min(sum(skipped), unreported)
+        return replace(depth, ready=depth.ready + held, claimed=depth.claimed - held)
+
+    def age(self, counts: QueueCounts) -> ReadyAge | None:
+        """Return the age of a queue's oldest ready task, or None if the broker has no view inside a queue."""
+        queue = counts.queue
+        if not counts.ready:
+            self._seen_at.pop(queue, None)
+            self._oldest_at.pop(queue, None)
+            return ReadyAge(0.0)
+        fronts = fronts_of(self._broker(), queue)
+        if fronts is None:
+            return None
+        _, split = self._splits.get(queue, (-inf, _LaneSplit()))  # that of `counts`
+        firsts = [_OpenLane(1, view) for view in fronts if _is_open(view.message.lane, split)]
+        firsts += split.open_lanes.values()
+        idle_at = self._idle_at.get(queue, 0.0)
+        now = time.time()
+        seen_before = self._seen_at.get(queue, {})
+        seen_at: dict[str, float] = {}
+        oldest_at = now
+        for _, view, opened_at in firsts:
+            at = view_ready_at(view)
+            if at is None:
+                at = seen_at[view.message.id] = seen_before.get(view.message.id, now)
+            oldest_at = min(oldest_at, max(at, opened_at, idle_at))
+        if not (fronts or firsts):  # a worker that skips tasks holds all of them at this moment
+            oldest_at = max(self._oldest_at.get(queue, now), idle_at)
+        self._oldest_at[queue] = oldest_at
+        self._seen_at[queue] = seen_at
+        return ReadyAge(now - oldest_at, is_lower_bound=bool(seen_at))
+
+    def _live_workers(self) -> Sequence[WorkerRecord]:
+        with suppress(ImproperlyConfigured, BackendError):  # the broker's counts are still worth having
+            since_at = time.time() - LOST_S
+            return [each for each in WorkerRegistry(self._store()).read() if each.is_alive(since_at)]
+        return ()
+
+    def _split_of(self, queue: str, workers: Iterable[WorkerRecord], *, may_reuse: bool) -> _LaneSplit:
+        read_at, split = self._splits.get(queue, (-inf, _LaneSplit()))
+        if not may_reuse or time.monotonic() > read_at + periodic_reuse_s(split.total):
+            split = self._split_lanes(queue, workers).after(split)
+            self._splits[queue] = (time.monotonic(), split)
+        return split
+
+    def _split_lanes(self, queue: str, workers: Iterable[WorkerRecord]) -> _LaneSplit:
+        part = self._broker().lanes
+        if part is None:
+            return _LaneSplit()
+        examined_at = time.time()
+        total, lanes = part.count_lanes(queue, LANES_MAX)
+        if not total:
+            return _LaneSplit()
+        paused = part.paused_lanes(queue)
+        # A plain rate limit holds for each worker. It is what tasks wait for unless all workers lack a slot.
+        is_paced = any(queue in each.queues and not each.awaits_slot for each in workers)
+        firsts = {lane.name: lane.first for lane in lanes if lane.first is not None and lane.name not in paused}
+        gate = self._gate([view.message for name, view in firsts.items() if not name.startswith(FAIR)], is_paced)
+        opened = {lane.name: gate.admit(lane, firsts[lane.name]) for lane in lanes if lane.name in firsts}
+
+        def blocked_in(some: Iterable[LaneCount]) -> int:
+            return sum(lane.due - (opened[lane.name].starts if lane.name in opened else 0) for lane in some)
+
+        rest = total - sum(lane.due for lane in lanes)
+        shortest = lanes[-_SHORTEST_LANES:]
+        return _LaneSplit(
+            blocked=blocked_in(lanes) + rest * blocked_in(shortest) // max(1, sum(lane.due for lane in shortest)),
+            open_lanes={name: each for name, each in opened.items() if each.starts},
+            known={*paused, *(lane.name for lane in lanes)},
+            is_estimate=rest > 0,
+            examined_at=examined_at,
+            total=total,
+        )
+
+    def _gate(self, messages: Sequence[Message], is_paced: bool) -> _LimitGate:
+        """Read the cluster-wide limits that the first messages of lanes are under."""
+        wanted: dict[str, list[tuple[SharedLimit, str]]] = {}
+        paced: set[str] = set()
+        policies = self._policies() if messages else {}
+        paused = known_pauses(lambda _feature: self._store()) if messages else ()
+        for message in messages:
+            policy = policies.get(message.task)
+            limits = (None if policy is None else policy.limits) or TaskLimits()
+            if message.task in paused or (is_paced and _has_worker_rate(message, limits)):
+                paced.add(message.lane)
+            keys = (keys_of_message(message, limits, self._formats()) if limits.key_groups else None) or {}
+            wanted[message.lane] = [(one, keys.get(key_label(one.by), NO_KEY).digest) for one in limits.shared]
+        distinct = {bucket_id(one.name, digest): (one, digest) for each in wanted.values() for one, digest in each}
+        buckets: dict[str, StoredBucket] = {}
+        with suppress(ImproperlyConfigured, BackendError):  # as in `_live_workers`
+            if distinct:
+                buckets = {each.id: each for each in LimitTable(self._store()).observe_buckets([*distinct.values()])}
+        by_lane = {
+            lane: [buckets[bucket_id(one.name, digest)] for one, digest in each if buckets]
+            for lane, each in wanted.items()
+        }
+        return _LimitGate(by_lane, paced, self._clock())
+
+
+class _LimitGate:
+    """Hands out the starts that limits allow now. Lanes that share a bucket share its starts."""
+
+    def __init__(self, buckets: Mapping[str, Sequence[StoredBucket]], paced: Collection[str], now: float) -> None:
+        self._buckets = buckets
+        self._paced = paced
+        self._starts = {bucket.id: _starts_allowed(bucket, now) for each in buckets.values() for bucket in each}
+
+    def admit(self, lane: LaneCount, first: PeekedMessage) -> _OpenLane:
+        """Return how many tasks of a lane could start, and take their starts."""
+        if lane.name in self._paced:
+            return _OpenLane(0, first)
+        buckets = self._buckets.get(lane.name, ())
+        count = int(min([1 if first.message.ordered else lane.due, *(self._starts[each.id] for each in buckets)]))
+        for bucket in buckets:
+            self._starts[bucket.id] -= count
+        # A task was blocked at least until its limit granted the last start, and for the interval that followed.
+        turns_at = [each.record.last_at + each.limit.interval_s for each in buckets if each.record.last_at]
+        return _OpenLane(count, first, max(turns_at, default=0.0))
+
+
+def _has_worker_rate(message: Message, limits: TaskLimits) -> bool:
+    # A rate that was set by remote control is not among the task's limits, but has a lane.
+    has_lane = message.lane.startswith(LIMIT) and not message.lane.startswith(pause_lane(message.task))
+    return bool(limits.interval_s) or (has_lane and not limits.shared)
+
+
+def _starts_allowed(bucket: StoredBucket, now: float) -> float:
+    limit = bucket.limit
+    if is_used_up(limit, bucket.record, now):
+        return 0
+    turns = max(1, _RATE_AHEAD_S // limit.interval_s) if limit.interval_s else inf
+    return min(turns, free_places(limit, bucket.record))
+
+
+def _is_open(lane: str, split: _LaneSplit) -> bool:
+    """Return whether the message at a front of a queue is ready, and is not among `split.open_lanes`."""
+    if lane in split.known:
+        return False
+    return not lane or lane.startswith(FAIR) or not split.is_estimate

@@ -1,0 +1,125 @@
+"""The summaries of runs in the state store: one key for each interval, which all workers add to (ADR 67)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+import msgspec
+from msgspec import Struct, field
+
+from celeriac._core.limits.keys import digest_of
+from celeriac._core.model.ports import AtomicKvStore, KvStore
+from celeriac._core.monitoring.stats import SummaryTable
+
+INTERVALS_KEPT = {60: 60, 3600: 24, 6 * 3600: 28}
+"""By the seconds of an interval, how many are kept."""
+_DISCARDED_SUFFIX = ":discarded"
+"""Discarded calls have a key of their own in each interval."""
+_ATTEMPTS_MAX = 10
+_WRITE_IDS_MAX = 32
+_WRITE_ID_BYTES = 6
+_UNWRITTEN_MAX = 2000
+"""The number of tables that wait while the store is unavailable. Beyond it, the oldest are dropped."""
+
+
+class _Stored(Struct, array_like=True):
+    table: SummaryTable = field(default_factory=SummaryTable)
+    write_ids: list[bytes] = []
+    """The latest additions, so that one whose reply was lost is not repeated."""
+
+
+class _Addition(Struct):
+    """Runs that are not yet in the store."""
+
+    key: str
+    ttl_s: float
+    has_values: bool
+    table: SummaryTable = field(default_factory=SummaryTable)
+    write_id: bytes = field(default_factory=lambda: os.urandom(_WRITE_ID_BYTES))
+
+
+class StatsWriter:
+    """The writer of one process. Not thread-safe."""
+
+    def __init__(self, kv: AtomicKvStore) -> None:
+        self._kv = kv
+        self._unwritten: dict[str, _Addition] = {}
+        self._current: _Addition | None = None
+        """The addition that may have been stored already, and therefore must not change."""
+
+    @property
+    def has_unwritten(self) -> bool:
+        """Whether `flush` has anything to write."""
+        return bool(self._unwritten) or self._current is not None
+
+    def add(self, at: float, table: SummaryTable, task: str | None = None) -> None:
+        """Prepare runs that ended at POSIX time `at` for `flush`: of all tasks, or with `task` by its values."""
+        self._add(at, table, _suffix_of(task), has_values=task is not None)
+
+    def add_discarded(self, at: float, table: SummaryTable) -> None:
+        """Prepare the calls of all tasks that ended without a run at POSIX time `at` for `flush`."""
+        self._add(at, table, _DISCARDED_SUFFIX, has_values=False)
+
+    def _add(self, at: float, table: SummaryTable, suffix: str, *, has_values: bool) -> None:
+        for step_s, count in INTERVALS_KEPT.items():
+            key = _key(step_s, int(at // step_s * step_s), suffix)
+            if key not in self._unwritten:
+                self._unwritten[key] = _Addition(key, ttl_s=step_s * (count + 1), has_values=has_values)
+            _merge(self._unwritten[key].table, table, has_values=has_values)
+        while len(self._unwritten) > _UNWRITTEN_MAX:
+            del self._unwritten[next(iter(self._unwritten))]
+
+    def flush(self) -> None:
+        """Write what was added. What other workers keep it from writing stays for the next call.
+
+        Raises:
+            BackendError: The store has failed. A later call goes on where this one stopped.
+        """
+        while self.has_unwritten:
+            addition = self._current or self._unwritten.pop(next(iter(self._unwritten)))
+            self._current = addition
+            if not any(self._try_write(addition) for _ in range(_ATTEMPTS_MAX)):
+                return
+            self._current = None
+
+    def _try_write(self, addition: _Addition) -> bool:
+        (old,) = self._kv.get_many([addition.key])
+        stored = _decode(old)
+        if addition.write_id in stored.write_ids:
+            return True
+        _merge(stored.table, addition.table, has_values=addition.has_values)
+        stored.write_ids = [addition.write_id, *stored.write_ids][:_WRITE_IDS_MAX]
+        return self._kv.compare_and_set(addition.key, old, msgspec.msgpack.encode(stored), addition.ttl_s)
+
+
+def read_tables(kv: KvStore, step_s: int, starts: Sequence[int], task: str | None = None) -> list[SummaryTable]:
+    """Return a table for each interval that begins at one of `starts`: of all tasks, or with `task` by its values."""
+    keys = [_key(step_s, at, _suffix_of(task)) for at in starts]
+    if task is None:
+        keys += [_key(step_s, at, _DISCARDED_SUFFIX) for at in starts]
+    tables = [_decode(data).table for data in kv.get_many(keys)]
+    for index, discarded in enumerate(tables[len(starts) :]):
+        tables[index].add(discarded)
+    return tables[: len(starts)]
+
+
+def _key(step_s: int, at: int, suffix: str) -> str:
+    return f"stats:{step_s}:{at}{suffix}"
+
+
+def _suffix_of(task: str | None) -> str:
+    return "" if task is None else f":{digest_of(task)}"
+
+
+def _merge(table: SummaryTable, other: SummaryTable, *, has_values: bool) -> None:
+    table.add(other)
+    if has_values:
+        table.limit_values()
+
+
+def _decode(data: bytes | None) -> _Stored:
+    try:
+        return _Stored() if data is None else msgspec.msgpack.decode(data, type=_Stored)
+    except msgspec.DecodeError:  # a damaged interval must not stop the later ones
+        return _Stored()

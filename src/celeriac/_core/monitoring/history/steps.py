@@ -1,0 +1,230 @@
+"""The tasks that a message names as following its own, and its place in its workflow."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.canvas import Chain, Chord, Group, Leaf, Node, is_empty, parts_of
+from celeriac._core.model.derived_ids import SEED_PROPERTY, block_of, in_same_block, is_derived, position_of
+from celeriac._core.model.durable import Caller, caller_of
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.message import Head, Message
+from celeriac._core.monitoring.history.runs import WorkflowStep
+from celeriac._core.monitoring.history.workflows import WorkflowPlace
+from celeriac._core.wire.signatures import iter_task_ids, node_of
+
+_NESTING_MAX = 200
+_KNOWN_MAX = 1000
+"""Small, because places stay after their workflows have ended. A forgotten one only costs decoding a message."""
+
+
+def following_steps(request: RequestFields) -> list[WorkflowStep]:
+    """Return the tasks that follow a request if all succeed. Those that have no id yet are left out.
+
+    Raises:
+        DecodeError: A signature is invalid.
+    """
+    return _walk_from(request).steps
+
+
+class Successors(NamedTuple):
+    """What depends on a request."""
+
+    steps: list[WorkflowStep]
+    callers: list[Caller]
+    """The durable tasks that wait for it or for one of those steps."""
+
+
+def successors_of(request: RequestFields) -> Successors:
+    """Like `following_steps`, with the durable tasks that have called the workflow."""
+    walk = _walk_from(request)
+    own = caller_of({"headers": request.headers})  # the request may itself be the report to a caller
+    return Successors(walk.steps, walk.callers if own is None else [own, *walk.callers])
+
+
+def _walk_from(request: RequestFields) -> _Walk:
+    walk = _Walk()
+    for callback in request.callbacks or ():
+        walk.follow([callback], (request.id,))
+    walk.follow(list(reversed(request.chain or ())), (request.id,))
+    if request.chord is not None:
+        walk.follow([request.chord], (request.group or request.id,))
+    return walk
+
+
+def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] = ()) -> WorkflowPlace | None:
+    """Return the place of a task in its workflow, or None if it is in none.
+
+    Args:
+        head: The head of the task's message.
+        request: The decoded message, or None if it cannot be decoded. Then only sequential ids identify the workflow.
+        sent: The messages that its run has sent.
+    """
+    if request is not None:
+        with suppress(DecodeError, TypeError, LookupError):  # its signatures are malformed
+            place = _place_in(request)
+            seed = _seed_in(request.properties)
+            return replace(place, seed=seed) if place is not None and seed else place
+    if not is_derived(head.id):
+        return None
+    has_next = any(in_same_block(each.id, head.id) for each in sent)
+    return WorkflowPlace("", role="step" if has_next else "last", group_ids=(head.group,) if head.group else ())
+
+
+class KnownPlaces:
+    """The places of recent runs, which spare decoding the messages of the successful runs beside and after them."""
+
+    def __init__(self) -> None:
+        self._places: dict[str, WorkflowPlace] = {}
+
+    def add(self, head: Head, request: RequestFields, place: WorkflowPlace) -> None:
+        """Remember the place that a message has given."""
+        if len(self._places) >= _KNOWN_MAX:
+            self._places.clear()
+        if head.group and request.chord is not None and head.id < head.group:
+            self._places[head.group] = place
+        elif request.chain and not place.group_ids and in_same_block(head.id, place.end_id):
+            self._places[block_of(head.id)] = WorkflowPlace(place.end_id, place.end_name)
+
+    def get(self, head: Head, sent: Sequence[Message]) -> WorkflowPlace | None:
+        """Return the place of a successful run, or None if its message has to be decoded."""
+        if head.group:
+            # The id of a member comes before that of its group, and the id of the body after it.
+            is_member = not sent and head.id < head.group and in_same_block(head.id, head.group)
+            return self._places.get(head.group) if is_member else None
+        place = self._places.get(block_of(head.id))
+        if place is not None and head.id == place.end_id:
+            return WorkflowPlace(head.id, head.task, "last")
+        return place if sent and head.parent_id else None
+
+
+def _place_in(request: RequestFields) -> WorkflowPlace | None:
+    following = request.chord or (request.chain[0] if request.chain else None)  # a chain is in reverse order
+    groups: tuple[str, ...] = (request.group,) if request.group else ()
+    if following is not None:
+        end = _end_of(following)
+        if end.is_group:
+            groups = (*groups, end.id)
+        return WorkflowPlace(
+            end.id, end.name, group_ids=groups, total=None if groups else _total(request), seed=end.seed
+        )
+    if not (groups or request.chain is not None or (request.parent_id and is_derived(request.id))):
+        return None
+    return _place_at_end(request, groups)
+
+
+def _place_at_end(request: RequestFields, groups: tuple[str, ...]) -> WorkflowPlace:
+    """Return the place of a task that no other follows."""
+    group_id = _final_group({"task_id": request.id, "group_id": request.group, "group_index": request.group_index})
+    if group_id is None or not in_same_block(request.id, group_id):
+        return WorkflowPlace(group_id or request.id, request.task, "last", group_ids=groups)
+    # A message does not have the size of its group. But a group's id follows that of its last member.
+    is_last = position_of(request.id) + 1 == position_of(group_id)
+    group_size = (request.group_index or 0) + 1 if is_last else None
+    return WorkflowPlace(group_id, request.task, "member", group_size=group_size, group_ids=groups)
+
+
+def _total(request: RequestFields) -> int | None:
+    """Return the number of tasks in a chain, if this is its first step."""
+    chain = request.chain or ()
+    is_first = not position_of(request.id) if is_derived(request.id) else not request.parent_id
+    if not is_first:
+        return None
+    options = [each for _, each in iter_task_ids(chain)]
+    # A chain in a group has siblings.
+    return None if not options or options[0].get("group_id") else 1 + len(options)
+
+
+def _final_group(options: Mapping[str, Any]) -> str | None:
+    """Return the id of the group that a task is a member of. The body of a chord has the id of its header too."""
+    task_id = str(options.get("task_id"))
+    group_id = options.get("group_id")
+    if not isinstance(group_id, str) or options.get("group_index") is None:
+        return None
+    return None if in_same_block(task_id, group_id) and task_id > group_id else group_id
+
+
+class _End(NamedTuple):
+    """The task or the group that runs last in a workflow. The name of a group is that of a member."""
+
+    id: str
+    name: str = ""
+    is_group: bool = False
+    seed: str = ""
+
+
+def _end_of(signature: Any) -> _End:
+    """Return what runs last from a signature on."""
+    group_id = None
+    for _ in range(_NESTING_MAX):
+        node = signature if isinstance(signature, (Leaf, Chain, Chord, Group)) else node_of(signature)
+        options = node.options
+        if options.get("chord") or options.get("chain"):
+            signature = options.get("chord") or options["chain"][0]
+            group_id = None
+        elif isinstance(node, Leaf):
+            return _end_at(node, group_id)
+        else:
+            parts = [part for part in parts_of(node) if not is_empty(part)]
+            if not parts:
+                break
+            signature = parts[-1]
+            if not group_id and isinstance(node, Group):
+                group_id = options.get("task_id")
+    raise DecodeError("the last step of the workflow cannot be found")
+
+
+def _end_at(leaf: Leaf, outer_group_id: str | None) -> _End:
+    group_id = outer_group_id or _final_group(leaf.options)
+    end_id = str(group_id or leaf.options.get("task_id") or "")
+    return _End(end_id, leaf.task, is_group=group_id is not None, seed=_seed_in(leaf.options))
+
+
+def _seed_in(options: Mapping[str, Any]) -> str:
+    seed = options.get(SEED_PROPERTY)
+    return seed if isinstance(seed, str) and seed.isascii() else ""
+
+
+class _Walk:
+    """A traversal of signatures that collects their tasks."""
+
+    def __init__(self) -> None:
+        self.steps: list[WorkflowStep] = []
+        self.callers: list[Caller] = []
+
+    def follow(self, signatures: Sequence[Any], after: tuple[str, ...]) -> tuple[str, ...]:
+        """Collect signatures that run in sequence, and return the ids of the last tasks."""
+        for signature in signatures:
+            node = node_of(signature)
+            # The body of a chord carries the steps after it.
+            after = self.follow(list(reversed(node.options.get("chain") or ())), self._visit(node, after))
+        return after
+
+    def _visit(self, node: Node, after: tuple[str, ...]) -> tuple[str, ...]:
+        if isinstance(node, Leaf):
+            task_id = node.options.get("task_id")
+            if not isinstance(task_id, str):
+                return after
+            self.steps.append(WorkflowStep(task_id, node.task, after))
+            if (caller := caller_of(node.options)) is not None:
+                self.callers.append(caller)
+            for link in node.links:
+                self._visit(link, (task_id,))
+            # The last step of a chain in a chord header carries the chord's body.
+            body = node.options.get("chord")
+            group_id = node.options.get("group_id")
+            if body is not None:
+                self.follow([body], (group_id, task_id) if isinstance(group_id, str) else (task_id,))
+            return (task_id,)
+        if isinstance(node, Chain):
+            for step in node.steps:
+                after = self._visit(step, after)
+            return after
+        if isinstance(node, Chord):
+            return self._visit(node.body, self._visit(node.header, after))
+        return tuple(last for member in node.members for last in self._visit(member, after)) or after

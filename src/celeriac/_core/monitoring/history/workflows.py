@@ -1,0 +1,328 @@
+"""The index of open and failed workflows. ADR 46 gives the reasons.
+
+Workers append a `StepEvent` for each run of a workflow. One process at a time merges the events into one
+`WorkflowRecord` for each workflow, and deletes them in the same transaction. Events may be merged in any order.
+
+- ``we NUL time random`` has a list of events that are not merged yet.
+- ``w NUL key`` has a record.
+- ``wopen``, ``wfailed`` and ``wclosed``, followed by ``NUL time key``, list the records in each state.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Literal
+
+import msgspec
+from msgspec import Struct
+
+from celeriac._core.model.derived_ids import block_of, is_derived, is_from_seed, position_of
+from celeriac._core.model.ports import AtomicKvStore, SortedStore
+from celeriac._core.model.states import FAILURE, IGNORED, REVOKED, SUCCESS
+from celeriac._core.monitoring.history.layout import key_at
+
+WorkflowState = Literal["open", "failed"]
+
+FAILED_STATES = frozenset({FAILURE, REVOKED})
+STEPS_MAX = 100
+"""The number of failed or repeated steps that a record remembers."""
+_ENDED_STATES = frozenset({SUCCESS, IGNORED})
+_EVENTS = b"we"
+_LOCK_KEY = "history:merging"
+_LOCK_S = 10.0
+_TOTAL_KEY = "history:workflows"
+_EVENTS_PER_KEY = 500
+_KEYS_PER_MERGE = 10
+_TRIM_RECORDS = 200
+_CLOSED_KEPT_S = 600.0
+"""How long a finished workflow is remembered if some of its events are missing, so that they do not open it again."""
+_GROUPS_MAX = 1000
+_KEY_BYTES_MAX = 200
+
+
+class WorkflowPlace(Struct, frozen=True, gc=False, array_like=True):
+    """Where a task stands in its workflow."""
+
+    end_id: str
+    """The id that the sender got: that of the last task or group. Empty if the message cannot be read."""
+    end_name: str = ""
+    role: Literal["step", "member", "last"] = "step"
+    """Whether other tasks follow it, it is one of a final group of known size, or the workflow ends with it."""
+    group_size: int | None = None
+    """The size of that group, which only its last member knows."""
+    group_ids: tuple[str, ...] = ()
+    total: int | None = None
+    """The number of tasks in the workflow, if the message names all of them."""
+    seed: str = ""
+    """The seed of its ids, if it ends in a group and the message has it."""
+
+
+class StepEvent(Struct, frozen=True, gc=False, array_like=True):
+    """A change of the state of one task in a workflow."""
+
+    at: float
+    id: str
+    name: str
+    """Empty if the event was not seen by a worker, but concluded from the stored result of the last task."""
+    state: str
+    """The state of a run, RECEIVED, or PENDING after an operator has retried it."""
+    place: WorkflowPlace
+    runtime_s: float = 0.0
+    error: str = ""
+    is_repeated: bool = False
+
+    @property
+    def is_concluded(self) -> bool:
+        """Whether the event comes from a stored result instead of a worker."""
+        return not self.name
+
+
+class WorkflowRecord(Struct, array_like=True):
+    """The sum of the events of one workflow. It is stored as an array, so new fields go last and need a default."""
+
+    started_at: float
+    updated_at: float
+    first_name: str
+    last_id: str
+    """The task of the latest event."""
+    end_id: str = ""
+    end_name: str = ""
+    succeeded: int = 0
+    known_total: int | None = None
+    group_ids: set[str] = set()
+    members_left: int = 0
+    """The size of the final group, if `has_size`, minus the number of its members that have succeeded."""
+    has_size: bool = False
+    is_ended: bool = False
+    is_sequential: bool = True
+    """Whether all ids are from the sequence of `end_id`."""
+    steps: dict[str, StepEvent] = {}
+    """The latest event of each step that has failed or was repeated."""
+    seed: str = ""
+    """Gives the ids before `end_id`, so it must never be shown. Empty if it is not known."""
+
+    @property
+    def failed(self) -> list[StepEvent]:
+        """The steps whose latest run has failed or was revoked, oldest first."""
+        return sorted((each for each in self.steps.values() if each.state in FAILED_STATES), key=lambda each: each.at)
+
+    @property
+    def state(self) -> str:
+        """``open``, ``failed`` or ``closed``."""
+        if not self.steps:
+            return "closed" if self.is_ended else "open"
+        states = {each.state for each in self.steps.values()}
+        if not FAILED_STATES.isdisjoint(states):
+            return "failed"
+        return "closed" if self.is_ended and states <= _ENDED_STATES else "open"
+
+    @property
+    def total(self) -> int | None:
+        """The number of tasks, or None. Sequential ids give it, except that each group takes one of them too."""
+        total = self.known_total
+        if total is None and self.is_sequential and is_derived(self.end_id):
+            total = position_of(self.end_id) + 1 - len(self.group_ids)
+        return total if total and total >= self.succeeded else None
+
+    def add(self, event: StepEvent) -> None:
+        """Merge an event into the record."""
+        self._add_times(event)
+        self._add_place(event)
+        if event.state == SUCCESS:
+            self.succeeded += 1
+        if event.state in _ENDED_STATES:
+            self._add_end(event.place)
+        self._add_step(event)
+
+    def _add_times(self, event: StepEvent) -> None:
+        started_at = event.at - event.runtime_s
+        if started_at < self.started_at:
+            self.started_at = started_at
+            self.first_name = event.name
+        if event.at >= self.updated_at:
+            self.updated_at = event.at
+            self.last_id = event.id
+
+    def _add_place(self, event: StepEvent) -> None:
+        place = event.place
+        # The greater of two ends wins, so that the order of the events does not matter.
+        self.end_id, self.end_name = max((self.end_id, self.end_name), (place.end_id, place.end_name))
+        self.known_total = self.known_total or place.total
+        if not self.seed and is_from_seed(self.end_id, place.seed):
+            self.seed = place.seed
+        block = block_of(self.end_id or event.id)
+        for group_id in place.group_ids:
+            if group_id.startswith(block) and len(self.group_ids) < _GROUPS_MAX:
+                self.group_ids.add(group_id)
+        if not event.id.startswith(block):
+            self.is_sequential = False
+
+    def _add_end(self, place: WorkflowPlace) -> None:
+        """Count a task that has ended without a failure towards the end of the workflow."""
+        if place.role == "last":
+            self.is_ended = True
+        elif place.role == "member":
+            self.members_left -= 1
+            if place.group_size is not None and not self.has_size:
+                self.members_left += place.group_size
+                self.has_size = True
+            if self.has_size and self.members_left <= 0:
+                self.is_ended = True
+
+    def _add_step(self, event: StepEvent) -> None:
+        """Update `steps`. A failure that was concluded from the last task's result stands in for an unknown step."""
+        if event.state != SUCCESS:
+            if event.is_concluded and self.failed:
+                return
+            stand_in = self.steps.get(self.end_id)
+            if stand_in is not None and stand_in.is_concluded and not event.is_concluded:
+                del self.steps[self.end_id]  # the step that it stood for has been recorded, or retried
+        if not self._supersedes(event):
+            return
+        self.steps[event.id] = event
+        if len(self.steps) > STEPS_MAX:
+            # The oldest failures are kept longest.
+            dropped = min(self.steps.values(), key=lambda each: (each.state in FAILED_STATES, -each.at))
+            del self.steps[dropped.id]
+
+    def _supersedes(self, event: StepEvent) -> bool:
+        """Return whether an event is now the one to remember for its step."""
+        known = self.steps.get(event.id)
+        if known is None:
+            return event.is_repeated or event.state in FAILED_STATES
+        return event.at >= known.at
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_events = msgspec.msgpack.Decoder(list[StepEvent]).decode
+_decode_record = msgspec.msgpack.Decoder(WorkflowRecord).decode
+
+
+def encode_events(events: Sequence[StepEvent]) -> dict[bytes, bytes]:
+    """Return the entries that hold these events until they are merged."""
+    return {
+        key_at(_EVENTS, time.time()) + os.urandom(6): _encode(events[start : start + _EVENTS_PER_KEY])
+        for start in range(0, len(events), _EVENTS_PER_KEY)
+    }
+
+
+def _key(end_id: str) -> bytes:
+    """Return the key of a workflow's record. All sequential ids of one workflow give the same."""
+    return b"w\0" + block_of(end_id).encode("utf-8", "replace")[:_KEY_BYTES_MAX]
+
+
+def _listed_key(key: bytes, record: WorkflowRecord) -> bytes:
+    state = record.state
+    return key_at(b"w" + state.encode(), record.updated_at if state == "closed" else record.started_at) + key
+
+
+def _record_key(listed_key: bytes) -> bytes:
+    return listed_key[len(key_at(listed_key.partition(b"\0")[0], 0)) :]
+
+
+class WorkflowIndex:
+    """The records of workflows in one store. Its methods raise the errors of the store."""
+
+    def __init__(self, store: SortedStore, counters: AtomicKvStore) -> None:
+        self._store = store
+        self._kv = counters
+
+    def get(self, task_id: str) -> WorkflowRecord | None:
+        """Return the record of the workflow that ends with this id or, if it is sequential, contains it."""
+        return self._read([_key(task_id)])[0]
+
+    def newest(self, state: WorkflowState, before_at: float | None, limit: int) -> list[WorkflowRecord]:
+        """Return the workflows in a state that started last before a time."""
+        term = b"w" + state.encode()
+        low, high = _span(term, before_at)
+        found: list[WorkflowRecord] = []
+        while len(found) < limit and (keys := self._store.scan_sorted((low, high), limit - len(found), reverse=True)):
+            # A record may have changed its state since the scan.
+            found += [each for each in self._read(list(map(_record_key, keys))) if each and each.state == state]
+            high = keys[-1]
+        return found
+
+    def add(self, events: Sequence[StepEvent]) -> None:
+        """Store events, and merge them unless another process is merging."""
+        if events:
+            self._store.write_sorted(encode_events(events))
+            self.merge()
+
+    def merge(self) -> bool | None:
+        """Merge one batch of events. Return whether there may be more, or None if another process is merging."""
+        keys = self._store.scan_sorted(_span(_EVENTS, None), _KEYS_PER_MERGE)
+        owner = os.urandom(6)
+        if not keys or not self._kv.add_if_absent(_LOCK_KEY, owner, _LOCK_S):
+            return None if keys else False
+        try:
+            events: dict[bytes, list[StepEvent]] = {}
+            for value in self._store.read_sorted(keys):
+                with suppress(msgspec.DecodeError):  # merged meanwhile, or damaged
+                    for event in _decode_events(value or b""):
+                        events.setdefault(_key(event.place.end_id or event.id), []).append(event)
+            self._update(events, keys)
+        finally:
+            self._kv.compare_and_set(_LOCK_KEY, owner, None, None)
+        return len(keys) == _KEYS_PER_MERGE
+
+    def _update(self, events: dict[bytes, list[StepEvent]], merged: Collection[bytes]) -> None:
+        entries: dict[bytes, bytes] = {}
+        delete = list(merged)
+        added = 0
+        for (key, own), old in zip(events.items(), self._read(list(events)), strict=True):
+            record = old or WorkflowRecord(own[0].at, own[0].at, own[0].name, own[0].id)
+            if old is not None:
+                delete += [key, _listed_key(key, old)]
+                added -= 1
+            for event in own:
+                record.add(event)
+            if not record.is_ended or record.steps or record.succeeded != record.total:
+                entries[key] = _encode(record)
+                entries[_listed_key(key, record)] = b""
+                added += 1
+        self._store.write_sorted(entries, [key for key in delete if key not in entries])
+        if added:
+            self._kv.incr(_TOTAL_KEY, added, None)
+
+    def remove(self, task_id: str) -> bool:
+        """Delete the record that `get` returns, and return whether there was one. Later events make a new record."""
+        self.merge()
+        key = _key(task_id)
+        record = self.get(task_id)
+        if record is not None:
+            self._store.write_sorted({}, [key, _listed_key(key, record)])
+            self._kv.incr(_TOTAL_KEY, -1, None)
+        return record is not None
+
+    def trim(self, now: float, expires_s: float | None, count_max: int | None) -> bool:
+        """Delete one batch of the oldest records beyond the limits, and return whether there may be more."""
+        total = self._kv.incr(_TOTAL_KEY, 0, None)
+        before_at = now - expires_s if expires_s else 0.0
+        excess = 0 if count_max is None else total - count_max
+        listed: list[bytes] = []
+        for term, kept_from_at in ((b"wclosed", now - _CLOSED_KEPT_S), (b"wfailed", before_at), (b"wopen", before_at)):
+            old = self._store.scan_sorted(_span(term, kept_from_at), _TRIM_RECORDS)
+            if (wanted := min(excess - len(listed), _TRIM_RECORDS)) > len(old):
+                old = self._store.scan_sorted(_span(term, None), wanted)
+            listed += old
+        if listed:
+            self._store.write_sorted({}, [*listed, *map(_record_key, listed)])
+        if listed or excess > 0:  # an excess without records means that someone has emptied the history
+            self._kv.incr(_TOTAL_KEY, -(len(listed) or total), None)
+        return len(listed) >= _TRIM_RECORDS
+
+    def _read(self, keys: Sequence[bytes]) -> list[WorkflowRecord | None]:
+        found: list[WorkflowRecord | None] = []
+        for value in self._store.read_sorted(keys):
+            try:
+                found.append(None if value is None else _decode_record(value))
+            except msgspec.DecodeError:
+                found.append(None)
+        return found
+
+
+def _span(term: bytes, before_at: float | None) -> tuple[bytes, bytes]:
+    return key_at(term, 0), key_at(term, before_at)

@@ -1,0 +1,204 @@
+"""Search words, which select tasks in the same way in the queues, among the failures and in the history.
+
+A search reads only the sender's `argsrepr` and `kwargsrepr`. It never decodes a body, and cannot find a hidden argument.
+It can therefore be unable to tell whether a call matches.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from inspect import Parameter
+from typing import Any
+
+from celeriac._core.model.errors import InvalidArgument
+from celeriac._core.model.hidden import MASK, HiddenArguments
+from celeriac._core.model.introspection import signature_of
+
+_WORD = re.compile(r'(?:([^\W\d]\w*)=)?(?:"([^"]*)"(?!\S)|(\S*))')
+_TOKEN = re.compile(r"""'(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?|[][(){},:]""")
+_STRING = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
+_WRAPPED = re.compile(r"(?:UUID|Decimal)\('([^']*)'\)")
+
+LoadTasks = Callable[[], Mapping[str, Any]]
+"""Returns the app's tasks by name, such as `AppInternals.load_tasks`."""
+Knows = Callable[[str, str], "bool | None"]
+"""Returns whether the argument with a name has a value, or None if it does not know."""
+
+
+class Search:
+    """Words that must all match.
+
+    A plain word, or a ``"quoted phrase"``, matches a part of a task's text, ignoring case. ``tenant=acme`` matches if
+    that argument has exactly this value.
+
+    Args:
+        text: The words. None and an empty text match everything.
+        load_tasks: Gives the parameter names of positional arguments. It is called only if one is needed.
+        field: The name of the search in an error.
+        hidden_of: Returns what to hide of a task, in case its sender has not hidden it.
+
+    Raises:
+        InvalidArgument: A word ends with ``=``.
+    """
+
+    def __init__(
+        self,
+        text: str | None,
+        load_tasks: LoadTasks = dict,
+        field: str = "search",
+        hidden_of: Callable[[str], HiddenArguments | None] | None = None,
+    ) -> None:
+        self._hidden_of = hidden_of
+        self._load_tasks = load_tasks
+        self._parameters: dict[str, Sequence[str]] = {}
+        self._takes: dict[tuple[str, str], bool] = {}
+        self._words: list[str] = []
+        self.values: list[tuple[str, str]] = []
+        """The name and the value in each ``name=value``."""
+        for word in _WORD.finditer(text or ""):
+            key, quoted, plain = word.groups()
+            if key and plain == "":
+                raise InvalidArgument(field, f'{key}= has no value; write {key}=VALUE, or {key}="" for an empty text')
+            if key:
+                self.values.append((key, _value_of(plain) if quoted is None else quoted))
+            elif quoted or plain:
+                self._words.append((quoted or plain).lower())
+
+    def __bool__(self) -> bool:
+        """Return whether there is a word, so that a task may fail to match."""
+        return bool(self._words or self.values)
+
+    def matches(self, task: str, args: str, kwargs: str, *texts: str | None) -> bool:
+        """Return whether a call matches. Plain words are also looked for in `texts`, such as its id and its error."""
+        return self.compare(task, args, kwargs, texts) is True
+
+    @property
+    def has_plain_words(self) -> bool:
+        """Whether a word is not of the form ``name=value``."""
+        return bool(self._words)
+
+    def compare(
+        self, task: str, args: str, kwargs: str, texts: Sequence[str | None], knows: Knows | None = None
+    ) -> bool | None:
+        """Return what `matches` does, or None if that depends on arguments that are cut off, hidden or encrypted.
+
+        `knows` is asked about an argument that the call does not show.
+        """
+        args, kwargs = self._shown(task, args, kwargs)
+        is_whole = _is_whole(args, kwargs)
+        is_certain = True
+        if self._words:
+            text = "\n".join((task, args, kwargs, *filter(None, texts))).lower()
+            is_certain = all(word in text for word in self._words)
+            if is_whole and not is_certain:
+                return False
+        for name, value in self.values:
+            known = None if knows is None else knows(name, value)
+            has_value = self._has_value(task, args, kwargs, name, value, known)
+            if has_value is False:
+                return False
+            is_certain = is_certain and has_value is True
+        return True if is_certain else None
+
+    def _has_value(self, task: str, args: str, kwargs: str, name: str, value: str, known: bool | None) -> bool | None:
+        both = args + kwargs
+        is_whole = _is_whole(args, kwargs)
+        if is_whole and not known and "\\" not in both and MASK not in both and value not in both:
+            return False  # much faster than parsing
+        given = self.arguments(task, args, kwargs).get(name)
+        if given is not None and given != MASK:
+            return given == value
+        if known is not None:
+            return known
+        if given == MASK:
+            return None
+        if is_whole:
+            has_unnamed = value in args and task not in self._load_tasks()
+            return None if has_unnamed else False
+        return None if self._may_take(task, name) else False
+
+    def _may_take(self, task: str, name: str) -> bool:
+        """Return False if the app knows that a task has no such parameter."""
+        if (task, name) not in self._takes:
+            parameters = _parameters_of(self._load_tasks().get(task))
+            takes = parameters is None or any(one.name == name or one.kind is one.VAR_KEYWORD for one in parameters)
+            self._takes[task, name] = takes
+        return self._takes[task, name]
+
+    def arguments(self, task: str, args: str, kwargs: str) -> dict[str, str]:
+        """Return the arguments of a call by name, as ``key=value`` matches them: strings have no quotes.
+
+        An argument is left out if its `repr` was cut off, or if it is positional and the app does not know the task.
+        """
+        args, kwargs = self._shown(task, args, kwargs)
+        positional = [_value_of(value) for _, value in _items(args)]
+        named = dict(zip(self._names_of(task) if positional else (), positional, strict=False))
+        return named | {_value_of(key): _value_of(value) for key, value in _items(kwargs) if key}
+
+    def with_names(self, task: str, args: str) -> str:
+        """Return an `argsrepr` with the parameters' names, as in ``(order=7, tenant='acme')``, or unchanged without them."""
+        values = [value for _, value in _items(args)]
+        names = self._names_of(task) if values else ()
+        if not values or len(values) > len(names) or not _is_whole(args, ""):
+            return args
+        return "(" + ", ".join(f"{name}={value}" for name, value in zip(names, values, strict=False)) + ")"
+
+    def _names_of(self, task: str) -> Sequence[str]:
+        if task not in self._parameters:
+            self._parameters[task] = _positional_names(self._load_tasks().get(task))
+        return self._parameters[task]
+
+    def _shown(self, task: str, args: str, kwargs: str) -> tuple[str, str]:
+        hidden = self._hidden_of and self._hidden_of(task)
+        return hidden.in_reprs(args, kwargs) if hidden else (args, kwargs)
+
+
+def _is_whole(args: str, kwargs: str) -> bool:
+    """Return whether these are the complete `repr`s of a call's arguments."""
+    is_closed = args.endswith((")", "]")) and (not kwargs or kwargs.endswith("}"))
+    return is_closed and args != "(...)" and kwargs != "{...}"
+
+
+def _parameters_of(task: Any) -> Collection[Parameter] | None:
+    try:
+        return None if task is None else signature_of(task.run).parameters.values()
+    except (TypeError, ValueError):  # some built-in functions have no signature
+        return None
+
+
+def _positional_names(task: Any) -> Sequence[str]:
+    return [
+        one.name for one in _parameters_of(task) or () if one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD}
+    ]
+
+
+def _items(text: str) -> Iterator[tuple[str, str]]:
+    """Yield the key, if any, and the value of each complete item in the `repr` of a tuple, a list or a dict."""
+    depth = 0
+    start = 1
+    key = ""
+    for token in _TOKEN.finditer(text):
+        mark = token[0]
+        if depth == 1 and mark == ":" and text[0] == "{" and not key:
+            key = text[start : token.start()].strip()
+            start = token.end()
+        elif depth == 1 and mark in {",", ")", "]", "}"}:
+            if value := text[start : token.start()].strip():
+                yield key, value
+            key = ""
+            start = token.end()
+        depth += (mark in {"(", "[", "{"}) - (mark in {")", "]", "}"})
+
+
+def _value_of(text: str) -> str:
+    """Return the content of the `repr` of a string, a UUID or a decimal, and any other `repr` unchanged."""
+    if wrapped := _WRAPPED.fullmatch(text):
+        return wrapped[1]
+    if not _STRING.fullmatch(text):
+        return text
+    try:
+        return str(ast.literal_eval(text)) if "\\" in text else text[1:-1]
+    except (SyntaxError, ValueError):
+        return text

@@ -1,0 +1,154 @@
+"""The list of workers in the state store, by which a lost worker is told from one that has shut down.
+
+One key lists the names, and is changed only when a worker joins or leaves. Each worker renews a key of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+
+import msgspec
+from msgspec import Struct
+
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.monitoring.recent_runs import RunCounts
+
+RENEW_S = 5.0
+LOST_S = 15.0
+"""A worker that has not renewed its record for this long is lost, unless it answers remote control."""
+KEEP_S = 86400.0
+_NAMES_KEY = "workers:names"
+_TRIES_MAX = 100
+
+
+class Holding(Struct, frozen=True, array_like=True):
+    """The tasks of one queue that only their worker can count."""
+
+    claimed: int
+    limited: int
+    """How many of the claimed ones wait for a limit."""
+    deferred: int
+    """Those that it has returned to the broker as delayed messages, because their turn under a limit is far away."""
+    skipped: int = 0
+    """How many it keeps claiming and returning, to find tasks for another pool. `claimed` leaves them out."""
+
+
+class WorkerRecord(Struct, frozen=True):
+    """What a worker last wrote about itself."""
+
+    name: str
+    queues: tuple[str, ...]
+    seen_at: float
+    """POSIX seconds on the worker's clock."""
+    has_stopped: bool = False
+    holdings: dict[str, Holding] = {}
+    """By queue. One of which the worker has no task is left out."""
+    awaits_slot: bool = False
+    """Whether a limit would let it start a task for which it has no free slot."""
+    periods: dict[str, list[RunCounts]] = {}
+    """Its latest runs by task, oldest first."""
+    outage: str = ""
+    """The error that keeps it from claiming and committing, if any."""
+    release: str | None = None
+    mixed_since_at: dict[str, float] = {}
+    """For each of its queues that several releases consume, since when they do, in POSIX seconds."""
+
+    @property
+    def runs(self) -> dict[str, RunCounts]:
+        """The totals of its latest runs, by task."""
+        return {task: sum(periods, RunCounts()) for task, periods in self.periods.items()}
+
+    def is_alive(self, since_at: float) -> bool:
+        """Return whether the worker has not shut down, and was seen after this POSIX time."""
+        return not self.has_stopped and self.seen_at > since_at
+
+
+class MixedQueue(Struct, frozen=True):
+    """A queue whose workers run different releases."""
+
+    workers: list[WorkerRecord]
+    since_at: float
+
+
+def mixed_queues(records: Iterable[WorkerRecord], now: float) -> dict[str, MixedQueue]:
+    """Return the queues that several releases consume, by name. The workers without a label count as one release."""
+    consumers: dict[str, list[WorkerRecord]] = {}
+    for record in records:
+        if record.seen_at > now - LOST_S:  # also one that has just shut down, because its successor may be starting
+            for queue in record.queues:
+                consumers.setdefault(queue, []).append(record)
+    return {
+        queue: MixedQueue(workers, since_at=min(worker.mixed_since_at.get(queue, now) for worker in workers))
+        for queue, workers in consumers.items()
+        if len({worker.release for worker in workers}) > 1
+    }
+
+
+class WorkerRegistry:
+    """The records of the workers. All methods raise the errors of the store."""
+
+    def __init__(self, store: AtomicKvStore) -> None:
+        self._store = store
+        self._written: bytes | None = None
+
+    def read(self) -> list[WorkerRecord]:
+        """Return the records that have not expired, sorted by name."""
+        return self._records(_names(self._store.get_many([_NAMES_KEY])[0]))
+
+    def read_all(self) -> list[WorkerRecord]:
+        """Return the records of the workers on all brokers, if the store can list its keys, which is slow."""
+        store = self._store.unscoped()
+        try:
+            return _read_records(store, list(store.scan(_key(""))))
+        except NotImplementedError:
+            return self.read()
+
+    def write(self, record: WorkerRecord) -> None:
+        """Write this worker's record: in one step, unless it is new or was removed meanwhile."""
+        key = _key(record.name)
+        value = msgspec.json.encode(record)
+        keep_s = LOST_S if record.has_stopped else KEEP_S
+        if self._written is None or not self._store.compare_and_set(key, self._written, value, keep_s):
+            if record.has_stopped and self._written is not None:
+                return  # its successor has the same name
+            self._store.set(key, value, keep_s)
+            if not self._update_names({record.name}):
+                return
+        self._written = value
+
+    def remove(self, names: Collection[str]) -> None:
+        """Remove records. A worker that is alive writes its own again."""
+        self._store.delete_many([_key(name) for name in names])
+        self._update_names(set())
+
+    def _records(self, names: list[str]) -> list[WorkerRecord]:
+        return _read_records(self._store, [_key(name) for name in names])
+
+    def _update_names(self, added: set[str]) -> bool:
+        """Add names and drop those without a record. Return False if other workers kept changing the list."""
+        for _ in range(_TRIES_MAX):
+            (old,) = self._store.get_many([_NAMES_KEY])
+            names = sorted(added | {record.name for record in self._records(_names(old))})
+            if self._store.compare_and_set(_NAMES_KEY, old, msgspec.json.encode(names) if names else None, None):
+                return True
+        return False
+
+
+def _read_records(store: AtomicKvStore, keys: list[str]) -> list[WorkerRecord]:
+    records = []
+    for value in store.get_many(keys) if keys else ():
+        with suppress(msgspec.MsgspecError):  # overwritten; its worker writes it again
+            records += [msgspec.json.decode(value, type=WorkerRecord)] if value else []
+    return records
+
+
+def _key(name: str) -> str:
+    return f"workers:record:{name}"
+
+
+def _names(value: bytes | None) -> list[str]:
+    try:
+        return msgspec.json.decode(value or b"[]", type=list[str])
+    except msgspec.MsgspecError:
+        return []

@@ -1,0 +1,335 @@
+"""A pool of threads that run jobs. Threads are started on demand and reused."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from contextvars import Context
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from celeriac._core.execution.coroutine_interrupts import INTERRUPT_ERRORS
+from celeriac._core.execution.thread_interrupts import ThreadGuard
+from celeriac._core.model.run import JobResult
+from celeriac._core.model.shield import Guard, shield
+from celeriac._core.model.task_exit import reported_error
+from celeriac._core.pools.channel import NodeChannel
+from celeriac._core.pools.hosts import Performer, error_of, pack_done
+from celeriac._core.pools.slots import SlotRegistry
+from celeriac._core.wire.ipc import InterruptFrame, JobFrame
+
+log = logging.getLogger("celeriac.worker")
+
+_RETRY_S = 0.01
+"""The delay before an interrupt is retried for a job whose body has not started."""
+_APART_S = 0.02
+"""The minimum time between two exceptions sent to one thread, which may still be handling the first."""
+WAKE_INTERVAL_S = 0.001
+"""The delay between calls of `wake_some_locked`."""
+_QUICK = 8
+"""If this many jobs have started since the last call, more threads would only contend for the GIL."""
+_WAVE_MAX = 1024
+_JOIN_S = 1.0
+"""How long idle threads get to exit. They may run user code while closing their event loop."""
+
+
+class JobRunner(Protocol):
+    """A runner of jobs on one thread. Implemented by `celeriac.worker.child.execute.JobSlot`."""
+
+    def perform(self, job: JobFrame) -> JobResult:
+        """Run one job. Raises only exceptions that must end the process."""
+        ...
+
+    def postponement_s(self, error: BaseException) -> float:
+        """Return the seconds for which a step with a limit of its own postpones `error`, or 0. Ask again after them."""
+        ...
+
+    def accept_interrupt(self, error: BaseException) -> bool:
+        """Return whether the body can be interrupted now. If so, the caller must deliver `error`."""
+        ...
+
+    def wake_coroutine(self) -> None:
+        """Wake the coroutine on this runner's loop to deliver a deferred interrupt. Called by another thread."""
+        ...
+
+    def close(self) -> None:
+        """Release the thread's resources. Called on that thread."""
+        ...
+
+
+MakeRunner = Callable[[Guard, Callable[[], AbstractContextManager[None]]], JobRunner]
+"""Creates a runner. Called on the runner's thread with its guard and the value for `Run.waiting`."""
+
+
+class _Slot:
+    """One thread."""
+
+    __slots__ = ("guard", "interrupted_at", "record", "runner", "seq", "thread", "wake")
+
+    guard: ThreadGuard
+    runner: JobRunner
+    thread: threading.Thread
+
+    def __init__(self, record: int) -> None:
+        self.record = record
+        self.seq = 0
+        """The number of the current job, or 0."""
+        self.interrupted_at = 0.0
+        self.wake = threading.Lock()
+        """Released to wake the thread when there may be work."""
+        self.wake.acquire()
+
+
+class _PendingInterrupt:
+    """An interrupt that has not been delivered yet."""
+
+    __slots__ = ("error", "not_before", "seq", "slot")
+
+    def __init__(self, slot: _Slot, seq: int, error: BaseException) -> None:
+        self.slot = slot
+        self.seq = seq
+        self.error = error
+        self.not_before = 0.0
+        """The monotonic time until which it is postponed."""
+
+
+class ThreadExecutor:
+    """The job threads of one child.
+
+    Args:
+        threads_max: The number of jobs that run at once, not counting those blocked on other tasks' results.
+    """
+
+    def __init__(self, channel: NodeChannel, registry: SlotRegistry, make_runner: MakeRunner, threads_max: int) -> None:
+        self.make_guard: Callable[[], ThreadGuard] = ThreadGuard
+        """Creates the guard of a slot, on the slot's thread."""
+        self.isolate: Callable[[Performer, JobFrame], JobResult] = _in_new_context
+        """Performs a job so that it does not see the local state of an earlier one. Called on a slot's thread."""
+        self.waiting: deque[JobFrame] = deque()
+        """Jobs that have not started. Guarded by the registry lock."""
+        self._channel = channel
+        self._registry = registry
+        self._make_runner = make_runner
+        self._threads_max = threads_max
+        self._busy: set[int] = set()
+        """Jobs that run on threads and are not blocked."""
+        self._slots: list[_Slot] = []
+        self._idle: list[_Slot] = []
+        self._started = 0
+        """The number of jobs started since the last `wake_some_locked`."""
+        self._wave = 1
+        """How many threads are woken next."""
+        self._waking = 0
+        """The number of woken threads that have not yet checked the queue."""
+        self._interrupts: list[_PendingInterrupt] = []
+        """Used only by the control thread."""
+        self._pid = os.getpid()
+
+    def wake_some_locked(self) -> bool:
+        """Wake threads in growing batches, unless jobs are starting quickly. Return whether to call again soon."""
+        started = self._started
+        self._started = 0
+        if not self._wanted_locked():
+            self._wave = 1
+            return False
+        if started < _QUICK:
+            self._wake_locked(self._wave)
+            self._wave = min(2 * self._wave, _WAVE_MAX)
+        return self._wanted_locked() > 0
+
+    def wake_all_locked(self) -> None:
+        """Wake a thread for every job that can start."""
+        self._wake_locked(_WAVE_MAX)
+
+    def _wanted_locked(self) -> int:
+        registry = self._registry
+        if registry.is_leaving:
+            return 0
+        thread_count = (
+            min(len(self.waiting), registry.slots - registry.busy, self._threads_max - len(self._busy)) - self._waking
+        )
+        if self._idle or registry.free:
+            return thread_count
+        return 0
+
+    def _wake_locked(self, at_most: int) -> None:
+        for _ in range(min(at_most, self._wanted_locked())):
+            if self._idle:
+                self._idle.pop().wake.release()
+            elif not self._registry.free or not self._start_locked():
+                return
+            self._waking += 1
+
+    def resize_locked(self, threads_max: int) -> None:
+        """Change the number of jobs that run at once. Surplus threads become idle after their jobs."""
+        self._threads_max = threads_max
+
+    def waits_locked(self, seq: int, *, waits: bool) -> None:
+        """Record that a job has blocked on other tasks' results, or resumed."""
+        if waits:
+            self._busy.discard(seq)
+        else:
+            self._busy.add(seq)
+
+    def send_interrupt(self, slot: object, order: InterruptFrame) -> None:
+        """Queue an interrupt for a job of this executor. Called on the control thread, like `retry_interrupts`."""
+        if isinstance(slot, _Slot):
+            self._interrupts.append(_PendingInterrupt(slot, order.seq, error_of(order)))
+
+    def retry_interrupts(self) -> float | None:
+        """Deliver pending interrupts where possible. Return the seconds until the next attempt, or None."""
+        now = time.monotonic()
+        self._interrupts = [pending for pending in self._interrupts if not self._is_done(pending, now)]
+        return min((max(_RETRY_S, pending.not_before - now) for pending in self._interrupts), default=None)
+
+    def end(self) -> None:
+        """Stop all idle threads at shutdown, waiting at most `_JOIN_S` seconds."""
+        with self._registry.lock:
+            assert self._registry.is_leaving
+            idle = self._idle
+            self._idle = []
+            for slot in idle:
+                slot.wake.release()
+        until = time.monotonic() + _JOIN_S
+        for slot in idle:
+            slot.thread.join(max(0.0, until - time.monotonic()))
+
+    def _is_done(self, pending: _PendingInterrupt, now: float) -> bool:
+        slot = pending.slot
+        seq = pending.seq
+        error = pending.error
+        if slot.seq != seq:
+            return True
+        if now < pending.not_before or now - slot.interrupted_at < _APART_S:
+            return False
+        if delay_s := slot.runner.postponement_s(error):
+            pending.not_before = now + delay_s
+            return False
+        if not slot.guard.send_interrupt(error, lambda: slot.seq == seq and slot.runner.accept_interrupt(error)):
+            return False
+        slot.interrupted_at = now
+        slot.runner.wake_coroutine()
+        return True
+
+    def _start_locked(self) -> bool:
+        """Start a thread. If the system refuses and other threads exist, log a warning and return False."""
+        registry = self._registry
+        slot = _Slot(registry.free[-1])
+        slot.thread = threading.Thread(
+            target=self._work, args=(slot,), name=f"slot-{len(self._slots) + 1}", daemon=True
+        )
+        try:
+            slot.thread.start()
+        except RuntimeError:
+            if not self._slots:
+                raise
+            log.warning(
+                "Cannot start another thread in this child; continuing with the existing threads",
+                extra={"action": "thread_not_started"},
+            )
+            self._threads_max = len(self._slots)
+            return False
+        registry.free.pop()
+        self._slots.append(slot)
+        return True
+
+    # On the slots' threads.
+
+    def _work(self, slot: _Slot) -> None:
+        registry = self._registry
+        try:
+            slot.guard = shield.mine = self.make_guard()
+            slot.runner = self._make_runner(slot.guard, lambda: registry.waits.of(slot.seq))
+            job = self._next(slot, 0, is_woken=True)
+            while job is not None:
+                self._run(slot, job)
+                job = self._next(slot, job.seq, is_woken=False)
+            slot.runner.close()
+        except BaseException as exc:  # noqa: BLE001 - the main thread raises it again
+            registry.fail(exc, slot.seq)
+
+    def _next(self, slot: _Slot, ended: int, *, is_woken: bool) -> JobFrame | None:
+        """Block until the next job, or return None if the thread must exit. `ended` is the previous, already reported
+        job.
+        """
+        registry = self._registry
+        while True:
+            with registry.lock:
+                if ended:
+                    self._busy.discard(ended)
+                    registry.ends_locked(ended)
+                    ended = 0
+                    slot.seq = 0
+                    if registry.on_capacity_locked is not None:
+                        registry.on_capacity_locked()
+                if is_woken:
+                    self._waking -= 1
+                if registry.is_leaving:
+                    registry.slot_table.clear(slot.record)
+                    return None
+                if self.waiting and registry.busy < registry.slots and len(self._busy) < self._threads_max:
+                    job = self.waiting.popleft()
+                    slot.seq = job.seq
+                    registry.begins_locked(job.seq, slot)
+                    self._busy.add(job.seq)
+                    self._started += 1
+                    return job
+                registry.slot_table.clear(slot.record)
+                self._idle.append(slot)
+            slot.wake.acquire()  # until there is work, or the host ends
+            is_woken = True
+
+    def _run(self, slot: _Slot, job: JobFrame) -> None:
+        """Run one job and send its outcome."""
+        registry = self._registry
+        registry.slot_table.begin(slot.record, 0 if job.final_state else job.key, job.seq, time.monotonic())
+        try:
+            result = self.isolate(slot.runner.perform, job)
+        except INTERRUPT_ERRORS as error:
+            # A second, late interrupt escaped all handlers.
+            slot.guard.close()
+            name = type(reported_error(error)).__name__
+            result = slot.runner.perform(replace(job, final_state=("FAILURE", name, error.args, (), False, None)))
+        if os.getpid() != self._pid:
+            # The task forked and this is the forked process. Only the original reports the outcome.
+            os._exit(0)
+        registry.waits.forget(job.seq)
+        self._channel.send(pack_done(job, result, registry.is_last(job.seq, result.retires), slot.runner.perform))
+
+
+def _in_new_context(perform: Performer, job: JobFrame) -> JobResult:
+    return Context().run(perform, job)
+
+
+def perform_elsewhere(start: Callable[[Callable[..., None]], None], perform: Callable[[], JobResult]) -> JobResult:
+    """Call `perform` on the thread or greenlet that `start` chooses, and wait for its result."""
+    guard = shield.mine
+    ended = threading.Lock()
+    ended.acquire()
+    results: list[JobResult | BaseException] = []
+
+    def target(*_args: object) -> None:
+        # Time limits must reach the task there.
+        previous_guard = shield.mine
+        shield.mine = guard
+        if isinstance(guard, ThreadGuard):
+            guard.adopt()
+        try:
+            results.append(perform())
+        except BaseException as error:  # noqa: BLE001 - raised again in the slot
+            results.append(error)
+        finally:
+            shield.mine = previous_guard
+            ended.release()
+
+    start(target)
+    ended.acquire()  # no timeout: a task may take any time, and the node enforces the hard time limit
+    if isinstance(results[0], BaseException):
+        raise results[0]
+    return results[0]

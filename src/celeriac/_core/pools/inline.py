@@ -1,0 +1,147 @@
+"""The connection between a node and a child in one process, through which a short task wakes no other thread.
+
+While the child has no job, its thread takes the turns of the node's loop. If it stays busy, the node's own thread takes
+them, so time limits and remote commands work as long as the task releases the GIL.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import selectors
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from typing import Any
+
+from celeriac._core.system.channels import socket_pair
+from celeriac._core.system.processes import EXIT_SOFTWARE, exit_now, log_fatal_error
+
+_BUSY_S = 0.025
+"""The node's thread takes over when the child has been busy for this long. It looks as often."""
+_REST_S = 1.0
+"""After this long without a job, the node's thread stops looking, and the next job wakes it."""
+
+
+class _MemorySocket(socket.socket):
+    """One end of a socket pair whose data stays in memory. Only its closing passes through the kernel."""
+
+    peer: _MemorySocket
+
+    def __init__(self, sock: socket.socket, on_readable: Callable[[], None]) -> None:
+        super().__init__(fileno=sock.detach())
+        self.setblocking(False)
+        self.on_readable = on_readable
+        self.unread: deque[bytes] = deque()
+
+    def send(self, data: Any, _flags: int = 0, /) -> int:
+        if self.peer.fileno() < 0:
+            raise BrokenPipeError
+        self.peer.unread.append(bytes(data))
+        self.peer.on_readable()
+        return len(data)
+
+    def sendall(self, data: Any, _flags: int = 0, /) -> None:
+        self.send(data)
+
+    def recv(self, size: int, flags: int = 0, /) -> bytes:
+        chunks = [self.unread.popleft() for _ in range(len(self.unread))]
+        return b"".join(chunks) or super().recv(size, flags)
+
+    def shutdown(self, how: int, /) -> None:
+        super().shutdown(how)
+        self.on_readable()
+
+
+class InlineSelector(selectors.DefaultSelector):
+    """The node's selector, with the two ends of the child's data socket.
+
+    Args:
+        wake: Makes one of the registered descriptors readable.
+    """
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        super().__init__()
+        node_sock, child_sock = socket_pair()
+        self.node_end = _MemorySocket(node_sock, self._end_select)
+        self.child_end = _MemorySocket(child_sock, self._on_child_readable)
+        self.node_end.peer = self.child_end
+        self.child_end.peer = self.node_end
+        self._wake = wake
+        self._turns: Iterator[bool] = iter(())
+        self._turn_lock = threading.Lock()
+        self._turn_lock.acquire()  # for `drive`, which has the turns
+        self._variables = contextvars.Context()
+        """Keeps the context variables that tasks set away from the node."""
+        self._child_key: selectors.SelectorKey | None = None
+        self._has_skipped = False
+        self._is_running = True
+        self._is_selecting = False
+        self._is_child_readable = False
+        self.is_child_waiting = False
+        self._busy_since = 0.0
+        self._has_recent_job = threading.Event()
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        """Wait for the registered descriptors, and for what the child sends."""
+        may_skip = self.is_child_waiting and not self._has_skipped
+        if may_skip and self._child_key is not None and self.node_end.unread:
+            self._has_skipped = True  # the outcome's caller may be waiting; the descriptors get the next turn
+            return [(self._child_key, selectors.EVENT_READ)]
+        self._has_skipped = False
+        self._is_selecting = True  # before the look, so that no other thread's data is missed
+        is_due = self.node_end.unread or (self.is_child_waiting and self._is_child_readable)
+        ready = super().select(0 if is_due else timeout)
+        self._is_selecting = False
+        if self.node_end.unread:
+            with suppress(KeyError, ValueError):  # the node has not adopted the child yet, or has abandoned it
+                self._child_key = self.get_key(self.node_end)
+                ready.insert(0, (self._child_key, selectors.EVENT_READ))
+        return ready
+
+    def drive(self, turns: Iterator[bool]) -> None:
+        """On the node's thread, take the turns that the child does not, until there are no more."""
+        self._turns = turns
+        self._turn_lock.release()
+        while self._is_running:
+            elapsed_s = time.monotonic() - self._busy_since
+            if elapsed_s > _BUSY_S and not self.is_child_waiting and self._turn_lock.acquire(blocking=False):
+                self._take_turns(until=lambda: self.is_child_waiting)
+            elif elapsed_s > _REST_S and self._has_recent_job.is_set():
+                self._has_recent_job.clear()  # and look again, because a job may have just begun
+            elif self._has_recent_job.wait(_REST_S):
+                time.sleep(_BUSY_S)
+
+    def wait_for_jobs(self, _timeout_ms: int | None) -> None:
+        """On the child's thread, take turns until its end of the socket is readable."""
+        self.is_child_waiting = True
+        if not self._turn_lock.acquire(blocking=False):
+            self._wake()
+            self._turn_lock.acquire()  # the lease renewer ends a process whose turn is stuck
+        self._take_turns(until=lambda: self._is_child_readable)
+        self._is_child_readable = False
+        self._busy_since = time.monotonic()
+        self.is_child_waiting = False
+        if not self._has_recent_job.is_set():
+            self._has_recent_job.set()
+
+    def _take_turns(self, until: Callable[[], bool]) -> None:
+        """Take turns, and then release the lock."""
+        try:
+            while self._is_running and not until():
+                self._is_running = self._variables.run(next, self._turns, False)
+        except BaseException as exc:  # noqa: BLE001 - neither thread can continue a node that has failed
+            log_fatal_error(exc)
+            exit_now(EXIT_SOFTWARE)
+        self._turn_lock.release()
+
+    def _on_child_readable(self) -> None:
+        self._is_child_readable = True
+        self._end_select()
+
+    def _end_select(self) -> None:
+        if self._is_selecting:
+            self._is_selecting = False
+            self._wake()

@@ -1,0 +1,213 @@
+"""The two ends through which a node reads the log lines and the stacks of a child's jobs, without disturbing them.
+
+Before a child reports that it is ready, it sends the node two descriptors through its control socket:
+
+- A file in memory, with a header and one area for the log lines of each slot. A task never waits for the node, and its
+  lines can be read while it holds the GIL and after its process has died.
+- A socket to a native thread, which answers requests for stacks while tasks block the event loop or the hub. If that
+  thread cannot get the GIL, the node sends it a signal, on which `faulthandler` appends all stacks to the file.
+"""
+
+from __future__ import annotations
+
+import _socket
+import mmap
+import os
+import socket
+import struct
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+
+import msgspec
+
+from celeriac._core.model.inspection import LOG_BYTES_MAX, TaskStack
+from celeriac._core.runtime.patching import start_native_thread
+from celeriac._core.system.channels import borrowed, descriptor_pair, receive_message, send_message
+from celeriac._core.system.files import anonymous_file, read_at
+from celeriac._core.system.processes import signal_thread
+from celeriac._core.system.signals import DUMP_SIGNAL, block_all_but, dump_stacks_on_signal
+from celeriac._core.system.sockets import wait_readable
+
+_NUMBER = struct.Struct("Q")
+"""The header of the file, which is the native id of the answering thread. Also the number of areas, and a request."""
+_AREA_HEAD = struct.Struct("QQ")
+"""The number of the job and the length of its lines."""
+_AREA_BYTES = _AREA_HEAD.size + LOG_BYTES_MAX
+_READS_MAX = 5
+_GIL_WAIT_S = 1.0
+"""A thread that has not run after this time is waiting for a call that does not release the GIL."""
+_ANSWER_WAIT_S = 2.0
+_DUMP_POLL_S = 0.05
+_DUMP_POLLS_MAX = 10
+_DUMP_BYTES_MAX = 1 << 20
+_RECEIVE_BYTES = 1 << 16
+
+_decode_stack = msgspec.json.Decoder(TaskStack).decode
+
+
+class Inspector:
+    """The child's end. Raises OSError or RuntimeError if the system has no room for it.
+
+    Args:
+        control: The control socket to the node.
+        node_pid: The node's process id, which is needed where there is no fork.
+        areas: The most slots that the child can have.
+        stack_of: Returns the stack of the job with a number. It is called on a native thread, and must not wait.
+        owns_process: False if the child is a thread of a program whose signals must be left alone.
+    """
+
+    def __init__(
+        self,
+        control: socket.socket,
+        node_pid: int,
+        areas: int,
+        stack_of: Callable[[int], TaskStack],
+        *,
+        owns_process: bool,
+    ) -> None:
+        self._areas = areas
+        self._stack_of = stack_of
+        self._pid = os.getpid()
+        with ExitStack() as undo, ExitStack() as sent:
+            self._fd = anonymous_file("celeriac-inspection")
+            undo.callback(os.close, self._fd)
+            os.ftruncate(self._fd, _offset_of(areas))
+            self._memory = mmap.mmap(self._fd, _offset_of(areas))
+            # Not the sockets of gevent or eventlet, which belong to one thread.
+            ours, theirs = descriptor_pair()
+            sent.callback(socket.close, theirs)
+            self._sock = _socket.socket(fileno=ours)
+            undo.callback(self._sock.close)
+            self._sock.setblocking(True)
+            with borrowed(control) as sender:
+                send_message(sender, _NUMBER.pack(areas), [theirs], [self._fd], node_pid)
+            self._dumps = bool(owns_process and DUMP_SIGNAL)
+            if self._dumps:
+                dump_stacks_on_signal(self._fd)
+            start_native_thread(self._serve)
+            undo.pop_all()
+
+    def share_log(self, area: int, seq: int, data: bytes) -> None:
+        """Publish the log lines of a job. It is one write, so that an interrupt cannot leave a part of it."""
+        if area < self._areas and os.getpid() == self._pid:  # not in a process that the task has forked
+            offset = _offset_of(area)
+            self._memory[offset : offset + _AREA_HEAD.size + len(data)] = _AREA_HEAD.pack(seq, len(data)) + data
+
+    def _serve(self) -> None:
+        # A time limit's signal must reach the thread that it has to wake.
+        block_all_but(DUMP_SIGNAL)
+        if self._dumps:
+            _NUMBER.pack_into(self._memory, 0, threading.get_native_id())
+        with suppress(OSError):  # the node has disconnected
+            while request := self._sock.recv(_NUMBER.size, socket.MSG_WAITALL):
+                self._sock.sendall(b"\n")  # proves that this thread gets the GIL
+                try:
+                    answer = msgspec.json.encode(self._stack_of(*_NUMBER.unpack(request)))
+                except Exception as exc:  # noqa: BLE001 - the task goes on while its frames are read
+                    answer = msgspec.json.encode(TaskStack((), f"The stack cannot be read: {type(exc).__name__}."))
+                self._sock.sendall(answer + b"\n")
+        with suppress(OSError):  # a task has closed them
+            self._sock.close()
+            os.close(self._fd)
+
+
+class InspectedChild:
+    """The node's end. Its descriptors stay open while any thread refers to it."""
+
+    def __init__(self, pid: int, areas: int, fd: int, sock_fd: int) -> None:
+        self._pid = pid
+        self._areas = areas
+        self._fd = fd
+        self._sock = _socket.socket(fileno=sock_fd)
+        self._sock.setblocking(False)
+        self._received = b""
+        self._unanswered = 0
+        weakref.finalize(self, os.close, fd)
+        weakref.finalize(self, self._sock.close)
+
+    @classmethod
+    def receive(cls, control: socket.socket, pid: int) -> InspectedChild | None:
+        """Take over what a child has sent on its control socket, or return None if it has sent nothing."""
+        try:
+            received = receive_message(control)
+        except EOFError:
+            return None
+        data, descriptors = received or (b"", [])
+        if len(data) == _NUMBER.size and len(descriptors) == 2:
+            return cls(pid, _NUMBER.unpack(data)[0], descriptors[1], descriptors[0])
+        for fd in descriptors:  # the node had no room for both
+            socket.close(fd)
+        return None
+
+    def logs(self, seqs: frozenset[int]) -> dict[int, bytes]:
+        """Return `LogTail.data` of those of the jobs that have logged. Thread-safe, and never waits."""
+        logs_by_seq: dict[int, bytes] = {}
+        for offset in map(_offset_of, range(self._areas if seqs else 0)):
+            if _NUMBER.unpack(read_at(self._fd, _NUMBER.size, offset))[0] not in seqs:
+                continue
+            area = b""
+            for _ in range(_READS_MAX):  # until the child has not written in between
+                before = area
+                area = read_at(self._fd, _AREA_BYTES, offset)
+                if area == before:
+                    break
+            seq, length = _AREA_HEAD.unpack_from(area)
+            logs_by_seq[seq] = area[_AREA_HEAD.size : _AREA_HEAD.size + length]
+        return logs_by_seq
+
+    def stack(self, seq: int) -> TaskStack | str | None:
+        """Ask for the stack of a job, and wait up to about three seconds. Call it on one thread only.
+
+        Returns:
+            The stack, or the output of `faulthandler` if the GIL is held, or None if the child has answered neither way.
+        """
+        try:
+            self._receive(0.0)  # late answers
+            self._sock.send(_NUMBER.pack(seq))
+            self._unanswered += 1
+            if not wait_readable([self._sock.fileno()], _GIL_WAIT_S):
+                return self._dump()
+            answer = self._receive(_ANSWER_WAIT_S)
+        except BlockingIOError:  # it has not read hundreds of requests
+            return self._dump()
+        except OSError:  # it has exited
+            return None
+        return _decode_stack(answer) if answer else None
+
+    def _receive(self, timeout_s: float) -> bytes:
+        """Return the answer to the last request, or nothing if it does not arrive in time."""
+        ends_at = time.monotonic() + timeout_s
+        answer = b""
+        while self._unanswered and wait_readable([self._sock.fileno()], max(0.0, ends_at - time.monotonic())):
+            data = self._sock.recv(_RECEIVE_BYTES)
+            if not data:
+                raise ConnectionError
+            *lines, self._received = (self._received + data).split(b"\n")
+            for line in filter(None, lines):
+                answer = line
+                self._unanswered = self._unanswered - 1
+        return b"" if self._unanswered else answer
+
+    def _dump(self) -> str | None:
+        end = _offset_of(self._areas)
+        os.ftruncate(self._fd, end)
+        os.lseek(self._fd, end, os.SEEK_SET)  # the child shares this position
+        (thread,) = _NUMBER.unpack(read_at(self._fd, _NUMBER.size, 0))
+        # To that thread alone: in the task's thread, a signal would end a system call early.
+        if not (thread and signal_thread(self._pid, thread, DUMP_SIGNAL)):
+            return None
+        dump = b""
+        for _ in range(_DUMP_POLLS_MAX):
+            time.sleep(_DUMP_POLL_S)
+            before = dump
+            dump = read_at(self._fd, _DUMP_BYTES_MAX, end)
+            if dump and dump == before:
+                break
+        return dump.decode("ascii", "replace") or None
+
+
+def _offset_of(area: int) -> int:
+    return _NUMBER.size + area * _AREA_BYTES

@@ -1,0 +1,71 @@
+"""Measurement of the CPU time and the memory that runs use.
+
+A reading costs a tenth of an empty task, so very short runs of one task share one.
+"""
+
+from __future__ import annotations
+
+import time
+
+from celeriac._core.model.run import Usage
+from celeriac._core.system.processes import open_resident_bytes
+
+SHORT_S = 0.0005
+"""A run that takes less may share its reading."""
+_SHARING_RUNS_MAX = 100
+
+
+class ProcessMeter:
+    """The meter of a process that runs one task at a time."""
+
+    def __init__(self) -> None:
+        self._read_memory = open_resident_bytes()
+        self._resident_bytes = self._read_memory()
+        self._cpu_s = time.process_time()
+        self._runs = 0
+        self._seen: set[str] = set()
+
+    def add_runs(self, count: int) -> None:
+        """Count short runs that share the reading of the next run, which is of the same task."""
+        self._runs += count
+
+    def after_run(self, task: str, runtime_s: float, next_task: str | None) -> Usage | None:
+        """Return what was used since the last reading, or None if the next run will report it."""
+        self._runs += 1
+        if task == next_task and runtime_s < SHORT_S and self._runs < _SHARING_RUNS_MAX:
+            return None
+        cpu_s = time.process_time()
+        resident_bytes = self._read_memory()
+        usage = Usage(
+            runs=self._runs,
+            cpu_s=cpu_s - self._cpu_s,
+            growth_bytes=resident_bytes - self._resident_bytes,
+            is_first=task not in self._seen,
+        )
+        self._seen.add(task)
+        self._cpu_s = cpu_s
+        self._resident_bytes = resident_bytes
+        self._runs = 0
+        return usage
+
+
+class ThreadMeter:
+    """The meter of one of several threads, whose memory cannot be told apart. Create and use it on that thread."""
+
+    def __init__(self) -> None:
+        self._cpu_s = time.thread_time()
+        self._runs = 0
+        self._task = ""
+
+    def after_run(self, task: str, runtime_s: float) -> Usage | None:
+        """Return what was used since the last reading, or None if a later run will report it."""
+        self._runs += 1
+        if task == self._task and runtime_s < SHORT_S and self._runs < _SHARING_RUNS_MAX:
+            return None
+        cpu_s = time.thread_time()
+        # The runs that were left over may be those of another task.
+        usage = Usage(runs=self._runs if task == self._task else 1, cpu_s=cpu_s - self._cpu_s)
+        self._task = task
+        self._cpu_s = cpu_s
+        self._runs = 0
+        return usage

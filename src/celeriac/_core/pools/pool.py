@@ -1,0 +1,524 @@
+"""The node's side of its children: their sockets, slot table records and interrupts.
+
+The pool converts between bytes and frames. It never blocks: data that a child's socket does not accept is buffered
+until the socket is writable.
+"""
+
+from __future__ import annotations
+
+import itertools
+import selectors
+import socket
+import time
+from collections import deque
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from msgspec import Struct
+
+from celeriac._core.engine.settle import ACK
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.facts import PoolFacts
+from celeriac._core.model.policy import GREEN_POOLS, ISOLATED_CHILDREN_MAX, InterruptKind, PoolPolicy, extra_slots_max
+from celeriac._core.model.states import SUCCESS
+from celeriac._core.pools.hosts import SOFT_SIGNAL
+from celeriac._core.pools.inspection import InspectedChild
+from celeriac._core.pools.slot_table import SUCCESS_RECORDS, SlotTable
+from celeriac._core.pools.spawner import ABANDON, SHUTDOWN_SIGNAL, Exited, Spawned, Spawner
+from celeriac._core.system.signals import Signals, signal_number
+from celeriac._core.wire.ipc import (
+    DoneFrame,
+    ExitFrame,
+    FrameReader,
+    FromChild,
+    InterruptFrame,
+    JobFrame,
+    JobsFrame,
+    RecallFrame,
+    ResizeFrame,
+    SuccessesFrame,
+    pack,
+)
+
+_EXTRA_MIN = 64
+"""The minimum number of extra records of a multi-slot child, for jobs that run while others wait for results."""
+_ISOLATED_RECORDS = 8
+"""The records of a multi-slot child that gets one job at a time. A slot is freed only after its outcome is sent."""
+
+
+def facts_of(pool: PoolPolicy) -> PoolFacts:
+    """Return the facts about the children of a pool."""
+    by_signal = not pool.has_loop and pool.name not in ("threads", *GREEN_POOLS)
+    return PoolFacts(pool.name, pool.slots, pool.kills, by_signal)
+
+
+def records_of(facts: PoolFacts) -> int:
+    """Return the number of slot table records that one child of this kind needs."""
+    slots = facts.slots_per_child
+    if facts.by_signal:
+        return 1 + SUCCESS_RECORDS
+    return slots + extra_slots_max(facts.name, slots, _EXTRA_MIN)
+
+
+def records_needed(pools: Sequence[PoolPolicy]) -> int:
+    """Return how many slot table records the children of these pools may need at once."""
+    return sum(len(records) for ranges in _divide_table(pools).values() for records in ranges)
+
+
+def _divide_table(pools: Sequence[PoolPolicy]) -> dict[tuple[str, bool], list[range]]:
+    """Return the records of all children that may exist at once, by their pool and whether they isolate jobs."""
+    shares: dict[tuple[str, bool], list[range]] = {}
+    end = 0
+    for pool in pools:
+        for alone, children, size in (
+            (False, pool.children_max, records_of(facts_of(pool))),
+            (True, ISOLATED_CHILDREN_MAX if pool.is_shared else 0, _ISOLATED_RECORDS),
+        ):
+            start = end
+            end = start + children * size
+            shares[pool.name, alone] = [range(first, first + size) for first in reversed(range(start, end, size))]
+    return shares
+
+
+_SOCKET_BUFFER_BYTES = 1 << 20
+_CONGESTED_BYTES = 48 * 1024
+_MOMENT_S = 0.2
+"""Jobs that have run for less than this are not reported as running. Most finish sooner."""
+_EXITED_MAX = 64
+"""The number of exited children that are remembered, so that their exit can be logged."""
+
+
+class ChildExit(Struct, frozen=True, gc=False):
+    """The exit of a child, with the jobs it was `running` and the `unread_frames` it had sent."""
+
+    child: int
+    pid: int
+    running: tuple[int, ...]
+    status: str
+    unread_frames: tuple[FromChild, ...]
+    garbled: bool = False
+    """Whether its output was corrupt, so that outcomes may be missing."""
+    logs: Mapping[int, bytes] = {}
+    """The last log lines of the running jobs, as `LogTail.data`."""
+    started_at: Mapping[int, float] = {}
+    """The monotonic start times of the running jobs."""
+
+
+class ChildInfo(Struct, frozen=True, gc=False):
+    """The pool, index and process id of a child, for display."""
+
+    pool: str
+    index: int
+    pid: int
+
+
+class _ChildSlots:
+    """The kind of a child, its index in the spawner, and its records in the slot table."""
+
+    __slots__ = ("alone", "collected", "count", "facts", "first", "index", "last_sent", "records", "seen")
+
+    def __init__(self, facts: PoolFacts, index: int, records: range, *, alone: bool) -> None:
+        self.facts = facts
+        self.index = index
+        self.alone = alone
+        self.first = records.start
+        self.records = records
+        self.count = 1 if facts.by_signal else len(records)
+        """The number of records that are slots."""
+        self.collected: set[int] = set()
+        """The successes that were taken from the slot table, and whose frame has not arrived."""
+        self.last_sent: Mapping[int, float] = {}
+        """The successes of the latest frame, which the slot table and the next frame may repeat."""
+        self.seen = [0] * self.count
+        """The job of each slot that was last reported as started."""
+
+    def expand(self, frames: Sequence[FromChild | SuccessesFrame]) -> list[FromChild]:
+        """Replace each `SuccessesFrame` with the outcomes that were not reported before."""
+        expanded: list[FromChild] = []
+        for frame in frames:
+            if isinstance(frame, SuccessesFrame):
+                expanded += self._unreported(frame.runtimes_s)
+                self.collected.difference_update(frame.runtimes_s)
+                self.last_sent = frame.runtimes_s
+            else:
+                expanded.append(frame)
+        return expanded
+
+    def collect(self, slot_table: SlotTable) -> list[DoneFrame]:
+        """Return the successes in the slot table that were not reported before."""
+        if not self.facts.by_signal:
+            return []
+        runtimes_s = slot_table.successes(self.first)
+        frames = self._unreported(runtimes_s)
+        self.collected.update(frame.seq for frame in frames)
+        return frames
+
+    def _unreported(self, runtimes_s: Mapping[int, float]) -> list[DoneFrame]:
+        return [
+            DoneFrame(seq, SUCCESS, ACK, runtime_s)
+            for seq, runtime_s in runtimes_s.items()
+            if seq not in self.collected and seq not in self.last_sent
+        ]
+
+
+class _ChildConnection:
+    """The sockets of one child and their buffers."""
+
+    __slots__ = ("broken", "child", "control", "control_out", "data", "out", "pid", "reader", "submitted_bytes")
+
+    def __init__(self, child: int, spawned: Spawned) -> None:
+        self.child = child
+        self.pid = spawned.pid
+        self.data = spawned.data
+        self.control = spawned.control
+        self.out = bytearray()
+        """Unsent bytes for the data socket. While there are any, the selector watches for writability."""
+        self.submitted_bytes = 0
+        self.control_out = bytearray()
+        """Unsent bytes for the control socket."""
+        self.reader = FrameReader(from_child=True)
+        self.broken = False
+        """Whether foreign data was written to the socket, which makes the rest unreadable."""
+
+
+class HostedPool:
+    """A pool of children of several kinds, started through a `Spawner`.
+
+    Args:
+        slot_table: A table of at least `records_needed` records.
+        selector: The node's selector. Child sockets are registered with ``data=("child", number)``.
+    """
+
+    def __init__(
+        self, spawner: Spawner, slot_table: SlotTable, selector: selectors.BaseSelector, pools: Sequence[PoolPolicy]
+    ) -> None:
+        self._pools = {pool.name: pool for pool in pools}
+        self._free = _divide_table(pools)
+        """The ranges of records that no child has."""
+        self.spawner = spawner
+        self._slot_table = slot_table
+        self.selector = selector
+        self._connections: dict[int, _ChildConnection] = {}
+        self._child_slots: dict[int, _ChildSlots] = {}
+        self._children: dict[int, int] = {}
+        self._child_info: dict[int, ChildInfo] = {}
+        """The running and the most recently exited children."""
+        self._exited: deque[int] = deque()
+        """The exited children, oldest first."""
+        self.inspected: dict[int, InspectedChild] = {}
+        """The access to the log lines and stacks of each child that is ready. Any thread may look one up."""
+        self.is_congested = False
+        """Set when much data waits in a child's socket, in either direction. The node resets it."""
+
+    def start(self, child: int, pool: str, *, alone: bool = False) -> None:
+        """Request a child for `pool`. It sends a `ReadyFrame` when it is ready.
+
+        The spawner and the logs identify the child by the lowest free index. The caller keeps within
+        `PoolPolicy.children_max` and `ISOLATED_CHILDREN_MAX`.
+        """
+        index = next(index for index in itertools.count() if index not in self._children)
+        child_slots = _ChildSlots(facts_of(self._pools[pool]), index, self._free[pool, alone].pop(), alone=alone)
+        self._child_slots[child] = child_slots
+        self._children[index] = child
+        self._slot_table.wipe(child_slots.first, len(child_slots.records))
+        self._slot_table.assign(child_slots.first, child_slots.count)
+        self._limit_recycling(pool)
+        self.spawner.spawn(index, pool, child_slots.first)
+
+    def slots(self, child: int) -> int:
+        """Return how many jobs the child runs at once."""
+        return self._child_slots[child].facts.slots_per_child
+
+    def _limit_recycling(self, pool: str) -> None:
+        """Ask the multi-slot children of a pool to stay beyond their limits while half of the pool's room is in use.
+
+        A recycled child lives as long as its longest job, so without this the pool could fill up with children that
+        take no jobs.
+        """
+        policy = self._pools[pool]
+        if policy.is_shared:
+            is_half_full = 2 * len(self._free[pool, False]) <= policy.children_max
+            for child_slots in self._child_slots.values():
+                if child_slots.facts.name == pool:
+                    self._slot_table.ask_to_stay(child_slots.first, stays=is_half_full)
+
+    def adopt(self, spawned: Spawned) -> None:
+        """Take over the sockets of a new child."""
+        child = self._children[spawned.child]
+        connection = _ChildConnection(child, spawned)
+        for sock in (connection.data, connection.control):
+            sock.setblocking(False)
+        with suppress(OSError):  # macOS refuses it if the child has died already, which is reported next
+            connection.data.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BUFFER_BYTES)
+        self._connections[child] = connection
+        self._child_info[child] = ChildInfo(self._child_slots[child].facts.name, spawned.child, spawned.pid)
+        self.selector.register(connection.data, selectors.EVENT_READ, ("child", child))
+
+    def on_ready(self, child: int) -> None:
+        """Take over the access to the log lines and stacks of a child that has reported as ready."""
+        connection = self._connections.get(child)
+        if connection is None:
+            return
+        inspected = InspectedChild.receive(connection.control, connection.pid)
+        if inspected:
+            self.inspected[child] = inspected
+
+    def submit(self, child: int, jobs: Sequence[JobFrame]) -> bool:
+        """Send jobs to a child. Return False if it has exited, which `ChildExit` reports."""
+        connection = self._connections.get(child)
+        if connection is None:
+            return False
+        try:
+            frame = pack(JobsFrame(tuple(jobs)))
+        except ValueError:
+            half = len(jobs) // 2
+            if not half:
+                raise
+            # The message bodies are too large for one frame.
+            return self.submit(child, jobs[:half]) and self.submit(child, jobs[half:])
+        connection.submitted_bytes += len(frame)
+        if connection.out:
+            connection.out += frame
+            return True
+        try:
+            sent_bytes = connection.data.send(frame)
+        except (BlockingIOError, InterruptedError):
+            sent_bytes = 0
+        except OSError:
+            return True  # the child is exiting; `ChildExit` will report it
+        if sent_bytes < len(frame):
+            self.is_congested = True
+            connection.out += memoryview(frame)[sent_bytes:]
+            with suppress(KeyError):  # already unregistered: the child is exiting
+                self.selector.modify(
+                    connection.data, selectors.EVENT_READ | selectors.EVENT_WRITE, ("child", connection.child)
+                )
+        return True
+
+    def recall(self, child: int, seqs: Sequence[int]) -> None:
+        """Ask a child to return unstarted jobs. A `ReturnedFrame` follows unless the child dies first."""
+        if (connection := self._connections.get(child)) is not None:
+            self._send_control(child, RecallFrame(tuple(seqs), connection.submitted_bytes))
+
+    def retire(self, child: int) -> None:
+        """Ask a child to exit after its current job."""
+        self._send_control(child, ExitFrame())
+
+    def resize(self, child: int, slots: int) -> None:
+        """Tell a child with several slots how many jobs to run at once."""
+        self._send_control(child, ResizeFrame(slots))
+
+    def interrupt(self, child: int, seq: int, how: InterruptKind, signal_name: str) -> None:
+        """Interrupt job `seq` with an exception or, if it has its own process and `how` is not soft, with a fatal
+        signal.
+        """
+        child_slots = self._child_slots.get(child)
+        if child_slots is None:
+            return
+        signum = _signal_of(signal_name)
+        if not child_slots.facts.kills:
+            signum = _signal_in_shared_process(how, signum)
+        if not child_slots.facts.by_signal:
+            self._send_control(child, InterruptFrame(seq, how, signum))
+            if child_slots.facts.name in GREEN_POOLS:
+                # The child cannot read the frame while a task blocks its hub.
+                self.spawner.kill(child_slots.index, SOFT_SIGNAL)
+            return
+        if seq in self._slot_table.successes(child_slots.first):
+            return
+        if child_slots.facts.kills and how != "soft" and self._slot_table.running(child_slots.first)[0] != seq:
+            # The job has already ended; do not kill the next one.
+            return
+        self._slot_table.ask_to_stop(child_slots.first, seq)
+        self.spawner.kill(child_slots.index, SOFT_SIGNAL if how == "soft" else signum)
+
+    def kill(self, child: int) -> None:
+        """Kill a child immediately. A `ChildExit` follows."""
+        child_slots = self._child_slots.get(child)
+        if child_slots is not None:
+            is_process = child_slots.facts.kills or not child_slots.facts.by_signal
+            self.spawner.kill(child_slots.index, Signals.SIGKILL if is_process else ABANDON)
+
+    def writable(self, child: int) -> None:
+        """Flush buffered data to a child whose socket has become writable."""
+        connection = self._connections.get(child)
+        if connection is None:
+            return
+        self.is_congested = True
+        if connection.out and _flush(connection.data, connection.out):
+            self.selector.modify(connection.data, selectors.EVENT_READ, ("child", connection.child))
+        if connection.control_out and _flush(connection.control, connection.control_out):
+            self.selector.unregister(connection.control)
+
+    def readable(self, child: int) -> list[FromChild]:
+        """Read and return the frames that a child has sent."""
+        connection = self._connections.get(child)
+        if connection is None:
+            return []
+        try:
+            data = connection.data.recv(connection.reader.wanted)
+        except (BlockingIOError, InterruptedError):
+            return []
+        except OSError:
+            data = b""
+        if data:
+            self.is_congested |= len(data) >= _CONGESTED_BYTES
+            try:
+                return self._child_slots[child].expand(connection.reader.feed(data))
+            except DecodeError:
+                # A task wrote to descriptors not its own.
+                connection.broken = True
+                self.kill(child)
+        elif (facts := self._child_slots[child].facts).kills or not facts.by_signal:
+            # Killing an exiting process is harmless. One that keeps running has had its sockets closed by a task.
+            self.kill(child)
+        # The child is exiting; the spawner will report its status.
+        self._stop_reading(connection)
+        return []
+
+    def gone(self, exited: Exited) -> ChildExit:
+        """Remove a reaped child, and return its unread frames and the jobs it was running."""
+        child = self._children.pop(exited.child)
+        child_slots = self._child_slots.pop(child)
+        running = self._slot_table.all_running(child_slots.first, child_slots.count)
+        connection = self._connections.pop(child, None)
+        unread_frames: Sequence[FromChild] = ()
+        if connection is not None:
+            unread_frames = [*child_slots.expand(self._drain(connection)), *child_slots.collect(self._slot_table)]
+            if connection.broken:
+                # Its outcomes are unreadable, and one of the latest jobs most likely corrupted the stream.
+                running = self._slot_table.all_last(child_slots.first, child_slots.count)
+        records = range(child_slots.first, child_slots.first + child_slots.count)
+        started_at = dict(map(self._slot_table.running, records))
+        self._slot_table.wipe(child_slots.first, child_slots.count)
+        self._free[child_slots.facts.name, child_slots.alone].append(child_slots.records)
+        self._limit_recycling(child_slots.facts.name)
+        self._exited.append(child)
+        if len(self._exited) > _EXITED_MAX:
+            self._child_info.pop(self._exited.popleft(), None)
+        jobs = tuple(seq for seq in running if seq)
+        inspected = self.inspected.pop(child, None)
+        logs = {} if inspected is None else inspected.logs(frozenset(jobs))
+        is_garbled = connection is not None and connection.broken
+        return ChildExit(
+            child=child,
+            pid=exited.pid,
+            running=jobs,
+            status=exited.status,
+            unread_frames=tuple(unread_frames),
+            garbled=is_garbled,
+            logs=logs,
+            started_at=started_at,
+        )
+
+    def newly_succeeded(self) -> list[tuple[int, list[DoneFrame]]]:
+        """Return (child, outcomes) for the successes that children have not sent yet. Each is reported only once."""
+        collected = ((child, self._child_slots[child].collect(self._slot_table)) for child in self._connections)
+        return [(child, frames) for child, frames in collected if frames]
+
+    def newly_started(self) -> list[tuple[int, int, float]]:
+        """Return (child, job number, monotonic start time) for each running job not reported before."""
+        started: list[tuple[int, int, float]] = []
+        for child in self._connections:
+            child_slots = self._child_slots[child]
+            running = self._slot_table.all_running(child_slots.first, child_slots.count)
+            if running == child_slots.seen:
+                continue
+            for slot, (seq, seen_seq) in enumerate(zip(running, child_slots.seen, strict=True)):
+                if seq and seq != seen_seq:
+                    current_seq, started_at = self._slot_table.running(child_slots.first + slot)
+                    if current_seq == seq:
+                        started.append((child, seq, started_at))
+                    else:  # it has ended meanwhile
+                        running[slot] = seen_seq
+            child_slots.seen = running
+        return started
+
+    def announce_shutdown(self) -> None:
+        """Make ``request.is_stopping`` true in all children."""
+        self._slot_table.set_stopping(True)
+
+    def keys_running(self) -> list[int]:
+        """Return the message keys of the jobs that have run for at least `_MOMENT_S`. Thread-safe."""
+        return self._slot_table.keys_running(time.monotonic() - _MOMENT_S)
+
+    def child_info(self, child: int) -> ChildInfo | None:
+        """Return information on a running or recently exited child, or None if it is unknown."""
+        return self._child_info.get(child)
+
+    def pid_of(self, child: int) -> int | None:
+        """Return the process id of a child, or None if it has exited."""
+        connection = self._connections.get(child)
+        return None if connection is None else connection.pid
+
+    def pids(self) -> dict[int, int]:
+        """Return the process ids by child. Any thread may call this."""
+        return {child: connection.pid for child, connection in self._connections.copy().items()}
+
+    def close(self) -> None:
+        """Close all sockets, which makes the children exit."""
+        for connection in self._connections.values():
+            self._stop_reading(connection)
+            connection.data.close()
+            connection.control.close()
+        self._connections.clear()
+        self.inspected.clear()
+
+    def _drain(self, connection: _ChildConnection) -> list[FromChild | SuccessesFrame]:
+        frames: list[FromChild | SuccessesFrame] = []
+        try:
+            while data := connection.data.recv(connection.reader.wanted):
+                frames += connection.reader.feed(data)
+        except DecodeError:
+            connection.broken = True
+        except OSError:
+            pass  # nothing more is there
+        self._stop_reading(connection)
+        connection.data.close()
+        connection.control.close()
+        return frames
+
+    def _stop_reading(self, connection: _ChildConnection) -> None:
+        """Unregister the child's sockets and drop its unsent control frames."""
+        for sock in (connection.data, connection.control):
+            with suppress(KeyError):
+                self.selector.unregister(sock)
+        connection.control_out.clear()
+
+    def _send_control(self, child: int, frame: RecallFrame | ExitFrame | InterruptFrame | ResizeFrame) -> None:
+        connection = self._connections.get(child)
+        if connection is None:
+            return
+        is_waiting = bool(connection.control_out)
+        connection.control_out += pack(frame)
+        if not is_waiting and not _flush(connection.control, connection.control_out):
+            self.selector.register(connection.control, selectors.EVENT_WRITE, ("child", child))
+
+
+def _flush(sock: socket.socket, out: bytearray) -> bool:
+    """Send as much as the socket accepts. Return True if the buffer is empty or the peer has closed."""
+    try:
+        while out:
+            del out[: sock.send(out)]
+    except (BlockingIOError, InterruptedError):
+        return False
+    except OSError:
+        out.clear()
+    return True
+
+
+def _signal_in_shared_process(how: InterruptKind, signum: int) -> int:
+    """Return the signal that stands for an interrupt in a child that is not killed. SIGKILL means the hard limit there."""
+    if how == "hard":
+        return Signals.SIGKILL
+    if how == "shutdown":
+        return SHUTDOWN_SIGNAL
+    return Signals.SIGTERM if signum == Signals.SIGKILL else signum
+
+
+def _signal_of(name: str) -> int:
+    try:
+        return signal_number(name)
+    except ValueError:
+        # The name comes from a client on another platform, which still wants the task terminated.
+        return Signals.SIGTERM

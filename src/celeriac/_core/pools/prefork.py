@@ -1,0 +1,376 @@
+"""The host of a prefork child: it runs jobs one at a time and reports each outcome before starting the next job.
+
+Two sockets connect it to the node. Jobs and outcomes use *data*. Recalls use *control*, where a thread answers them
+while the main thread runs a task. One lock guards the job queue, so a job is either started or returned, never both.
+
+Consecutive short plain jobs of one task are a *series*, for which the task's options are read once. Those that only need
+an acknowledgement share one frame. Until it is sent, they are noted in the slot table, where the node finds them if the
+next job is slow or ends the process.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from itertools import islice
+from math import inf
+from types import FrameType
+from typing import NamedTuple
+
+from celeriac._core.engine.settle import ACK
+from celeriac._core.model.chords import HeaderResult
+from celeriac._core.model.errors import SoftTimeLimitExceeded
+from celeriac._core.model.message import Record
+from celeriac._core.model.run import JobResult
+from celeriac._core.model.states import SUCCESS
+from celeriac._core.pools.blocked_jobs import BlockedJobs, BlockedScope
+from celeriac._core.pools.hosts import (
+    SOFT_SIGNAL,
+    ChildLimits,
+    Performer,
+    SeriesPerformer,
+    Sockets,
+    control_frames,
+    pack_failure,
+    remove_jobs,
+)
+from celeriac._core.pools.meters import SHORT_S, ProcessMeter
+from celeriac._core.pools.slot_table import SUCCESSES_MAX, SlotTable
+from celeriac._core.system.channels import RECEIVE_NOW, poller_of
+from celeriac._core.system.signals import set_handler
+from celeriac._core.wire.ipc import (
+    DoneFrame,
+    ExitFrame,
+    FrameReader,
+    FromChild,
+    JobFrame,
+    JobsFrame,
+    ReadyFrame,
+    RecallFrame,
+    RecordFrame,
+    ResumedFrame,
+    ReturnedFrame,
+    SuccessesFrame,
+    WaitingFrame,
+    pack,
+)
+
+_WAIT_MS = 1000
+_PART_WAIT_S = 1.0
+_SERIES_S = 0.004
+"""No job of a series starts later than this after the job before the series."""
+
+
+class SlotRef(NamedTuple):
+    """The slot table record of a single-slot child."""
+
+    slot_table: SlotTable
+    record: int
+
+
+class PreforkHost:
+    """A host that runs jobs on the calling thread until it is told to exit. Jobs share that thread's context variables.
+
+    Args:
+        sockets: The connection to the node.
+        slot_ref: The record in which to publish the running job.
+        break_in: Raises its argument in the running task body, on the calling thread.
+    """
+
+    def __init__(
+        self,
+        sockets: Sockets,
+        slot_ref: SlotRef,
+        perform: Performer,
+        break_in: Callable[[BaseException], None],
+        limits: ChildLimits,
+    ) -> None:
+        self._data, self._control = sockets
+        self._slot_table, self._record = slot_ref
+        self._perform = perform
+        self._break_in = break_in
+        self._limits = limits
+        self._is_limited = limits != ChildLimits()
+        self._reader = FrameReader(from_child=False)
+        self._waiting: deque[JobFrame] = deque()
+        self._lock = threading.Lock()
+        self._send_lock = threading.Lock()
+        self._unsent_successes: dict[int, float] = {}
+        """The run times of the unsent successes, by job number. Only `serve` changes it, between jobs."""
+        self._leaving = False
+        self._pid = os.getpid()
+        self._seq = 0
+        self._group: str | None = None
+        self._part: HeaderResult | None = None
+        self._part_lock = threading.Lock()
+        """Held while `_part` is unsent."""
+        self._count = 0
+        self._meter: ProcessMeter | None = None
+        self._waits = BlockedJobs(lambda seq: self._send(WaitingFrame(seq)), lambda seq: self._send(ResumedFrame(seq)))
+        self.plan_series: Callable[[str], SeriesPerformer] = lambda _task: perform
+        """Returns what runs the jobs of a series of this task."""
+        self.wait_for_jobs = poller_of(self._data)
+        """Called with a timeout in milliseconds when no job is queued."""
+
+    def serve(self, *, soft_signal: bool = True, measures: bool = False) -> None:
+        """Run jobs until the node requests an exit or closes the socket, or a child limit is reached.
+
+        With `measures`, the outcomes have the CPU time and the memory that the runs have used.
+        """
+        if soft_signal:
+            set_handler(SOFT_SIGNAL, self._on_soft_signal)
+        listener = threading.Thread(target=self._listen, name="control", daemon=True)
+        listener.start()
+        self._meter = ProcessMeter() if measures else None
+        self._send(ReadyFrame(self._pid))
+        while True:
+            job = self._next()
+            if job is None:
+                break
+            if self._run(job):
+                break
+        self._slot_table.clear(self._record)
+        self._give_back(None)
+
+    def waiting(self) -> BlockedScope:
+        """Return a context manager to enter while the current job waits for other tasks."""
+        return self._waits.of(self._seq)
+
+    def is_asked_to_stop(self) -> bool:
+        """Return whether the current job was asked to stop, and clear the request."""
+        seq = self._seq
+        return bool(seq) and self._slot_table.is_asked_to_stop(self._record, seq)
+
+    def _next(self) -> JobFrame | None:
+        """Block until the next job, or return None if the child must exit."""
+        is_idle = False
+        while True:
+            with self._lock:
+                if self._leaving or (is_idle and not self._receive()):
+                    return None
+                if self._waiting:
+                    return self._waiting.popleft()
+            if not is_idle:
+                # No job is queued, so mark the slot as idle.
+                is_idle = True
+                self._slot_table.clear(self._record)
+            self.wait_for_jobs(_WAIT_MS)
+
+    def _receive(self) -> bool:
+        """Queue the jobs that the node has sent. Return False if it has disconnected. Requires the lock."""
+        try:
+            data = self._data.recv(self._reader.wanted, RECEIVE_NOW)
+        except (BlockingIOError, InterruptedError):
+            return True
+        except OSError:
+            return False
+        if not data:
+            return False
+        for frame in self._reader.feed(data):
+            if isinstance(frame, JobsFrame):
+                self._waiting.extend(frame.jobs)
+        return True
+
+    def _run(self, job: JobFrame) -> bool:
+        """Run one job, and the series that follows it. Return whether the child must exit afterwards."""
+        started_at = time.monotonic()
+        self._slot_table.begin(self._record, 0 if job.final_state else job.key, job.seq, started_at)
+        self._seq = job.seq
+        self._group = job.group
+        result = self._perform(job)
+        self._seq = 0
+        # This outcome makes the node look at the slot table again, so it will find what the series holds.
+        if self._report(job, result):
+            return True
+        waiting = self._waiting
+        if len(waiting) <= 1 or not job.is_plain:
+            return False
+        task = job.message.task
+        try:  # without the lock, so that a backlog of mixed tasks does not pay for a search after every job
+            has_series = waiting[0].message.task == task == waiting[1].message.task
+        except IndexError:  # the other thread has given the jobs back
+            return False
+        if has_series and result.runtime_s < SHORT_S:
+            return self._run_series(task, started_at + _SERIES_S)
+        return False
+
+    def _run_series(self, task: str, until: float) -> bool:
+        """Run the next jobs of `task`, until a monotonic time. Return whether the child must exit afterwards."""
+        jobs = self._peek_series(task)
+        if not jobs:
+            return False
+        perform = self.plan_series(task)
+        slot_table = self._slot_table
+        record = self._record
+        waiting = self._waiting
+        unsent_successes = self._unsent_successes
+        for job in jobs:
+            started_at = time.monotonic()
+            with self._lock:
+                if started_at >= until or self._leaving or not waiting or waiting[0] is not job:
+                    break
+                waiting.popleft()
+            seq = job.seq
+            slot_table.begin(record, job.key, seq, started_at)
+            self._seq = seq
+            result = perform(job)
+            self._seq = 0
+            if isinstance(result, float):  # a success that needs only its acknowledgement
+                runtime_s = result
+            else:
+                runtime_s = self._bare_runtime_s(result)  # pyright: ignore[reportArgumentType] - it is never an int
+            if runtime_s < SHORT_S and not self._waits.depths:
+                slot_table.note_success(record, len(unsent_successes), seq, runtime_s)
+                unsent_successes[seq] = runtime_s
+                continue
+            if not isinstance(result, JobResult):
+                result = JobResult(SUCCESS, ACK, runtime_s)
+            if self._report(job, result):
+                return True
+        self._send_successes()
+        return False
+
+    def _peek_series(self, task: str) -> list[JobFrame]:
+        """Return the next plain jobs of `task`. The last is left out, because it has to report their usage."""
+        jobs_max = self._limits.unchecked_jobs(self._count, SUCCESSES_MAX)
+        jobs: list[JobFrame] = []
+        with self._lock:
+            for job in islice(self._waiting, jobs_max + 1):
+                if not job.is_plain or job.message.task != task:
+                    break
+                jobs.append(job)
+        return jobs[:-1]
+
+    def _bare_runtime_s(self, result: JobResult) -> float:
+        """Return the run time of a success if that is all that the node needs, and otherwise infinity."""
+        if result.records or result.follow_ups or result.summary or result.retires or result.split is not None:
+            return inf
+        if result.state != SUCCESS or os.getpid() != self._pid:
+            return inf
+        return result.runtime_s
+
+    def _report(self, job: JobFrame, result: JobResult) -> bool:
+        """Send the outcome of a job. Return whether the child must exit."""
+        seq = job.seq
+        if self._waits.depths:  # rare, and this is the path of every task
+            self._waits.forget(seq)
+        if os.getpid() != self._pid:
+            # The task forked and this is the forked process. Only the original reports the outcome.
+            os._exit(0)
+        if self._unsent_successes:
+            self._send_successes()
+        self._count += 1
+        retiring = result.retires or (self._is_limited and self._limits.is_reached(seq, self._count, self._send))
+        usage = None
+        if self._meter is not None:
+            try:
+                next_task = None if retiring else self._waiting[0].message.task
+            except IndexError:  # not tested first, because the other thread may give the jobs back
+                next_task = None
+            usage = self._meter.after_run(job.message.task, result.runtime_s, next_task)
+        try:  # `pack_done` with the chord result, inline and positional because most tasks pass here
+            frame = pack(
+                DoneFrame(
+                    job.seq,
+                    result.state,
+                    result.verdict,
+                    result.runtime_s,
+                    result.records,
+                    result.follow_ups,
+                    retiring,
+                    result.summary,
+                    self._part,
+                    result.split,
+                    usage,
+                )
+            )
+        except Exception as exc:  # noqa: BLE001 - a lone surrogate in an id, an oversized frame, or no memory
+            frame = pack_failure(job, exc, retiring, self._perform)
+        with self._send_lock:
+            self._data.sendall(frame)
+        if self._part is not None:
+            self._part = None
+            self._part_lock.release()
+        return retiring
+
+    def defer_count(self, part: HeaderResult) -> bool:
+        """Send the current job's chord result with its outcome if the next job is in the same chord. Return if so."""
+        if part.group_id != self._group or self._part is not None:
+            return False
+        with self._lock:
+            if not self._waiting or self._waiting[0].group != part.group_id:
+                return False
+            self._part_lock.acquire()
+            self._part = part
+        return True
+
+    def keep(self, record: Record) -> None:
+        """Ask the node to write this record immediately."""
+        self._send(RecordFrame(record))
+
+    def _send(self, frame: FromChild) -> None:
+        """Send a frame after the held successes, from any thread. They stay held; the node drops the repetition."""
+        data = pack(frame)
+        with self._send_lock:
+            if self._unsent_successes:
+                data = pack(SuccessesFrame(self._unsent_successes.copy())) + data
+            self._data.sendall(data)
+
+    def _send_successes(self) -> None:
+        """Count, send and forget the held successes."""
+        if not self._unsent_successes:
+            return
+        self._count += len(self._unsent_successes)
+        if self._meter is not None:
+            self._meter.add_runs(len(self._unsent_successes))
+        with self._send_lock:
+            self._data.sendall(pack(SuccessesFrame(self._unsent_successes)))
+            self._unsent_successes.clear()
+            self._slot_table.clear_successes(self._record)
+
+    def _listen(self) -> None:
+        """Handle control frames on a separate thread, so that recalls are answered while a task runs."""
+        with suppress(OSError):  # the node has disconnected, which the data socket also reports
+            for frame in control_frames(self._control, self._reader, self._receive_jobs):
+                if isinstance(frame, RecallFrame):
+                    self._give_back(frozenset(frame.seqs))
+                elif isinstance(frame, ExitFrame):
+                    with self._lock:
+                        self._leaving = True
+                    self._give_back(None)
+                    self._wake()
+
+    def _receive_jobs(self) -> bool:
+        with self._lock:
+            return self._receive()
+
+    def _wake(self) -> None:
+        """Wake the main thread by shutting down the data socket for reading."""
+        try:
+            self._data.shutdown(socket.SHUT_RD)
+        except OSError:
+            return
+
+    def _give_back(self, seqs: frozenset[int] | None) -> None:
+        """Return those of `seqs` (all, if None) that have not begun."""
+        with self._lock:
+            self._receive()
+            returned_seqs = tuple(job.seq for job in remove_jobs(self._waiting, seqs))
+        # The node must count a deferred result before the next job of that chord can run elsewhere.
+        if returned_seqs and self._part_lock.acquire(timeout=_PART_WAIT_S):
+            self._part_lock.release()
+        if returned_seqs or seqs is not None:
+            # Always answer a recall: the node treats the jobs that are not listed as started.
+            try:
+                self._send(ReturnedFrame(returned_seqs))
+            except OSError:
+                return
+
+    def _on_soft_signal(self, _signum: int, _frame: FrameType | None) -> None:
+        if self.is_asked_to_stop():
+            self._break_in(SoftTimeLimitExceeded())

@@ -1,0 +1,183 @@
+"""The running jobs and free capacity of a multi-slot child."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from celeriac._core.pools.blocked_jobs import BlockedJobs
+from celeriac._core.pools.channel import NodeChannel
+from celeriac._core.pools.hosts import ChildLimits
+from celeriac._core.pools.slot_table import SlotTable
+from celeriac._core.wire.ipc import ResumedFrame, WaitingFrame
+
+log = logging.getLogger("celeriac.worker")
+
+_POLL_S = 0.5
+_NEIGHBOURS_S = 5.0
+"""How long other jobs get to finish when one job ends the process. The node allows the same before it kills a child."""
+
+
+_STUCK_S = 2.0
+"""The additional time after which the process exits without its main thread, which a task body may be blocking."""
+_EXIT_STUCK = 70
+
+
+class SlotRange(NamedTuple):
+    """The part of the slot table that belongs to one child."""
+
+    slot_table: SlotTable
+    first: int
+    """The index of its first record."""
+    slots: int
+    """The number of jobs that run at once, not counting blocked ones."""
+
+
+class SlotRegistry:
+    """The state shared by all threads of a child. Methods named ``..._locked`` require `lock` to be held.
+
+    Args:
+        waits: Called with the job number and True when a job blocks, so that another may start, and False when it
+            resumes.
+    """
+
+    def __init__(
+        self, channel: NodeChannel, slot_range: SlotRange, limits: ChildLimits, waits: Callable[[int, bool], None]
+    ) -> None:
+        self.lock = threading.Lock()
+        self.slot_table = slot_range.slot_table
+        self.slots = slot_range.slots
+        self.free = list(reversed(self.slot_table.assigned(slot_range.first)))
+        """The unassigned slot table records, lowest last."""
+        self.running: dict[int, Any] = {}
+        """The slot of each running job, by job number."""
+        self.busy = 0
+        """The number of running jobs that are not blocked."""
+        self._waiting: set[int] = set()
+        self._lost: set[int] = set()
+        """Jobs that caused this process to exit. They stay in `running` and in the slot table."""
+        self.is_leaving = False
+        """Whether the child has stopped starting jobs."""
+        self.failure: BaseException | None = None
+        """The exception that ends this process."""
+        self._failed_at = 0.0
+        self.over = threading.Event()
+        """Set when the child is exiting and no jobs are running, other than those that caused the exit."""
+        self.waits = BlockedJobs(self._on_block, self._on_resume)
+        self.on_capacity_locked: Callable[[], None] | None = None
+        """Called when a job has ended on a thread."""
+        self._channel = channel
+        self._on_wait = waits
+        self._limits = limits
+        self._is_limited = limits != ChildLimits()
+        self._count = 0
+        self._first = slot_range.first
+        self._has_stayed = False
+
+    def begins_locked(self, seq: int, slot: object) -> None:
+        """Record that `slot` has started a job."""
+        self.busy += 1
+        self.running[seq] = slot
+
+    def ends_locked(self, seq: int) -> None:
+        """Remove a job whose outcome has been sent or never will be."""
+        if self.running.pop(seq, None) is None:
+            return
+        if seq in self._waiting:
+            self._waiting.discard(seq)
+        else:
+            self.busy -= 1
+        if self.is_leaving:
+            self._end_if_empty()
+
+    def leave_locked(self) -> None:
+        """Stop starting jobs."""
+        self.is_leaving = True
+        self._end_if_empty()
+
+    def fail(self, failure: BaseException, seq: int = 0) -> None:
+        """Record a fatal exception, raised by job `seq` if that is not 0, and begin to exit."""
+        with self.lock:
+            if self.failure is None:
+                self._failed_at = time.monotonic()
+                self.failure = failure
+                _schedule_forced_exit()
+            if seq:
+                self._lost.add(seq)
+            self.leave_locked()
+        self._channel.wake()
+
+    def is_done(self) -> bool:
+        """Return whether the process may exit: no jobs are running, or the grace period after a failure is over."""
+        return self.over.is_set() or (self.failure is not None and time.monotonic() > self._failed_at + _NEIGHBOURS_S)
+
+    def finish(self) -> None:
+        """Wait until the process may exit, then raise the fatal exception if there is one."""
+        while not self.is_done():
+            self.over.wait(_POLL_S)
+        if self.failure is not None:
+            raise self.failure
+
+    def is_last(self, seq: int, retires: bool) -> bool:
+        """Count a finished job against the child's limits. Return whether the child exits after its running jobs."""
+        if not self._is_limited and not retires:
+            return False
+        with self.lock:
+            self._count += 1
+            count = self._count
+        if (
+            not (retires or self.is_leaving or self._limits.is_reached(seq, count, self._channel.send_frame))
+            or self._stays()
+        ):
+            return False
+        with self.lock:
+            self.leave_locked()
+        self._channel.wake()
+        return True
+
+    def _stays(self) -> bool:
+        """Return whether the child goes on beyond its limits, because it could not exit now and too many others cannot."""
+        if self.is_leaving or len(self.running) <= 1 or not self.slot_table.is_asked_to_stay(self._first):
+            return False
+        if not self._has_stayed:
+            self._has_stayed = True
+            log.warning(
+                "This child has reached its task or memory limit, but several earlier children are still finishing "
+                "long tasks; it is replaced when one of them has exited",
+                extra={"action": "recycling_postponed"},
+            )
+        return True
+
+    def _end_if_empty(self) -> None:
+        if len(self.running) == len(self._lost):
+            self.over.set()
+
+    def _on_block(self, seq: int) -> None:
+        with self.lock:
+            if seq not in self.running:
+                return
+            self._waiting.add(seq)
+            self.busy -= 1
+        self._channel.send_frame(WaitingFrame(seq))
+        self._on_wait(seq, True)
+
+    def _on_resume(self, seq: int) -> None:
+        with self.lock:
+            if seq not in self._waiting:
+                return
+            self._waiting.discard(seq)
+            self.busy += 1
+        self._on_wait(seq, False)
+        self._channel.send_frame(ResumedFrame(seq))
+
+
+def _schedule_forced_exit() -> None:
+    timer = threading.Timer(_NEIGHBOURS_S + _STUCK_S, os._exit, (_EXIT_STUCK,))
+    timer.daemon = True
+    with suppress(RuntimeError, MemoryError):  # then only the main thread can exit the process
+        timer.start()

@@ -1,0 +1,77 @@
+"""The messages to send after a task of a workflow has finished.
+
+| Outcome | Callbacks | Rest of the chain | Error callbacks |
+|---|---|---|---|
+| SUCCESS | sent with the result | next step is sent with the result | - |
+| FAILURE, final REJECTED | - | every step is FAILURE with the same exception | called or sent |
+| REVOKED (cancelled, expired, terminated) | - | every step is REVOKED | - |
+| RETRY, or another outcome after a retry was sent | move to the retry | moves to the retry | move to the retry |
+| requeued | left to the next run | left to the next run | left to the next run |
+| IGNORED | - | - | - |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac._core.model.canvas import Chain, FollowingSteps, Group, Node
+from celeriac._core.rules.workflow.start import Handle, NewId, StartAction, freeze, handle_of, starts
+
+
+class Links(Struct, frozen=True):
+    """The workflow links of a message."""
+
+    callbacks: tuple[Node, ...] = ()
+    errbacks: tuple[Node, ...] = ()
+    next_step: tuple[Node, ...] = ()
+    """The next step of the chain. Empty if the task is the last step or not in a chain."""
+    rest: FollowingSteps | None = None
+    """The steps after the next one, in reverse order, as they were received."""
+    reply_to: str = ""
+
+
+class SuccessActions(Struct, frozen=True):
+    """The actions that follow a task's success."""
+
+    starts: tuple[StartAction, ...] = ()
+    children: tuple[Handle, ...] = ()
+    """Results to record as children of the task."""
+
+
+def after_success(links: Links, value: Any, new_id: NewId) -> SuccessActions:
+    """Return the actions to take after a task has returned `value`.
+
+    A single callback is sent by itself. Several are sent as one group, except that callbacks that are groups stay
+    separate.
+    """
+    actions: list[StartAction] = []
+    children: list[Handle] = []
+
+    def begin(node: Node, rest: FollowingSteps | None = None) -> None:
+        frozen = freeze(node, new_id, None, links.reply_to)
+        actions.extend(starts(frozen, (value,), rest=rest))
+        # The later steps of a chain are reachable from its first step.
+        child = handle_of(frozen.steps[0] if isinstance(frozen, Chain) and frozen.steps else frozen)
+        if child is not None:
+            children.append(child)
+
+    together = [node for node in links.callbacks if not isinstance(node, Group)]
+    for node in links.callbacks:
+        if isinstance(node, Group) or len(together) == 1:
+            begin(node)
+    if len(together) > 1:
+        begin(Group(tuple(together)))
+    for step in links.next_step:
+        begin(step, links.rest if links.rest is not None else ())
+    return SuccessActions(tuple(actions), tuple(children))
+
+
+def errback_starts(errbacks: Sequence[Node], failed_id: str, reply_to: str, new_id: NewId) -> tuple[StartAction, ...]:
+    """Return the actions that send error callbacks as one group, with the failed task's id as first argument."""
+    if not errbacks:
+        return ()
+    group = freeze(Group(tuple(errbacks)), new_id, None, reply_to)
+    return tuple(starts(group, (failed_id,)))

@@ -1,0 +1,313 @@
+"""Starting a workflow: assign all ids, so that results are known in advance, and find the first calls to send."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any, Union
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._core.model.canvas import Chain, Chord, FollowingSteps, Group, Leaf, Node, apply_partial, is_empty
+from celeriac._core.model.chords import SIZE_UNKNOWN
+from celeriac._core.rules.workflow.build import (
+    chain_of,
+    delay_of,
+    flat_members,
+    flatten,
+    keeps_own_id,
+    split_chord,
+    strip_empty_group,
+)
+
+NewId = Callable[[], str]
+
+
+class SendCall(Struct, frozen=True):
+    """The action of sending one call."""
+
+    leaf: Leaf
+    rest: FollowingSteps | None = None
+    """The remaining chain steps in reverse order, or None outside a chain."""
+
+
+class Handle(Struct, frozen=True):
+    """A reference to the future result of a task or group."""
+
+    id: str
+    task: str | None = None
+    parent: Handle | None = None
+    members: tuple[Handle, ...] | None = None
+    """The members of a group, or None for a single task."""
+
+
+class BeginChord(Struct, frozen=True):
+    """The action of registering a chord in the chord store. It must precede the sending of any header task."""
+
+    group_id: str
+    size: int
+    members: Sequence[Node]
+    body: Node
+    """The first step of the body as the header's messages carry it, with the later steps in its option `chain`."""
+    header: Handle | None = None
+    """The result structure of a header with nested groups, which the body's list of results mirrors."""
+    is_shared: bool = False
+    """See `ChordHeader.is_shared`."""
+
+
+StartAction = Union[SendCall, BeginChord]
+"""One of the actions that start a workflow."""
+
+
+def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str = "") -> Node:
+    """Return the node with an id for every task and group, keeping existing ids.
+
+    `task_id` goes to the last step of a chain, the body of a chord, or the group itself; but see `keeps_own_id`.
+    Nested groups are flattened and group members are numbered.
+    """
+    if isinstance(node, Leaf):
+        options = {**node.options, "task_id": task_id or node.options.get("task_id") or new_id()}
+        if reply_to:
+            options.setdefault("reply_to", reply_to)
+        return Leaf(node.task, node.args, node.kwargs, options, node.immutable, node.links, node.errlinks)
+    chosen = task_id or node.options.get("task_id")
+    if chosen and not isinstance(node, Group) and keeps_own_id(node):
+        chosen = None
+    if isinstance(node, Chain):
+        steps = [*strip_empty_group(node).steps]
+        last = len(steps) - 1
+        for at, step in enumerate(steps):
+            steps[at] = freeze(step, new_id, chosen if at == last else None, reply_to)
+        return Chain(tuple(steps), node.options and _without_id(node.options), node.immutable)
+    if isinstance(node, Chord):
+        header, body = split_chord(node)
+        if is_empty(body):
+            return freeze(header, new_id, chosen, reply_to)
+        frozen = freeze(header, new_id, None, reply_to)
+        assert isinstance(frozen, Group)
+        return Chord(frozen, freeze(body, new_id, chosen, reply_to), immutable=node.immutable)
+    members = tuple(freeze_members(flat_members(node), new_id, reply_to))
+    # The group's options have already been applied to its members. Without any, its delay is left for a chord's body.
+    delay = {} if members else delay_of(node)
+    return Group(members, {"task_id": chosen or new_id(), "root_id": None, "parent_id": None, **delay})
+
+
+def freeze_members(members: Iterable[Node], new_id: NewId, reply_to: str) -> Iterator[Node]:
+    """Give the flattened members of a group their ids and positions, one at a time."""
+    for index, member in enumerate(members):
+        yield _placed(freeze(member, new_id, None, reply_to), {"group_index": index})
+
+
+def _without_id(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    return {name: value for name, value in options.items() if name != "task_id"} if "task_id" in options else options
+
+
+def _placed(member: Node, place: Mapping[str, Any]) -> Node:
+    """Return a group member with the options in `place` set on its last step or chord body.
+
+    A trailing group is left unchanged, because its members have their own positions.
+    """
+    if isinstance(member, Leaf):
+        return replace(member, options={**member.options, **place})
+    if isinstance(member, Chain) and member.steps:
+        return replace(member, steps=(*member.steps[:-1], _placed(member.steps[-1], place)))
+    if isinstance(member, Chord):
+        return replace(member, body=_placed(member.body, place))
+    return member
+
+
+def as_part(member: Node, place: Mapping[str, Any]) -> Node:
+    """Return a header member with its chord options set. The members of a trailing group are counted individually."""
+    if isinstance(member, Leaf):
+        return replace(member, options={**member.options, **place})
+    if isinstance(member, Group):
+        return replace(member, members=tuple(as_part(inner, place) for inner in member.members))
+    if isinstance(member, Chord):
+        return replace(member, body=as_part(member.body, place))
+    return replace(member, steps=(*member.steps[:-1], as_part(member.steps[-1], place)))
+
+
+def part_ids(node: Node) -> Iterator[str]:
+    """Yield the ids of the tasks by which a frozen header member is counted."""
+    return (task.options["task_id"] for task in counted_tasks(node))
+
+
+def counted_tasks(node: Node) -> Iterator[Leaf]:
+    """Yield the tasks by which a header member is counted."""
+    if isinstance(node, Leaf):
+        yield node
+    elif isinstance(node, Group):
+        for member in node.members:
+            yield from counted_tasks(member)
+    else:
+        yield from counted_tasks(node.body if isinstance(node, Chord) else node.steps[-1])
+
+
+def _is_part(node: Node) -> bool:
+    """Return whether the node belongs to a chord header. It then keeps that group id however deeply it is nested."""
+    if isinstance(node, Chain):
+        return bool(node.steps) and _is_part(node.steps[-1])
+    if isinstance(node, Chord):
+        return _is_part(node.body)
+    return isinstance(node, Leaf) and "chord" in node.options and "group_id" in node.options
+
+
+def handle_of(node: Node, parent: Handle | None = None) -> Handle | None:
+    """Return the result handle of a frozen node, or None for an empty chain.
+
+    A chord's handle is that of its body, with the header as its parent.
+    """
+    if isinstance(node, Leaf):
+        return Handle(node.options["task_id"], node.task, parent)
+    if isinstance(node, Group):
+        members = [handle_of(member) for member in node.members]
+        return Handle(node.options["task_id"], None, parent, tuple(member for member in members if member is not None))
+    if isinstance(node, Chord):
+        return handle_of(node.body, handle_of(node.header, parent))
+    handle = parent
+    for step in node.steps:
+        handle = handle_of(step, handle)
+    return handle if node.steps else None
+
+
+def starts(
+    node: Node,
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    options: Mapping[str, Any] | None = None,
+    rest: FollowingSteps | None = None,
+) -> Iterator[StartAction]:
+    """Yield the actions that start a frozen node.
+
+    Args:
+        node: The frozen node.
+        args: Arguments to prepend.
+        kwargs: Keyword arguments that override the node's own.
+        options: Options for the first step of a chain, every member of a group, or the whole of a chord.
+        rest: The steps after the node, in reverse order. Must be empty if the node ends in a group.
+    """
+    if args or kwargs or options:
+        node = apply_partial(node, args, kwargs, options)
+    if isinstance(node, Leaf):
+        yield SendCall(node, rest)
+    elif isinstance(node, Chain):
+        yield from _begin_chain(node, rest)
+    elif isinstance(node, Chord):
+        yield from _begin_chord(node, rest)
+    else:
+        assert not rest, "a group with a successor must be a chord"
+        yield from _begin_group(node)
+
+
+def _begin_chain(chain: Chain, rest: FollowingSteps | None) -> Iterator[StartAction]:
+    """Start the first step of a chain, which carries the later steps."""
+    is_plain = not chain.options and not chain.immutable and {*map(type, chain.steps)} == {Leaf}
+    steps = chain.steps if is_plain else chain_of((chain,)).steps
+    if not steps:
+        return
+    first, *later = steps
+    if later or rest is not None:
+        rest = (*(rest or ()), *reversed(later))
+    yield from starts(first, rest=rest)
+
+
+def _begin_group(group: Group) -> Iterator[StartAction]:
+    group_id = group.options["task_id"]
+    for member in flat_members(group):
+        part = member if _is_part(member) else _placed(member, {"group_id": group_id})
+        yield from starts(part)
+
+
+def _begin_chord(chord: Chord, rest: FollowingSteps | None) -> Iterator[StartAction]:
+    """Start a chord. Every header task carries the body and its successors, and the last to finish sends it."""
+    header, body = split_chord(chord)
+    members = flat_members(header)
+    if not members:
+        yield from _begin_body(header, body, rest)
+        return
+    group_id = header.options["task_id"]
+    place = _header_place(group_id, body, rest)
+    yield _join_of(group_id, members, place["chord"])
+    for member in members:
+        yield from starts(as_part(member, place))
+
+
+def _begin_body(header: Group, body: Node, rest: FollowingSteps | None) -> Iterator[StartAction]:
+    """Start the body of a chord without members. Its first calls take the header's delay, unless they have their own."""
+    for action in starts(body, ([],), rest=rest):
+        if isinstance(action, SendCall) and not delay_of(action.leaf):
+            yield replace(action, leaf=apply_partial(action.leaf, options=delay_of(header)))
+        else:
+            yield action
+
+
+def streamed_starts(chord: Chord, members: Iterable[Node]) -> Iterator[Sequence[StartAction]]:
+    """Begin a frozen chord whose frozen members arrive one at a time. Each item holds the starts of one member.
+
+    The size is known only at the end, and must be stored before the last member is counted. So each member is held back
+    until the next one has arrived, and until the end the chord has a size that is never reached.
+    """
+    header, body = split_chord(chord)
+    group_id = header.options["task_id"]
+    flat = flatten(members, header.options)
+    seen = list(islice(flat, 1))
+    if not seen:
+        yield tuple(_begin_body(header, body, rest=None))
+        return
+    place = _header_place(group_id, body, rest=None)
+    yield (BeginChord(group_id, SIZE_UNKNOWN, (), place["chord"]),)
+    for member in flat:
+        yield tuple(starts(as_part(seen[-1], place)))
+        seen.append(member)
+    yield (_join_of(group_id, seen, place["chord"]), *starts(as_part(seen[-1], place)))
+
+
+def _join_of(group_id: str, members: Sequence[Node], body: Node) -> BeginChord:
+    if {*map(type, members)} == {Leaf}:
+        return BeginChord(group_id, len(members), members, body)
+    header = header_handle(group_id, members)
+    is_deep = any(handle.members is not None for handle in header.members or ())
+    size = sum(1 for member in members for _ in part_ids(member))
+    return BeginChord(group_id, size, members, body, header if is_deep else None)
+
+
+def header_handle(group_id: str, members: Sequence[Node]) -> Handle:
+    """Return the result structure of a chord's frozen header."""
+    return Handle(group_id, members=tuple(handle for handle in map(handle_of, members) if handle is not None))
+
+
+def _header_place(group_id: str, body: Node, rest: FollowingSteps | None) -> dict[str, Any]:
+    """Return the options that make a task a part of this chord."""
+    if not _is_part(body):
+        body = _placed(body, {"group_id": group_id})
+    return {"group_id": group_id, "chord": _body_with_successors(body, rest)}
+
+
+def _body_with_successors(body: Node, rest: FollowingSteps | None) -> Node:
+    """Return the first step of a chord's body, with all later steps in its option `chain`."""
+    head, *later = chain_of((body,)).steps if isinstance(body, (Chain, Chord)) else (body,)
+    # When the header fails, a Celery worker reads `task_id`, `link_error` and `chain` from the options of the body itself.
+    # It does not look inside a chain or a chord.
+    options = dict(head.options)
+    last = head
+    while isinstance(last, Chord):
+        last = last.body
+    if last is not head and isinstance(last, Leaf):
+        options["task_id"] = last.options["task_id"]
+    if later or rest is not None:
+        options["chain"] = (*(rest or ()), *reversed(later))
+    return replace(head, options=options)
+
+
+def options_of(send: SendCall) -> dict[str, Any]:
+    """Return all call options for a `SendCall`, including its links and its chain."""
+    leaf = send.leaf
+    options = {**leaf.options}
+    if leaf.links:
+        options["link"] = leaf.links
+    if leaf.errlinks:
+        options["link_error"] = leaf.errlinks
+    if send.rest is not None:
+        options["chain"] = send.rest
+    return options

@@ -1,0 +1,111 @@
+"""Every patch of asyncio, and every use of its private names. Importing this module does not import asyncio.
+
+Other loops and futures, such as uvloop's, lack the private attributes, so these are read with defaults. That would also
+hide a change in a new Python, which `tests/arch/test_foreign_names.py` therefore looks for.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from contextvars import Context
+from types import FrameType, MethodType
+from typing import Any
+
+from celeriac._core.system.interpreter import IS_PYPY
+
+_Method = Callable[..., Any]
+
+_RUNNING_LOOP_MODULE = "asyncio" if IS_PYPY else "_asyncio"
+
+
+def done_callbacks(future: object) -> Sequence[tuple[Callable[..., object], Context]]:
+    """Return the callbacks of an unfinished future, each with its context. A task that awaits it has one there."""
+    return getattr(future, "_callbacks", None) or ()
+
+
+def is_in_task_group(task: object) -> bool:
+    """Return whether an unfinished task belongs to a task group of asyncio or AnyIO."""
+    return any("TaskGroup" in getattr(callback, "__qualname__", "") for callback, _ in done_callbacks(task))
+
+
+def awaited_tasks(task: object, innermost_frame: FrameType) -> list[Any]:
+    """Return the tasks that a suspended task awaits: directly, with ``gather`` or with ``wait_for``."""
+    awaited = getattr(task, "_fut_waiter", None)
+    futures = getattr(awaited, "_children", [awaited])
+    if innermost_frame.f_code.co_name == "wait_for" and not hasattr(awaited, "_children"):
+        # Before Python 3.12, it awaits a future of its own.
+        futures = [innermost_frame.f_locals.get("fut") or awaited]
+    return [future for future in futures if hasattr(future, "get_coro")]
+
+
+def has_visible_timers(loop: object) -> bool:
+    """Return whether `is_under_timeout` can tell on this loop."""
+    return hasattr(loop, "_scheduled")
+
+
+def is_under_timeout(loop: object, task: object) -> bool:
+    """Return whether a task is in a timeout block of asyncio or AnyIO."""
+    callbacks = (getattr(timer, "_callback", None) for timer in getattr(loop, "_scheduled", ()))
+    scopes = (getattr(callback, "__self__", None) for callback in callbacks)
+    return any(getattr(scope, name, None) is task for scope in scopes for name in ("_task", "_host_task"))
+
+
+def drop_ready_callbacks(loop: object) -> None:
+    """Discard the callbacks that a loop would run next."""
+    ready = getattr(loop, "_ready", None)
+    if ready is not None:
+        ready.clear()
+
+
+def patch_create_task(loop: object, create_task: _Method) -> None:
+    """Replace that method of one loop, unless its class is written in C."""
+    with suppress(TypeError):
+        vars(loop)["create_task"] = MethodType(create_task, loop)
+
+
+def patch_run_in_executor(loop: object, run_in_executor: _Method) -> None:
+    """Replace that method of one loop, unless its class is written in C."""
+    with suppress(TypeError):
+        vars(loop)["run_in_executor"] = MethodType(run_in_executor, loop)
+
+
+def patch_run_in_executor_of_all_loops(decorator: Callable[[_Method], _Method]) -> None:
+    """Decorate that method in the base class of asyncio's own loops."""
+    import asyncio
+
+    loop_class: Any = asyncio.BaseEventLoop
+    loop_class.run_in_executor = decorator(loop_class.run_in_executor)
+
+
+def keep_running_loop_in(native_local: type) -> None:
+    """Make asyncio keep its running loop for each real thread despite a monkey patch."""
+    if not IS_PYPY:
+        return  # that part is compiled, so no patch reaches it
+    import asyncio
+
+    events: Any = asyncio.events
+    events._running_loop = type("RunningLoop", (native_local,), {"loop_pid": (None, None)})()  # noqa: SLF001
+
+
+def hide_running_loop() -> Callable[[], None] | None:
+    """Clear what the thread knows of its running loop. Return the function that restores it, or None without a loop."""
+    loop_module = sys.modules.get(_RUNNING_LOOP_MODULE)
+    if loop_module is None or (loop := loop_module._get_running_loop()) is None:  # noqa: SLF001 - meant for custom loops
+        return None
+    asyncio = sys.modules["asyncio"]
+    generator_hooks = sys.get_asyncgen_hooks()
+    task = asyncio.current_task()  # kept for each thread from Python 3.14 on
+    if task is not None:
+        asyncio._leave_task(loop, task)  # noqa: SLF001 - documented
+    asyncio._set_running_loop(None)  # noqa: SLF001 - meant for custom loops
+    sys.set_asyncgen_hooks(None, None)
+
+    def restore() -> None:
+        sys.set_asyncgen_hooks(*generator_hooks)
+        asyncio._set_running_loop(loop)  # noqa: SLF001 - as above
+        if task is not None:
+            asyncio._enter_task(loop, task)  # noqa: SLF001 - as above
+
+    return restore

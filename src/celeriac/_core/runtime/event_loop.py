@@ -1,0 +1,230 @@
+"""The event loop that a process's start-up code shares with its coroutine tasks.
+
+asyncio is imported on demand, so that a worker without coroutines does not load it.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Protocol
+
+from celeriac._core.system.fork import after_fork
+from celeriac._core.system.interpreter import reference_count
+
+if TYPE_CHECKING:
+    import asyncio
+
+CLEANUP_S = 1.0
+"""How long asyncio tasks get to finish after cancellation."""
+
+
+class ProcessLoop:
+    """The event loop of this process. The thread that starts the process runs it, unless another thread needs it first."""
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._owner = 0
+        """The thread that ran the start-up code."""
+        self.is_shared = False
+        """Whether start-up code has kept the loop, for example in a connection. All threads must then use it."""
+        self.is_lent = False
+        """Whether any thread may run the loop while it is idle. Another loop is used while it is not."""
+        self._is_inherited = False
+        """Whether asyncio's current loop may be that of the parent process."""
+        self._inherited: list[object] = []
+        self._lock = threading.Lock()
+        self._thread: threading.Thread | None = None
+
+    def get(self) -> asyncio.AbstractEventLoop:
+        """Return the loop, which is created if there is no open one."""
+        if self._loop is None or self._loop.is_closed():
+            import asyncio
+
+            self._loop = asyncio.new_event_loop()
+            self._thread = None
+        return self._loop
+
+    def take(self) -> asyncio.AbstractEventLoop:
+        """Return a loop for the caller to run. It is a new one if start-up code runs the first on its own thread."""
+        if self._loop is not None and self._loop.is_running():
+            self._loop = None
+        return self.get()
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether a worker has run start-up code with this loop."""
+        return bool(self._owner) or self.is_shared
+
+    def is_running(self) -> bool:
+        """Return whether any thread is running the loop."""
+        return self._loop is not None and self._loop.is_running()
+
+    def is_idle_here(self) -> bool:
+        """Return whether the calling thread may run the loop itself."""
+        is_own = self.is_lent or (self._owner == threading.get_ident() and self._thread is None)
+        return is_own and (self._loop is None or not self._loop.is_running())
+
+    @contextmanager
+    def starting(self, *, is_empty: bool) -> Iterator[None]:
+        """Make the loop asyncio's current one. If the block sets another, that becomes the loop of the process.
+
+        If the block `is_empty`, the references to the loop are not counted, which takes seconds on PyPy.
+        """
+        self._owner = threading.get_ident()
+        if "asyncio" in sys.modules:
+            self._adopt_current()
+            sys.modules["asyncio"].set_event_loop(self.get())
+        if is_empty:
+            yield
+            return
+        loop = self._loop
+        references = reference_count(loop)
+        yield
+        if loop is None and self._loop is not None:  # the block has imported asyncio, and has used this loop
+            sys.modules["asyncio"].set_event_loop(self._loop)
+        if "asyncio" in sys.modules:
+            self._adopt_current()
+            # Connections, futures and asyncio tasks all refer to their loop.
+            self.is_shared |= self._loop is not loop or reference_count(loop) > references
+
+    def call(self, function: Callable[..., Any], /, **named: Any) -> Any:
+        """Return ``function(**named)``. If that is a coroutine, run it on the loop and return its result."""
+        self._stop_thread()  # the function may run the loop itself
+        value = function(**named)
+        if not isinstance(value, Coroutine):
+            return value
+        import asyncio
+
+        self.is_shared = True
+        loop = self.get()
+        if self.is_idle_here() and running_loop() is None:
+            return loop.run_until_complete(value)
+        return asyncio.run_coroutine_threadsafe(value, self.running()).result()
+
+    def running(self) -> asyncio.AbstractEventLoop:
+        """Return the loop, after giving it a thread of its own if nothing runs it."""
+        with self._lock:
+            loop = self.get()
+            if self._thread is None and not loop.is_running():
+                self._thread = threading.Thread(target=_run_until_stopped, args=(loop,), name="event-loop", daemon=True)
+                self._thread.start()
+        return loop
+
+    def close(self) -> None:
+        """Cancel what is left on the loop and close it, unless user code is running it. Idempotent."""
+        self._stop_thread()
+        loop = self._loop
+        self._loop = None
+        if loop is not None and not loop.is_closed() and not loop.is_running():
+            close_loop(loop)
+
+    def _stop_thread(self) -> None:
+        """End the thread that `running` has started, if any, unless a coroutine blocks it."""
+        loop = self._loop
+        thread = self._thread
+        if loop is None or thread is None or loop.is_closed():
+            return
+        stop = loop.call_soon_threadsafe(loop.stop)
+        thread.join(CLEANUP_S)
+        stop.cancel()
+        if not thread.is_alive():
+            self._thread = None
+
+    def _adopt_current(self) -> None:
+        import asyncio
+
+        if self._is_inherited:
+            self._is_inherited = False
+            return
+        with warnings.catch_warnings(), suppress(RuntimeError):  # there is none, for example after `asyncio.run`
+            warnings.simplefilter("ignore", DeprecationWarning)  # about creating one
+            current = asyncio.get_event_loop()
+            if not current.is_closed():
+                self._loop = current
+
+    def forget(self) -> None:
+        """Drop the parent's loop in a forked process. It is never finalized, because they share its selector."""
+        self._inherited.append(self._loop)
+        self._loop = None
+        self._thread = None
+        self._lock = threading.Lock()
+        self.is_shared = False
+        self.is_lent = False
+        self._owner = 0
+        self._is_inherited = "asyncio" in sys.modules
+
+
+process_loop = ProcessLoop()
+after_fork(process_loop.forget)
+preload_loop = ProcessLoop()
+"""The loop of async preloads outside a worker's processes. It is closed when they are unloaded."""
+after_fork(preload_loop.forget)
+receiver_loop = ProcessLoop()
+"""The loop of the async receivers of signals that belong to no run, such as `task_revoked`."""
+after_fork(receiver_loop.forget)
+
+
+class BorrowedLoop(Protocol):
+    """The event loop of a test that awaits its sandbox. It runs on another thread than the caller's."""
+
+    loop: asyncio.AbstractEventLoop
+    is_cancelled: bool
+    """Whether the test has stopped waiting."""
+
+    def run(self, coroutine: Coroutine[Any, Any, Any], run_elsewhere: Callable[[Any], Any]) -> Any:
+        """Run the coroutine on the loop, or with `run_elsewhere` if the loop cannot start it, and return its result."""
+        ...
+
+
+borrowed_loop: ContextVar[BorrowedLoop | None] = ContextVar("celeriac_borrowed_loop", default=None)
+"""If set, coroutine tasks and async preloads use this loop."""
+
+
+def loop_of_tasks() -> ProcessLoop:
+    """Return the loop that coroutine tasks use if it is shared."""
+    return preload_loop if preload_loop.is_shared else process_loop
+
+
+def share_a_loop() -> asyncio.AbstractEventLoop:
+    """Make the coroutine tasks of all threads use one loop, on which a preload can open connections, and return it."""
+    if (borrowed := borrowed_loop.get()) is not None:
+        return borrowed.loop
+    shared = process_loop if process_loop.is_in_use else preload_loop
+    shared.is_shared = True
+    return loop_of_tasks().get()
+
+
+def _run_until_stopped(loop: asyncio.AbstractEventLoop) -> None:
+    while True:
+        with suppress(SystemExit, KeyboardInterrupt):  # from code that a task left behind; other tasks need the loop
+            loop.run_forever()
+            return
+
+
+def close_loop(loop: asyncio.AbstractEventLoop) -> None:
+    """Cancel the tasks of a loop that is not running, wait at most `CLEANUP_S` seconds for them, and close it."""
+    import asyncio
+
+    loop.set_task_factory(None)  # a factory set by user code might raise
+    left = asyncio.all_tasks(loop)
+    for task in left:
+        task.cancel()
+    loop.run_until_complete(asyncio.wait([*left, loop.create_task(loop.shutdown_asyncgens())], timeout=CLEANUP_S))
+    loop.close()
+
+
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the event loop that the calling thread is running, or None. Does not import asyncio."""
+    if "asyncio" not in sys.modules:
+        return None
+    import asyncio
+
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None

@@ -1,0 +1,271 @@
+"""Monkey patching of the standard library for the gevent and eventlet pools.
+
+The patch must come before the app is imported, and the main process imports the app. But the main process and the node
+need real threads and blocking calls: with greenlets, one blocking call in the node would stop the renewal of its leases.
+The main process therefore suspends the patch after the import, and only the children of a green pool resume it.
+"""
+
+from __future__ import annotations
+
+import _thread
+import importlib
+import logging
+import os
+import sys
+import threading
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from celeriac._core.model.errors import ImproperlyConfigured, MissingDependency
+from celeriac._core.model.extras import install_command
+from celeriac._core.model.policy import GREEN_POOLS
+from celeriac._core.system.daemons import unpatched_fork
+from celeriac._core.system.fork import before_worker_fork
+from celeriac._core.system.processes import CAN_FORK
+
+log = logging.getLogger("celeriac.worker")
+
+_MISSING: Any = object()
+_EVENTLET_MODULES = {
+    "os": "os",
+    "time": "time",
+    "_thread": "thread",
+    "threading": "threading",
+    "queue": "Queue",
+    "select": "select",
+    "selectors": "selectors",
+    "socket": "socket",
+    "subprocess": "subprocess",
+}
+"""The modules that eventlet patches, dependencies first, with their names in `eventlet.green`."""
+_EVENTLET_UNLISTED = {"threading": ("RLock",), "queue": ("SimpleQueue", "Full")}
+"""Names to restore that are not in eventlet's own lists."""
+
+
+class _Attribute(NamedTuple):
+    owner: Any
+    name: str
+    value: Any
+
+
+_inactive: list[_Attribute] = []
+"""The patched values while the patch is suspended, and the original values while it is resumed."""
+
+
+def maybe_patch_concurrency(
+    argv: Sequence[str] | None = None,
+    short_opts: Sequence[str] | None = None,
+    long_opts: Sequence[str] | None = None,
+    patches: Mapping[str, Callable[[], object]] | None = None,
+) -> None:
+    """Monkey patch the standard library if a command line selects the gevent or eventlet pool.
+
+    The ``worker`` command does this itself. A program that starts its own worker calls it before it imports its tasks.
+
+    Args:
+        argv: The command line. Defaults to `sys.argv`.
+        short_opts: The short options that select the pool. Defaults to ``["-P"]``.
+        long_opts: The long options that select the pool. Defaults to ``["--pool"]``.
+        patches: The function to call for each pool name, in place of the built-in ones.
+
+    Raises:
+        ImproperlyConfigured: The pool's library is not installed.
+    """
+    words = [str(word) for word in argv or sys.argv]
+    pools = ""
+    for word, following in zip(words, [*words[1:], ""], strict=True):
+        option, equals, value = word.partition("=")
+        if option in (long_opts or ("--pool",)):
+            pools = value if equals else following
+        elif word[:2] in (short_opts or ("-P",)):
+            pools = word[2:] or following
+    for given in pools.split(","):
+        name = given.strip().removeprefix("celery.concurrency.").removesuffix("TaskPool").rstrip(".:").lower()
+        if patches and name in patches:
+            patches[name]()
+        elif not patches and name in GREEN_POOLS:
+            patch(name)
+            return
+
+
+def is_patched(pool: str) -> bool:
+    """Return whether the library of a green pool has patched the standard library."""
+    if pool == "gevent":
+        monkey = sys.modules.get("gevent.monkey")
+        return monkey is not None and all(map(monkey.is_module_patched, ("socket", "threading")))
+    patcher = sys.modules.get("eventlet.patcher")
+    return patcher is not None and all(map(patcher.is_monkey_patched, ("socket", "thread")))
+
+
+def start_native_thread(target: Callable[[], None]) -> None:
+    """Start a thread of the operating system, also where threads are greenlets. It must not use green locks or sockets."""
+    start = _thread.start_new_thread
+    if is_patched("gevent"):
+        start = importlib.import_module("gevent.monkey").get_original("_thread", "start_new_thread")
+    elif is_patched("eventlet"):
+        start = importlib.import_module("eventlet.patcher").original("_thread").start_new_thread
+    start(target, ())
+
+
+def require_green_pools(pool: str) -> None:
+    """Raise ImproperlyConfigured on a system where a worker cannot run green pools."""
+    if not CAN_FORK:
+        raise ImproperlyConfigured(f"the {pool} pool does not work on this system; use -P threads or -P asyncio")
+
+
+def patch(pool: str) -> None:
+    """Patch the standard library for a green pool. Idempotent. Raises ImproperlyConfigured if the library is missing."""
+    require_green_pools(pool)
+    if is_patched(pool):
+        return
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # eventlet announces its deprecation on every import
+            importlib.import_module(pool)
+    except ImportError as exc:
+        raise MissingDependency(f"-P {pool} needs the {pool} package ({exc})", install_command(pool)) from exc
+    if pool == "gevent":
+        importlib.import_module("gevent.monkey").patch_all()
+        return
+    importlib.import_module("eventlet").monkey_patch()
+    blocking_s = float(os.environ.get("EVENTLET_NOBLOCK") or 0)
+    if blocking_s:
+        importlib.import_module("eventlet.debug").hub_blocking_detection(blocking_s, blocking_s)
+
+
+def patch_late(pool: str | None) -> None:
+    """Patch for a green pool that the command line did not name, and log a warning. None does nothing."""
+    if pool is not None and not is_patched(pool):
+        patch(pool)
+        log.warning(
+            "%s has patched the standard library after the app was imported, so some calls may block all tasks. "
+            "Pass -P %s on the command line, or call celeriac.maybe_patch_concurrency() before importing the app",
+            pool,
+            pool,
+            extra={"action": "patched_late"},
+        )
+
+
+def suspend_patch(pool: str | None) -> bool:
+    """Restore the standard library, and return whether it was patched. None does nothing."""
+    if pool is None or not is_patched(pool):
+        return False
+    _inactive.extend(map(_replace, _originals(pool)))
+    _register_main_thread()
+    return True
+
+
+@contextmanager
+def patch_suspended(pool: str | None) -> Iterator[None]:
+    """Restore the standard library for the duration of the block, and for processes forked in it. None does nothing."""
+    if not suspend_patch(pool):
+        yield
+        return
+    try:
+        yield
+    finally:
+        _toggle()
+        _inactive.clear()
+
+
+def fork_patched(pool: str) -> int:
+    """Fork a child in which a suspended patch applies again, and return as `os.fork` does.
+
+    The patch is resumed before the fork, because fork hooks create new locks, and those must be green.
+    """
+    before_worker_fork()
+    pid = -1
+    _toggle()
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads, or with eventlet
+            pid = unpatched_fork()
+    finally:
+        if pid:
+            _toggle()
+    if not pid:
+        # The inherited hub shares its descriptors with the parent.
+        if pool == "gevent":
+            importlib.import_module("gevent").reinit()
+        else:
+            importlib.import_module("eventlet.hubs").use_hub()
+    return pid
+
+
+def _toggle() -> None:
+    """Exchange the patched and the original values. Call it on the main thread."""
+    _inactive[:] = [_replace(attribute) for attribute in reversed(_inactive)]
+    _register_main_thread()
+
+
+def _replace(new: _Attribute) -> _Attribute:
+    """Set or delete an attribute, and return its previous value."""
+    old = new._replace(value=vars(new.owner).get(new.name, _MISSING))
+    if new.value is not _MISSING:
+        setattr(new.owner, new.name, new.value)
+    elif old.value is not _MISSING:
+        delattr(new.owner, new.name)
+    return old
+
+
+def _originals(pool: str) -> Iterator[_Attribute]:
+    """Yield the unpatched values. The caller applies each before the next, because eventlet imports copies of modules."""
+    if pool == "gevent":
+        lock_class = importlib.import_module("gevent.thread").LockType
+        for name, saved in list(importlib.import_module("gevent.monkey").saved.items()):
+            if name in sys.modules:
+                yield from (_Attribute(sys.modules[name], item, value) for item, value in saved.items())
+        green_threading = importlib.import_module("gevent.threading")
+        # Subclasses of gevent's Thread were defined during the import, and its fork hook stays registered.
+        yield _Attribute(green_threading.Thread, "_set_tstate_lock", _MISSING)
+        yield _Attribute(green_threading, "get_ident", _thread.get_ident)
+        # gevent changes these without saving them. `subprocess` and `socketserver` use the first.
+        selectors = sys.modules["selectors"]
+        yield _Attribute(selectors.PollSelector, "_selector_cls", sys.modules["select"].poll)
+        yield _Attribute(selectors.SelectSelector, "_select", sys.modules["select"].select)
+    else:
+        lock_class = importlib.import_module("eventlet.lock").Lock
+        green = {name: importlib.import_module(f"eventlet.green.{own}") for name, own in _EVENTLET_MODULES.items()}
+        for name, module in green.items():
+            original = importlib.import_module("eventlet.patcher").original(name)
+            for item in (*module.__patched__, *getattr(module, "__deleted__", ()), *_EVENTLET_UNLISTED.get(name, ())):
+                yield _Attribute(sys.modules[name], item, getattr(original, item, _MISSING))
+    # gevent imports ssl after it has patched socket, so its saved SSLSocket is green too. The classes of a copy work
+    # only with each other, so all names are replaced.
+    for item, value in vars(_import_copy("ssl")).items():
+        if not item.startswith("__"):
+            yield _Attribute(sys.modules["ssl"], item, value)
+    # Locks that were created during the import, such as those of logging, are shared by the node's threads. A green
+    # lock would switch to a hub when it is contended, so each one uses a real lock instead.
+    for name in ("acquire", "release", "locked", "__enter__", "__exit__", "_at_fork_reinit"):
+        yield _Attribute(lock_class, name, _native_lock_method(name))
+
+
+def _import_copy(name: str) -> object:
+    module = importlib.import_module(name)
+    del sys.modules[name]
+    try:
+        return importlib.import_module(name)
+    finally:
+        sys.modules[name] = module
+
+
+def _native_lock_method(name: str) -> Callable[..., Any]:
+    def method(self: object, *args: Any, **kwargs: Any) -> Any:
+        return getattr(vars(self).setdefault("_native_lock", _thread.allocate_lock()), name)(*args, **kwargs)
+
+    return method
+
+
+def _register_main_thread() -> None:
+    """Make `threading.current_thread` find the main thread, whose identifier differs with and without the patch."""
+    internals: Mapping[str, Any] = vars(threading)
+    main = threading.main_thread()
+    internals["_active"].pop(main.ident, None)
+    vars(main)["_ident"] = threading.get_ident()
+    internals["_active"][main.ident] = main
+    if sys.version_info >= (3, 13):
+        # This fork hook asserts that the identifier is the one with which the thread object was created.
+        vars(main)["_after_fork"] = lambda new_ident=None: None  # noqa: ARG005 - passed by name

@@ -1,0 +1,147 @@
+"""Notifications and datagrams travel over UDP on the loopback interface.
+
+A receiver announces its port with an empty file ``PORT@NAME`` beside the path ``NAME``. Windows deletes that file when
+the receiver closes it or dies. A notification wakes all listeners of a channel.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import tempfile
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from celeriac._core.system.windows.sockets import drain_datagrams, wait_readable
+
+assert sys.platform == "win32"
+
+DATAGRAMS_ARE_PRIVATE = False
+
+_LOOPBACK = "127.0.0.1"
+
+
+def user_runtime_dir() -> str:
+    """Return the path of this user's directory for channels. It may not exist yet."""
+    return f"{tempfile.gettempdir()}/celeriac"
+
+
+def is_private_dir(folder: str) -> bool:
+    """Return whether a path is a directory. Each user has a temporary directory, and nothing in it is trusted."""
+    return Path(folder).is_dir()
+
+
+def _ports(path: str) -> list[int]:
+    """Return the ports of the receivers of a path."""
+    folder, name = os.path.split(path)
+    with suppress(OSError):
+        found = (entry.partition("@") for entry in os.listdir(folder))
+        return [int(port) for port, _, of in found if of == name and port.isdecimal() and int(port) < 1 << 16]
+    return []
+
+
+def is_bound(path: str) -> bool:
+    """Return whether a path has a receiver."""
+    return bool(_ports(path))
+
+
+def is_abandoned(path: str) -> bool:
+    """Return whether a channel exists but has no listener. Never blocks or raises."""
+    return os.access(path, os.F_OK) and not _ports(path)
+
+
+class _PathSocket(socket.socket):
+    """A UDP socket that does not block, receives what is sent to `paths`, and sends to paths."""
+
+    def __init__(self, paths: Iterable[str] = ()) -> None:
+        self._announcements: list[int] = []
+        super().__init__(socket.AF_INET, socket.SOCK_DGRAM)
+        try:
+            self.setblocking(False)
+            self.bind((_LOOPBACK, 0))  # bound to all interfaces, it would make the firewall ask the user
+            for path in map(Path, paths):
+                announcement = path.with_name(f"{self.getsockname()[1]}@{path.name}")
+                self._announcements.append(os.open(announcement, os.O_CREAT | os.O_RDWR | os.O_TEMPORARY))
+        except BaseException:
+            self.close()
+            raise
+
+    def __del__(self) -> None:
+        self.close()
+
+    def sendto(self, data: bytes, path: Any, /) -> int:  # type: ignore[override]  # flags are not needed
+        for port in _ports(path):
+            super().sendto(data, (_LOOPBACK, port))
+        return len(data)
+
+    def close(self) -> None:
+        with suppress(IndexError):  # two threads may close it
+            while True:
+                os.close(self._announcements.pop())
+        super().close()
+
+
+def datagram_sender() -> socket.socket:
+    """Return a socket that does not block, and whose `sendto` takes the path of a `datagram_receiver`."""
+    return _PathSocket()
+
+
+def datagram_receiver(path: str) -> socket.socket:
+    """Return a socket that receives what is sent to `path`."""
+    return _PathSocket([path])
+
+
+class Notifier:
+    """The sender of notifications to the channels in a folder. Without a folder, it does nothing."""
+
+    def __init__(self, folder: str | None) -> None:
+        self.folder = folder
+        self._socket: _PathSocket | None = None
+
+    def notify(self, name: str) -> None:
+        """Wake the processes that wait on this channel. Never blocks and never raises."""
+        if self.folder is not None:
+            with suppress(OSError):
+                sender = self._socket or _PathSocket()
+                self._socket = sender
+                sender.sendto(b"!", f"{self.folder}/{name}")
+
+    notify_once = notify
+
+    def close(self) -> None:
+        """Close the socket. Idempotent; `notify` opens another."""
+        self._socket = None  # it closes when no thread is sending any more
+
+    def after_fork_in_child(self) -> None:
+        """Do nothing: there is no fork."""
+
+
+class ChannelListener:
+    """A listener on a set of channels."""
+
+    def __init__(self, paths: list[str]) -> None:
+        self._socket = _PathSocket(paths)
+        for path in paths:
+            Path(path).touch()  # outlasts this process, for `is_abandoned`
+
+    def fileno(self) -> int:
+        """Return a socket that is readable after a notification."""
+        return self._socket.fileno()
+
+    def wait(self, wait_s: float) -> bool:
+        """Wait up to `wait_s` for a notification and consume it. Return False on timeout or if closed meanwhile."""
+        return (fd := self.fileno()) >= 0 and bool(wait_readable([fd], wait_s)) and self.drain()
+
+    def drain(self) -> bool:
+        """Consume pending notifications and return whether there were any."""
+        return drain_datagrams(self._socket)
+
+    def close(self) -> None:
+        """Stop listening. Idempotent."""
+        self._socket.close()
+
+    def after_fork_in_child(self) -> None:
+        """Do nothing: there is no fork."""

@@ -1,0 +1,444 @@
+"""Conversion of a task's arguments and result with the codecs of its annotations.
+
+The caller sends plain data, and the worker rebuilds the values. With pickle nothing is checked or converted. A task
+whose annotations name only JSON's own types has no overhead, either when it is called or when it runs.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import typing
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from functools import partial, wraps
+from typing import Any, NamedTuple
+
+from celeriac._core.model.context import Run, get_current_run
+from celeriac._core.model.dumped import dumped_as
+from celeriac._core.model.errors import EncodeError
+from celeriac._core.model.hidden import HiddenArguments
+from celeriac._core.model.introspection import resolved_hints, signature_of
+from celeriac._core.model.ports import Serializer
+from celeriac._core.wire.codec.annotations import models_in
+from celeriac._core.wire.codec.codec import Codec, codec_of, mark_models
+from celeriac._core.wire.codec.forms import Form, Transmit
+from celeriac._core.wire.codec.libraries import Converter, import_pydantic
+from celeriac._core.wire.serialization.diagnose import GENERAL_ADVICE
+from celeriac._core.wire.serialization.models import (
+    add_marks,
+    by_name_option,
+    difference,
+    holds_model,
+    validate_marked,
+    without_input,
+)
+from celeriac._core.wire.serialization.serializers import (
+    JSON,
+    PickleSerializer,
+    is_built_in,
+    is_pickle,
+    serializer_named,
+)
+from celeriac._core.wire.serialization.unset import without_marks
+
+Arguments = tuple[Sequence[Any], Mapping[str, Any]]
+
+_PLAIN = frozenset({"Any", "None", "bool", "bytes", "float", "int", "list", "object", "str"})
+_PLAIN_TYPES = frozenset({None, Any, bool, bytes, dict, float, int, list, object, str, type(None)})
+_JSON_WRAPPERS = ("auth", "encrypted")
+_ADVICE = "annotate the exact class and make its fields serializable, pass plain data, or use the pickle serializer"
+
+
+def may_name_models(function: Callable[..., Any]) -> bool:
+    """Return False if a cheap check shows that none of the function's annotations needs a codec."""
+    try:
+        declared = getattr(function, "__annotations__", None) or {}
+        return not all(_is_plain(annotation) for annotation in declared.values())
+    except Exception:  # noqa: BLE001 - from Python 3.14 on this evaluates the annotations, which are user code
+        return True
+
+
+def _with_advice(problem: str) -> str:
+    problem = problem.removesuffix(f"; {GENERAL_ADVICE}")
+    return f"{problem}; {_ADVICE}"
+
+
+def _is_plain(annotation: Any) -> bool:
+    return (
+        _PLAIN.issuperset(re.findall(r"\w+", annotation)) if isinstance(annotation, str) else annotation in _PLAIN_TYPES
+    )
+
+
+class _Parameter(NamedTuple):
+    name: str
+    codec: Codec
+    allows_none: bool
+
+
+class _LeftToOption(Form):
+    """Models that the option ``pydantic`` validates. The sender keeps their unset fields, and refuses nothing."""
+
+    def __init__(self, codec: Codec) -> None:
+        self._codec = codec
+
+    def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
+        if holds_model(value):
+            with suppress(ValueError, EncodeError):
+                return self._codec.dump(value, transmit, path)
+        return mark_models(value, transmit)
+
+
+class _LeftToSerializer(Form):
+    """Models that the worker does not make. An instance is refused unless the serializer keeps it, as a registered type."""
+
+    def load(self, data: Any, path: str) -> Any:
+        return without_marks(data)
+
+    def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
+        if holds_model(value) and (change := difference(value, transmit(value), path)):
+            raise EncodeError(change)
+        return value
+
+
+def _task_codec(annotation: Any, *, only_models: bool, has_pydantic_option: bool, stays_plain: bool) -> Codec | None:
+    codec = codec_of(annotation)
+    if codec is None or not codec.is_needed:
+        return None
+    if only_models and (has_pydantic_option or not codec.names_models):
+        return None
+    if stays_plain or (only_models and not codec.is_enforced):
+        return Codec(annotation, _LeftToSerializer())
+    if has_pydantic_option and _names_base_model(annotation):
+        return Codec(annotation, _LeftToOption(codec))
+    return codec
+
+
+def transmit_with(serializer: Serializer) -> Transmit:
+    """Return a serializer's round trip. JSON stands in for a custom one, which may accept only whole messages."""
+    used = serializer if is_built_in(serializer) else JSON
+    return lambda data: used.loads(used.dumps(data))
+
+
+def _is_left_to(serializer: Serializer, codec: Codec) -> bool:
+    """Return whether a serializer gets values as they are. A custom one may know more types than JSON does."""
+    is_custom = not is_built_in(serializer) and serializer.name not in _JSON_WRAPPERS
+    return is_pickle(serializer) or (is_custom and not codec.names_models)
+
+
+class TaskModels:
+    """The codecs for the parameters and the return value of one task function.
+
+    Args:
+        function: The task's body.
+        name: The task's name, for error messages.
+        skip_first: Whether the first parameter is the task itself.
+        hidden: Returns the arguments that errors must not show.
+        only_models: Whether other annotations have no effect, as on Celery.
+        has_pydantic_option: Whether `with_pydantic_validation` takes care of pydantic's models.
+        stays_plain: Whether no model is made either. In a program for Celery, a decorator or a `__call__` may make them.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        name: str,
+        skip_first: bool = False,
+        hidden: Callable[[], HiddenArguments | None] = lambda: None,
+        *,
+        only_models: bool = False,
+        has_pydantic_option: bool = False,
+        stays_plain: bool = False,
+    ) -> None:
+        self._stays_plain = stays_plain
+        self._hidden = hidden
+        self._name = name
+        self._only_models = only_models
+        hints = resolved_hints(function)
+        codec_for = partial(
+            _task_codec, only_models=only_models, has_pydantic_option=has_pydantic_option, stays_plain=stays_plain
+        )
+        self.result = codec_for(hints.pop("return", None))
+        if self.result is not None:
+            is_dumped_by_option = has_pydantic_option and self.result.names_models
+            if is_dumped_by_option or (only_models and not self._is_enforced(self.result)):
+                self.result = None
+        codecs = {key: codec for key, annotation in hints.items() if (codec := codec_for(annotation)) is not None}
+        self.has_parameters = bool(codecs)
+        self._by_name: dict[str, _Parameter | None] = {}
+        self._by_position: list[_Parameter | None] = []
+        self._var_positional: _Parameter | None = None
+        self._var_keyword: _Parameter | None = None
+        if codecs:
+            for declared in list(signature_of(function).parameters.values())[int(skip_first) :]:
+                self._add(declared, codecs.get(declared.name))
+
+    def _add(self, declared: inspect.Parameter, codec: Codec | None) -> None:
+        parameter = None if codec is None else _Parameter(declared.name, codec, declared.default is None)
+        if declared.kind is declared.VAR_POSITIONAL:
+            self._var_positional = parameter
+        elif declared.kind is declared.VAR_KEYWORD:
+            self._var_keyword = parameter
+        else:
+            if declared.kind is not declared.KEYWORD_ONLY:
+                self._by_position.append(parameter)
+            if declared.kind is not declared.POSITIONAL_ONLY:
+                self._by_name[declared.name] = parameter
+
+    @property
+    def takes_models_first(self) -> bool:
+        """Whether the parameter that gets the result of an earlier step names a model."""
+        first = self._by_position[0] if self._by_position else self._var_positional
+        return first is not None and first.codec.names_models
+
+    def plain(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str) -> Arguments:
+        """Return the arguments as they are sent with this serializer.
+
+        Raises:
+            TypeError: An argument does not fit its annotated model. The message names the field.
+            EncodeError: An argument has no plain form, or would not arrive equal.
+        """
+        return self._dumped(args, kwargs, serializer, validates=True)
+
+    def dump_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str) -> Arguments:
+        """Like `plain`, but leave it to the worker to validate plain data. Raises only EncodeError."""
+        return self._dumped(args, kwargs, serializer, validates=False)
+
+    def _dumped(self, args: Sequence[Any], kwargs: Mapping[str, Any], serializer: str, *, validates: bool) -> Arguments:
+        used = serializer_named(serializer)
+        if is_pickle(used):
+            return args, kwargs
+        transmit = transmit_with(used)
+
+        def dump(name: str, codec: Codec, value: Any) -> Any:
+            if _is_left_to(used, codec):
+                return value
+            must_fit = (validates and self._is_enforced(codec)) or (codec.names_models and holds_model(value))
+            try:
+                return (codec.dump if must_fit else codec.dump_if_fitting)(value, transmit, name)
+            except EncodeError as exc:
+                raise EncodeError(_with_advice(self._about_argument(name, exc))) from None
+            except ValueError as exc:
+                raise (TypeError if validates else EncodeError)(self._about_argument(name, exc)) from None
+
+        return self._converted(args, kwargs, dump)
+
+    def may_be_shifted(self, args: Sequence[Any], missing: Sequence[str], serializer: Serializer) -> bool:
+        """Return whether a call leaves out a parameter for a model, or has a model in the position of another."""
+        if self._stays_plain:
+            return False
+        is_left_out = any(self._by_name.get(name) for name in missing)
+        others = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
+        is_misplaced = holds_model(others) or (not self._only_models and self._is_meant_for_later_parameter(args))
+        return self.has_parameters and not is_pickle(serializer) and (is_left_out or is_misplaced)
+
+    def _is_meant_for_later_parameter(self, args: Sequence[Any]) -> bool:
+        """Return whether a value has the class of a later parameter, while the one in its position has no codec."""
+        for position, (value, parameter) in enumerate(zip(args, self._by_position, strict=False)):
+            later = filter(None, self._by_position[position + 1 :])
+            if parameter is None and any(other.codec.names_class_of(value) for other in later):
+                return True
+        return False
+
+    def dump_result(self, value: Any, serializer: Serializer) -> Any:
+        """Return a result as it is serialized. Raises EncodeError if it would not arrive equal."""
+        if self.result is None or _is_left_to(serializer, self.result):
+            return value
+        try:
+            return self.result.dump_if_fitting(value, transmit_with(serializer), "result")
+        except EncodeError as exc:
+            raise EncodeError(_with_advice(f"{self._name}: {self._shown('result', exc)}")) from None
+
+    def _about_argument(self, name: str, problem: object) -> str:
+        return f"{self._name}: argument {name}: {self._shown(name, problem)}"
+
+    def _shown(self, name: str, problem: object) -> object:
+        """Return a problem, unless its text, which may quote a value, is about something hidden."""
+        hidden = self._hidden()
+        if hidden is None or not (hidden.has_name(name) or any(map(hidden.has_name, re.findall(r"\w+", f"{problem}")))):
+            return problem
+        return f"{name} does not fit its annotation or would not arrive equal; the details are hidden"
+
+    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Return the arguments of the current run with their annotated types.
+
+        Raises:
+            TypeError: An argument does not fit its annotated model. The message names the field.
+        """
+        run = get_current_run()
+        fields = None if run is None else run.context.fields
+        if not self.has_parameters or (fields is not None and fields.content_type == PickleSerializer.content_type):
+            return args, kwargs
+        return self._converted(args, kwargs, self._load)
+
+    def load_errback_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
+        """Like `load_arguments`, for an error callback that is called in place. On Celery, that gets plain data."""
+        if self._only_models:
+            return without_marks(args), without_marks(kwargs)
+        return self.load_arguments(args, kwargs)
+
+    def _is_enforced(self, codec: Codec) -> bool:
+        return codec.is_enforced and not self._stays_plain
+
+    def _load(self, name: str, codec: Codec, data: Any) -> Any:
+        try:
+            return codec.load(data)
+        except ValueError as exc:
+            if self._is_enforced(codec):
+                raise TypeError(self._about_argument(name, exc)) from None
+        return data
+
+    def _converted(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any], convert: Callable[[str, Codec, Any], Any]
+    ) -> Arguments:
+        def converted(value: Any, parameter: _Parameter | None, keyword: str = "") -> Any:
+            if parameter is None or (value is None and parameter.allows_none):
+                return value
+            return convert(keyword or parameter.name, parameter.codec, value)
+
+        positions = [*self._by_position, *[self._var_positional] * (len(args) - len(self._by_position))]
+        return (
+            [converted(value, parameter) for value, parameter in zip(args, positions, strict=False)],
+            {key: converted(value, self._by_name.get(key, self._var_keyword), key) for key, value in kwargs.items()},
+        )
+
+    def wrap(self, body: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap the body so that it can be called with plain data, and so that its run dumps the result."""
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if self.result is not None and (run := get_current_run()) is not None:
+                run.dump_result = self.dump_result
+            args_made, kwargs_made = self.load_arguments(args, kwargs)
+            return body(*args_made, **kwargs_made)
+
+        return call
+
+
+def restore_result(run: Run, data: Any) -> Any:
+    """Return the plain value of a result that was dumped before, and let the run pass its marks on."""
+    value = without_marks(data)
+    run.dump_result = None if value is data else dumped_as(data)
+    return value
+
+
+def _or_none(make: Converter) -> Converter:
+    return lambda value: None if value is None else make(value)
+
+
+def with_pydantic_validation(
+    function: Callable[..., Any],
+    options: Mapping[str, Any],
+    extra_context: Mapping[str, object],
+    hides: Callable[[], bool],
+    run_to_mark: Callable[[], Run | None],
+) -> Callable[..., Any]:
+    """Wrap a task function to implement Celery's ``pydantic=True`` option.
+
+    The wrapper validates the arguments into models on every call, including direct calls, and dumps a returned model
+    that matches the return annotation. `options` are the task's options; validators get `extra_context` too.
+    If `hides` returns true, validation errors do not quote their input, which may be a whole model with its secrets.
+    `run_to_mark` returns the run, if any, that passes the unset fields of a returned model on.
+    """
+    pydantic = import_pydantic()
+    dump_options = {"mode": "json", **(options.get("pydantic_dump_kwargs") or {})}
+    signature = signature_of(function)
+    hints = resolved_hints(function)
+    wanted = hints.pop("return", None)
+    validators = pydantic_validators(hints, options, extra_context)
+    result = _only_model(wanted, pydantic.BaseModel)
+
+    for each in validators.keys() & signature.parameters.keys():
+        validators[each] = _for_parameter(signature.parameters[each], validators[each])
+
+    def validate(args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
+        bound = signature.bind(*args, **kwargs)
+        for each, make in validators.items():
+            if each in bound.arguments:
+                try:
+                    bound.arguments[each] = make(bound.arguments[each])
+                except pydantic.ValidationError as exc:
+                    if hides():
+                        raise without_input(exc) from None
+                    raise
+        return bound
+
+    def dumped(value: Any) -> Any:
+        if result is None or not isinstance(value, result):
+            return value
+        data = value.model_dump(**dump_options)
+        if (run := run_to_mark()) is not None:
+            run.dump_result = partial(_marked_dump, value, data)
+        return data
+
+    if inspect.iscoroutinefunction(function):
+
+        @wraps(function)
+        async def call_later(*args: Any, **kwargs: Any) -> Any:
+            bound = validate(args, kwargs)
+            return dumped(await function(*bound.args, **bound.kwargs))
+
+        return call_later
+
+    @wraps(function)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        bound = validate(args, kwargs)
+        return dumped(function(*bound.args, **bound.kwargs))
+
+    return call
+
+
+def _marked_dump(model: Any, data: Any, result: Any, serializer: Serializer) -> Any:
+    """Return a result with marks if it is still the model's dump, which a task's own ``__call__`` may replace."""
+    return add_marks(model, deepcopy(data)) if result is data and not is_pickle(serializer) else result
+
+
+def pydantic_validators(
+    hints: Mapping[str, Any], options: Mapping[str, Any], extra_context: Mapping[str, object]
+) -> dict[str, Converter]:
+    """Return the converters of a task with ``pydantic=True``, by parameter name. See `with_pydantic_validation`."""
+    context = {**(options.get("pydantic_context") or {}), **extra_context}
+    pydantic = import_pydantic()
+    is_strict = options.get("pydantic_strict", False)
+    validators: dict[str, Converter] = {}
+    for name, annotation in hints.items():
+        if (cls := _only_model(annotation, pydantic.BaseModel)) is not None:
+            make = partial(cls.model_validate, strict=is_strict, context=context, **by_name_option(cls))
+            validators[name] = partial(validate_marked, make if annotation is cls else _or_none(make))
+        elif _names_base_model(annotation):
+            make = partial(
+                _type_adapter(annotation).validate_python, strict=is_strict, context=context, **by_name_option()
+            )
+            validators[name] = partial(validate_marked, make)
+        elif (codec := codec_of(annotation)) is not None and codec.is_enforced:
+            validators[name] = codec.load
+    return validators
+
+
+def _names_base_model(annotation: Any) -> bool:
+    return any(issubclass(model, import_pydantic().BaseModel) for model in models_in(annotation))
+
+
+def _type_adapter(annotation: Any) -> Any:
+    pydantic = import_pydantic()
+    try:
+        return pydantic.TypeAdapter(annotation, config={"arbitrary_types_allowed": True})
+    except pydantic.PydanticUserError:  # a model in `Annotated` has its own configuration
+        return pydantic.TypeAdapter(annotation)
+
+
+def _for_parameter(parameter: inspect.Parameter, make: Converter) -> Converter:
+    """Return the converter of a parameter's bound value, given that of its annotation."""
+    if parameter.kind is parameter.VAR_POSITIONAL:
+        return lambda values: tuple(map(make, values))
+    if parameter.kind is parameter.VAR_KEYWORD:
+        return lambda values: {name: make(value) for name, value in values.items()}
+    return _or_none(make) if parameter.default is None else make
+
+
+def _only_model(annotation: Any, base: type) -> Any:
+    """Return the model class of a ``Model`` or ``Model | None`` annotation, otherwise None."""
+    inner = [one for one in typing.get_args(annotation) if one is not type(None)]
+    if len(inner) == 1 and type(None) in typing.get_args(annotation):
+        annotation = inner[0]
+    return annotation if isinstance(annotation, type) and issubclass(annotation, base) else None

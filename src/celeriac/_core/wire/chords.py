@@ -1,0 +1,124 @@
+"""Encoding of chord header results, stored as ``[1, id, state, result]`` with the result serializer.
+
+They become the arguments of a signed message, so with `security_signed_headers` they are signed too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from celeriac._core.model.errors import ContentDisallowed, DecodeError, SecurityError, SignatureError
+from celeriac._core.model.ports import Serializer
+from celeriac._core.model.states import EXCEPTION_STATES
+from celeriac._core.wire.encrypted_results import check_clear_result, decrypt_result, encrypt_result, token_of
+from celeriac._core.wire.exceptions import exception_from
+from celeriac._core.wire.records import COMPRESSED_MARK, decompress_record, stored_error
+from celeriac._core.wire.result_formats import ResultFormats
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._core.wire.serialization.json import decode
+from celeriac._core.wire.serialization.serializers import JSON, by_content_type, load_body
+from celeriac._core.wire.serialization.signing import current_signer
+
+_VERSION = 1
+_SIGNED = b"\xc1signed "
+"""Starts a signed entry, followed by the signature, a line break and the entry. No serializer writes this."""
+OFFLOADED = b"\xc1blob "
+"""Starts an entry that is in the blob store, followed by the reference to it. A signature covers the reference."""
+
+
+def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) -> bytes:
+    """Encode the result of one header task. `value` is an exception if `state` is an exception state.
+
+    Raises:
+        EncodeError: The value cannot be serialized.
+    """
+    if state in EXCEPTION_STATES:
+        value = stored_error(value, serializer)
+    if serializer.content_type == ENCRYPTED:
+        value = encrypt_result(serializer, task_id, state, {"result": value})
+        serializer = JSON
+    return serializer.dumps([_VERSION, task_id, state, value])
+
+
+def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
+    """Return the id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
+    _, task_id, state, value = _deserialize(data, formats, _require_part)
+    token = token_of(value, task_id) if type(value) in (str, dict) else None
+    if token:
+        value = decrypt_result(token, task_id, state, formats.accepted).get("result")
+    else:
+        check_clear_result(formats.accepted)
+    if state in EXCEPTION_STATES and value is not None:
+        value = exception_from(value)
+    return task_id, state, value
+
+
+def sign_part(group_id: str, entry: bytes) -> bytes:
+    """Sign an entry for one chord, unless Celery's workers may have to read it."""
+    signer = current_signer()
+    if signer is None or not signer.requires_signed_headers:
+        return entry
+    return b"%b%b\n%b" % (_SIGNED, signer.sign_stored("chord result", group_id, entry), entry)
+
+
+def verify_part(group_id: str, data: bytes) -> bytes:
+    """Return the entry without its signature. Raises SignatureError if that is wrong, or required and missing."""
+    signature = b""
+    entry = data
+    signer = current_signer()
+    if data.startswith(_SIGNED):
+        signature, _, entry = data.removeprefix(_SIGNED).partition(b"\n")
+    if signer is not None and (signature or signer.requires_signed_headers):
+        try:
+            signer.verify_stored(signature, "chord result", group_id, entry)
+        except SignatureError as exc:
+            raise SignatureError(f"a header result is forged, or the result store has lost it: {exc}") from None
+    return entry
+
+
+def encode_saved_group(form: Any, serializer: Serializer) -> bytes:
+    """Encode the saved group of a chord header from its result tuple `form`. May raise `EncodeError`."""
+    return (JSON if serializer.content_type == ENCRYPTED else serializer).dumps({"result": form})  # it holds only ids
+
+
+def decode_saved_group(data: bytes, formats: ResultFormats) -> Any:
+    """Return the result tuple of a header from its saved group record. Raises as `decode_part`."""
+    return _deserialize(data, formats, _require_saved)["result"]
+
+
+def _require_part(value: Any) -> None:
+    if isinstance(value, (list, tuple)) and len(value) == 4:
+        _, task_id, state, _ = value
+        if isinstance(task_id, str) and isinstance(state, str):
+            return
+    raise DecodeError("a part of a chord is not written as [1, id, state, result]")
+
+
+def _require_saved(value: Any) -> None:
+    if not isinstance(value, dict) or "result" not in value:
+        raise DecodeError("the record of a group has no 'result'")
+
+
+def _deserialize(data: bytes, formats: ResultFormats, require_shape: Callable[[Any], None]) -> Any:
+    """Decode with the first serializer that gives the right shape, or raise the error of the most likely one."""
+    if "json" in formats.accepted and formats.custom() is None and by_content_type(JSON.content_type) is JSON:
+        try:
+            require_shape(value := decode(data))
+        except DecodeError:
+            pass  # the result may date from other settings
+        else:
+            return value
+    if data.startswith(COMPRESSED_MARK):
+        data = decompress_record(data)
+    errors: list[Exception] = []
+    for candidate in formats.candidates(data):
+        content_type = candidate if isinstance(candidate, str) else candidate.content_type
+        try:
+            value = load_body(data, content_type, "binary", compression=None, accept=formats.accepted)
+            require_shape(value)
+        except (DecodeError, ContentDisallowed, SecurityError) as exc:
+            errors.append(exc)
+        else:
+            return value
+    raise errors[0]

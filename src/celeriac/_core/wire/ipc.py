@@ -1,0 +1,226 @@
+"""The IPC protocol between a node and its children. A frame is a length, a check value and one msgpack value.
+
+The length and the check value are 4 bytes each, little-endian. The check value is the length XOR a constant. It detects
+stray writes to the socket, such as a task writing to a descriptor that it does not own.
+
+Both ends run the same release, so the layout can change freely. Message bodies are passed through undecoded.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Any, Union
+
+import msgspec
+from msgspec import Struct
+
+from celeriac._core.model.chords import HeaderResult
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.message import Message, Record, Verdict
+from celeriac._core.model.policy import InterruptKind
+from celeriac._core.model.run import DiscardReason, OutcomeSummary, Usage
+
+_HEAD = struct.Struct("<II")
+_CHECK_MASK = 0xC31E_41AC
+_RECEIVE_BYTES = 1 << 16
+_RECEIVE_BYTES_MAX = 1 << 20
+FRAME_BYTES_MAX = 1 << 31
+"""Maximum frame size in bytes, well within the range of the 4-byte length."""
+
+
+class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
+    """A job for a child. `final_state` has the fields of a `FinalState`, for a run that ended without a stored outcome."""
+
+    seq: int
+    key: int
+    message: Message
+    attempt: int
+    history: int
+    """Earlier starts of the task (see `celeriac._core.model.attempts`)."""
+    is_plain: bool = False
+    """Whether the job passes the allow-list in `celeriac._core.engine.plain`."""
+    ignore_result: bool | None = None
+    """For a plain job, the header of this name."""
+    final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...], bool, DiscardReason | None] | None = None
+    wants_summary: bool = False
+    """Whether the outcome should also be reported as text, for monitors."""
+    group: str | None = None
+    """The task's group, if the node can count its result in that group's chord."""
+    is_cancelled: bool = False
+    """Whether the task is revoked. Only a durable task gets to a child then, because it may have to clean up."""
+    is_store_down: bool = False
+    """Whether the node goes on without its state store."""
+    may_stay: bool = False
+    """Whether the short waits of a durable task may stay in this run, because no limit counts its time or its runs.
+
+    Only the node knows the limits that remote control has set.
+    """
+
+
+class JobsFrame(Struct, frozen=True, gc=False, array_like=True, tag="jobs"):
+    """Node to child: run these jobs in order."""
+
+    jobs: tuple[JobFrame, ...]
+
+
+class RecallFrame(Struct, frozen=True, gc=False, array_like=True, tag="recall"):
+    """Node to child, on the control socket: return these jobs if they have not started."""
+
+    seqs: tuple[int, ...]
+    after_bytes: int
+    """The bytes for the data socket so far. This frame can overtake them, so the child reads them before it answers."""
+
+
+class ExitFrame(Struct, frozen=True, gc=False, array_like=True, tag="exit"):
+    """Node to child, on the control socket: return all jobs that have not started, then exit."""
+
+
+class InterruptFrame(Struct, frozen=True, gc=False, array_like=True, tag="interrupt"):
+    """Node to child, on the control socket: interrupt this job only.
+
+    Used for children with several slots. A child that runs one job at a time gets a signal instead.
+    """
+
+    seq: int
+    how: InterruptKind
+    signum: int = 15
+    """The signal requested with `terminate`, which the exception reports."""
+
+
+class ResizeFrame(Struct, frozen=True, gc=False, array_like=True, tag="resize"):
+    """Node to a child with several slots, on the control socket: run this many jobs at once from now on."""
+
+    slots: int
+
+
+class ReadyFrame(Struct, frozen=True, gc=False, array_like=True, tag="ready"):
+    """Child to node: the child is ready."""
+
+    pid: int
+
+
+class DoneFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=True, tag="done"):
+    """Child to node: the outcome of a job."""
+
+    seq: int
+    state: str
+    verdict: Verdict
+    runtime_s: float
+    records: tuple[Record, ...] = ()
+    follow_ups: tuple[Message, ...] = ()
+    retiring: bool = False
+    summary: OutcomeSummary | None = None
+    header_result: HeaderResult | None = None
+    """The task's result for its chord, which the node must count before it commits the outcome."""
+    split: str | None = None
+    usage: Usage | None = None
+
+
+class SuccessesFrame(Struct, frozen=True, gc=False, array_like=True, tag="successes"):
+    """Child to node: these jobs have succeeded and only need an acknowledgement. The pool makes a `DoneFrame` of each."""
+
+    runtimes_s: dict[int, float]
+    """The run times by job number."""
+
+
+class RecordFrame(Struct, frozen=True, gc=False, array_like=True, tag="record"):
+    """Child to node: store this record (STARTED) immediately."""
+
+    record: Record
+
+
+class ReturnedFrame(Struct, frozen=True, gc=False, array_like=True, tag="returned"):
+    """Child to node: these jobs were not started and are returned."""
+
+    seqs: tuple[int, ...]
+
+
+class WaitingFrame(Struct, frozen=True, gc=False, array_like=True, tag="waiting"):
+    """Child to node: this job is waiting for another task's result and does not need its slot meanwhile."""
+
+    seq: int
+
+
+class ResumedFrame(Struct, frozen=True, gc=False, array_like=True, tag="resumed"):
+    """Child to node: this job has finished waiting and is running again."""
+
+    seq: int
+
+
+class OverMemoryFrame(Struct, frozen=True, gc=False, array_like=True, tag="memory"):
+    """Child to node: the child exceeds its memory limit after this many jobs."""
+
+    resident_kib: int
+    finished_jobs: int
+    seq: int
+    """The job that has just ended. Its outcome follows."""
+
+
+ToChild = Union[JobsFrame, RecallFrame, ExitFrame, InterruptFrame, ResizeFrame]
+FromChild = Union[ReadyFrame, DoneFrame, RecordFrame, ReturnedFrame, WaitingFrame, ResumedFrame, OverMemoryFrame]
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_to_child = msgspec.msgpack.Decoder(ToChild)
+_decode_from_child = msgspec.msgpack.Decoder(Union[FromChild, SuccessesFrame])
+
+
+def pack(frame: ToChild | FromChild | SuccessesFrame) -> bytes:
+    """Encode a frame with its length prefix. Raise `ValueError` if it is too large or cannot be encoded."""
+    data = _encode(frame)
+    length = len(data)
+    if length > FRAME_BYTES_MAX:
+        raise ValueError(f"a frame of {length} bytes exceeds the limit of {FRAME_BYTES_MAX} between processes")
+    return _HEAD.pack(length, length ^ _CHECK_MASK) + data
+
+
+class FrameReader:
+    """An incremental parser that splits a byte stream into frames."""
+
+    def __init__(self, *, from_child: bool) -> None:
+        self._decoder: Any = _decode_from_child if from_child else _decode_to_child
+        self._parts: list[bytes] = []
+        """The received start of the next frame."""
+        self._missing = 0
+        self.fed_bytes = 0
+        self.wanted = _RECEIVE_BYTES
+        """How many bytes to ask the socket for. It is larger while the rest of a large frame is outstanding."""
+
+    def feed(self, data: bytes) -> list[Any]:
+        """Add received bytes and return the completed frames in order. Raise `DecodeError` if the stream is corrupt."""
+        self.fed_bytes += len(data)
+        if self._parts:
+            self._parts.append(data)
+            self._missing -= len(data)
+            if self._missing > 0:
+                return []
+            data = b"".join(self._parts)
+            self._parts = []
+            self.wanted = _RECEIVE_BYTES
+        frames: list[Any] = []
+        start = 0
+        end = len(data)
+        decode = self._decoder.decode
+        view = memoryview(data)
+        try:
+            while start < end:
+                begin = start + _HEAD.size
+                stop = begin
+                if begin <= end:
+                    length, check = _HEAD.unpack_from(data, start)
+                    if length ^ _CHECK_MASK != check:
+                        raise DecodeError("unexpected data was written to the socket between the node and its child")
+                    stop += length
+                if stop > end:
+                    self._parts = [data[start:]]
+                    self._missing = stop - end
+                    self.wanted = max(_RECEIVE_BYTES, min(self._missing, _RECEIVE_BYTES_MAX))
+                    break
+                frames.append(decode(view[begin:stop]))
+                start = stop
+        except (DecodeError, msgspec.MsgspecError, UnicodeDecodeError) as exc:
+            self._parts = [data[start:]]  # later data fails in the same way
+            self._missing = 0
+            if isinstance(exc, DecodeError):
+                raise
+            raise DecodeError(f"broken frame: {exc}") from exc
+        return frames

@@ -1,0 +1,580 @@
+"""Celery's message protocol 2: encodes a `Call` as a `Message`, and decodes that to `Head` or `RequestFields`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from itertools import filterfalse
+from typing import Any
+
+import msgspec
+from msgspec import UNSET
+
+from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.call import Call, Linked, RequestFields, RequestLabels
+from celeriac._core.model.canvas import NODES, Leaf
+from celeriac._core.model.errors import DecodeError, EncodeError
+from celeriac._core.model.hidden import ALL_HIDDEN
+from celeriac._core.model.iso import format_iso
+from celeriac._core.model.message import OWN_NAME_START, Head, Message
+from celeriac._core.model.ports import Serializer
+from celeriac._core.model.shield import shielded
+from celeriac._core.wire import protocol1
+from celeriac._core.wire.envelope_parts import split_json_object
+from celeriac._core.wire.headers import (
+    NOT_CUSTOM_HEADERS,
+    STANDARD_HEADERS,
+    HeaderFields,
+    OpenHeaderFields,
+    aware,
+    check_arguments,
+    check_links,
+    decode_mapping,
+    encode_mapping,
+    parse_header_datetime,
+    parse_header_timestamp,
+    parse_headers_lenient,
+)
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.compression import compress, decompress
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._core.wire.serialization.json import TYPE_MARK, decode, encode_bytes, encode_simple, encode_text
+from celeriac._core.wire.serialization.serializers import (
+    ACCEPT_DEFAULT,
+    BY_CONTENT_TYPE,
+    JSON,
+    SERIALIZERS,
+    by_content_type,
+    load_body,
+    serializer_named,
+)
+from celeriac._core.wire.serialization.signed_headers import (
+    SIGNED_HEADERS_KEY,
+    check_signed_headers,
+    encode_signed_headers,
+)
+from celeriac._core.wire.serialization.signing import SIGNED, SignedSerializer
+from celeriac._core.wire.signatures import KEYS, plain, plain_list
+
+NO_LINKS = b', {"callbacks": null, "errbacks": null, "chain": null, "chord": null}]'
+"""The end of a JSON body whose call has no callbacks, as Celery writes it."""
+HEADERS_BYTES_MAX = 1024 * 1024
+"""Maximum header size. Every process reads the headers, and logs and events repeat them."""
+_TYPE_KEY = TYPE_MARK + b":"
+_BEFORE_LINKS = slice(-len(NO_LINKS))
+_LAZY_BYTES_MAX = 1500
+"""Headers of this size hold no number that is too long, and no value that is nested too deeply."""
+_NO_STAMPS = b"{}}"
+"""The end of the standard headers of a call without stamps."""
+NO_LINKS_SLICE = slice(-len(NO_LINKS), None)  # comparing a slice is faster than `endswith`
+_NO_STAMPS_SLICE = slice(-len(_NO_STAMPS), None)
+_ONLY_DICTS = frozenset({dict})
+_PLAIN_PARTS = [list, dict, dict]
+_RESERVED_HEADERS = frozenset({"task", "id", "compression"})
+"""Headers that custom headers cannot override, because the message would become unreadable."""
+_BODY_PARTS = ("args", "kwargs", "links")
+
+_LISTS = (tuple, list)
+_NO_LIMITS = (None, None)
+
+_Step = msgspec.defstruct("_Step", KEYS, gc=False)
+_encode_fields = msgspec.json.Encoder().encode
+_decode_fields = msgspec.json.Decoder(HeaderFields).decode
+_decode_open_fields = msgspec.json.Decoder(OpenHeaderFields).decode
+_decode_labels = msgspec.json.Decoder(RequestLabels).decode
+
+
+def encode_call(call: Call, serializer: Serializer | None = None, protocol: int = 2) -> Message:
+    """Encode a call as a message.
+
+    Args:
+        call: The call to encode.
+        serializer: The serializer for `call.serializer`, if the caller has already looked it up.
+        protocol: The message protocol. Celery 3 workers need 1.
+
+    Raises:
+        EncodeError: An argument cannot be serialized, or the serializer or compression is unknown.
+    """
+    if serializer is None:
+        serializer = SERIALIZERS["json"] if call.serializer == "json" else serializer_named(call.serializer)
+    if serializer.content_type == ENCRYPTED:
+        if protocol == 1:
+            raise EncodeError("the serializer 'encrypted' needs task_protocol=2")
+        call = ALL_HIDDEN.in_fields(call)
+    if protocol == 1:
+        return protocol1.encode_call(call, serializer)
+    compression = None
+    try:
+        body = _encode_json_body(call) if serializer is JSON else _encode_body(call, serializer)
+    except EncodeError as exc:
+        raise name_body_path(exc) from exc.__cause__
+    if call.compression:
+        body, compression = compress(body, call.compression)
+    headers = _encode_headers(call, compression)
+    eta = call.eta
+    return Message(
+        call.id,  # positional, because more than 15 keywords make a call several times as slow
+        call.task,
+        queue=call.queue,
+        headers=headers,
+        body=body,
+        content_type=serializer.content_type,
+        content_encoding=serializer.content_encoding,
+        priority=call.priority,
+        eta_at=None if eta is None else aware(eta).timestamp(),
+        reply_to=call.reply_to,
+        properties=encode_mapping("properties", call.properties) if call.properties else b"",
+        exchange=call.exchange,
+        routing_key=call.routing_key,
+        lane=call.lane,
+        ordered=call.ordered,
+        routing=call.routing,
+    )
+
+
+def _encode_headers(call: Call, compression: str | None) -> bytes:
+    """Encode the standard and custom headers of a call. May raise `EncodeError`."""
+    custom = call.headers
+    headers = None
+    if not call.stamps and (not custom or STANDARD_HEADERS.isdisjoint(custom)):
+        try:
+            headers = _encode_fields(_header_fields(call, compression))
+            if custom:
+                is_text = {*map(type, custom), *map(type, custom.values())} == {str}
+                more = _encode_fields(custom) if is_text else encode_mapping("headers", custom)
+                headers = b"%b,%b" % (headers[:-1], more[1:])
+        except (ValueError, TypeError):
+            headers = None  # lone surrogates, which JSON escapes can carry, or an invalid value, reported below
+    if headers is None:
+        headers = encode_mapping("headers", headers_of(call, compression))
+    if len(headers) > HEADERS_BYTES_MAX:
+        raise EncodeError(
+            f"headers have {len(headers)} bytes, over the limit of {HEADERS_BYTES_MAX}: pass large data as arguments"
+        )
+    return headers
+
+
+def _header_fields(call: Call, compression: str | None) -> HeaderFields:
+    eta = call.eta
+    expires = call.expires
+    argsrepr = call.argsrepr
+    kwargsrepr = call.kwargsrepr
+    if argsrepr is None:
+        argsrepr = "()" if type(call.args) is tuple and not call.args else saferepr(call.args)
+    if kwargsrepr is None:
+        kwargsrepr = "{}" if type(call.kwargs) is dict and not call.kwargs else saferepr(call.kwargs)
+    # In the order of the fields: Python passes more than 15 keywords in a dict, which makes this call 7 times as slow.
+    return HeaderFields(
+        "py",
+        call.task,
+        call.id,
+        call.shadow,
+        None if eta is None else format_iso(eta),
+        None if expires is None else format_iso(expires),
+        call.group,
+        call.group_index,
+        call.retries,
+        (call.time_limit_s, call.soft_time_limit_s),
+        call.root_id or call.id,
+        call.parent_id,
+        argsrepr,
+        kwargsrepr,
+        call.origin,
+        call.ignore_result,
+        call.replaced_task_nesting,
+        call.stamped_headers,
+        call.stamps,
+        UNSET if compression is None else compression,
+    )
+
+
+def headers_of(call: Call, compression: str | None = None) -> dict[str, Any]:
+    """Return the standard and custom headers of a call, in Celery's order."""
+    headers = msgspec.structs.asdict(_header_fields(call, compression))
+    headers["timelimit"] = list(headers["timelimit"])
+    if compression is None:
+        del headers["compression"]
+    headers.update((name, value) for name, value in call.headers.items() if name not in _RESERVED_HEADERS)
+    return headers
+
+
+def links_of(call: Call) -> dict[str, Any]:
+    """Return the third part of a call's body: its callbacks, error callbacks, chain and chord in their wire form."""
+    return {
+        "callbacks": plain_list(call.callbacks),
+        "errbacks": plain_list(call.errbacks),
+        "chain": plain_list(call.chain),
+        "chord": None if call.chord is None else plain(call.chord),
+    }
+
+
+_last_chord: tuple[object, bytes] = (None, NO_LINKS)
+"""The most recent chord body and its encoding, kept because every header task carries the same one."""
+
+
+def _chord_links(call: Call) -> bytes | None:
+    """Return the end of the JSON body of a call that has only a chord, or None if the caller may change that chord."""
+    global _last_chord
+    chord = call.chord
+    known, encoded = _last_chord
+    if chord is known:
+        return encoded
+    if not isinstance(chord, NODES):
+        return None
+    try:
+        encoded = b", %b]" % encode_text(links_of(call)).encode("ascii")
+    except EncodeError as exc:
+        raise EncodeError(f"links{exc}") from exc.__cause__
+    _last_chord = (chord, encoded)
+    return encoded
+
+
+def _chain_links(chain: Sequence[Linked]) -> bytes | None:
+    """Return the end of the JSON body of a call that has only a chain, or None unless its steps hold only simple values."""
+    steps = []
+    values = list[Any]()
+    for step in chain:
+        if type(step) is not Leaf or step.links or step.errlinks or "it" in step.kwargs:
+            return None
+        values += (*step.args, *step.kwargs.values(), *step.options.values())
+        steps.append(
+            _Step(
+                task=step.task,
+                args=step.args,
+                kwargs=step.kwargs,
+                options=step.options,
+                subtask_type=None,
+                immutable=step.immutable,
+            )
+        )
+    data = encode_simple(steps, values)
+    return data and b', {"callbacks": null, "errbacks": null, "chain": %b, "chord": null}]' % data
+
+
+def _encode_json_body(call: Call) -> bytes:
+    """Encode ``[args, kwargs, links]`` as JSON, reusing the encoding of links that are known."""
+    args = call.args
+    kwargs = call.kwargs
+    if type(args) not in _LISTS or type(kwargs) is not dict:
+        return _encode_body(call, JSON)
+    end = None
+    if call.callbacks is None and call.errbacks is None:
+        if call.chain is None:
+            end = NO_LINKS if call.chord is None else _chord_links(call)
+        elif call.chord is None:
+            end = _chain_links(call.chain)
+    if end is None:
+        return encode_bytes((args, kwargs, links_of(call)))
+    if not args and not kwargs:
+        return b"[[], {}" + end
+    if not kwargs:
+        for argument in args:
+            if type(argument) is not int or argument.bit_length() > 64:
+                break
+        else:  # only integers, such as ids, which Python prints as JSON does
+            return b"[%r, {}%b" % (list(args), end)
+    return b"".join((memoryview(encode_bytes((args, kwargs)))[:-1], end))
+
+
+def _encode_body(call: Call, serializer: Serializer) -> bytes:
+    """Serialize ``[args, kwargs, links]`` with any serializer."""
+    args = call.args if isinstance(call.args, (list, tuple)) else tuple(call.args)
+    kwargs = call.kwargs if isinstance(call.kwargs, dict) else dict(call.kwargs)
+    links = links_of(call)
+    if serializer.content_type == ENCRYPTED or isinstance(serializer, SignedSerializer):
+        links[SIGNED_HEADERS_KEY] = encode_signed_headers(call)
+    return serializer.dumps((args, kwargs, links))
+
+
+def name_body_path(error: EncodeError) -> EncodeError:
+    """Rewrite the path in a body's encoding error to use names: ``args[0]`` instead of ``[0][0]``."""
+    text = str(error)
+    for index, part in enumerate(_BODY_PARTS):
+        prefix = f"[{index}]"
+        if text.startswith(prefix):
+            return EncodeError(part + text[len(prefix) :])
+    return error
+
+
+def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> Head:
+    """Decode the fields that a node needs. The body is decoded only for protocol 1, which has no headers.
+
+    Pickle bodies are never decoded here, regardless of `accept`.
+
+    Raises:
+        DecodeError: The message is malformed.
+        ContentDisallowed: The body is needed but its serializer is not accepted.
+    """
+    if len(message.headers) > HEADERS_BYTES_MAX:
+        raise DecodeError(f"its headers have {len(message.headers)} bytes; at most {HEADERS_BYTES_MAX} are read")
+    fields, has_special_headers = decode_head_fields(message.headers)
+    fields = fields or _standard_headers(message.headers)
+    if fields.task is None:
+        return protocol1.decode_head(message, accept)
+    if fields.id is not None and not fields.id.isascii():
+        _require_text(fields.id)
+    return head_of(fields.id or _id_of(message), fields.task, fields, message.body, has_special_headers)
+
+
+def decode_head_fields(headers: bytes) -> tuple[HeaderFields | None, bool]:
+    """Return the standard headers, or None if they need the lenient decoder, and `Head.has_special_headers`."""
+    if headers[_NO_STAMPS_SLICE] == _NO_STAMPS:
+        try:
+            return _decode_fields(headers), False
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            pass  # there may be custom headers after all
+    has_special_headers = headers.find(OWN_NAME_START) >= 0 or headers.find(_TYPE_KEY) >= 0
+    try:
+        return _decode_open_fields(headers), has_special_headers
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None, has_special_headers
+
+
+def head_of(task_id: str, task: str, fields: HeaderFields, body: bytes, has_special_headers: bool) -> Head:
+    """Return the head of a message in protocol 2. May raise `DecodeError`."""
+    time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
+    # A cheap, conservative test: a differently formatted or compressed body counts as linked.
+    linked = True if fields.compression else body[NO_LINKS_SLICE] != NO_LINKS
+    # In the order of the fields, because keywords make this call twice as slow.
+    return Head(
+        task_id,
+        task,
+        fields.shadow,
+        None if fields.expires is None else parse_header_timestamp(fields.expires, "expires"),
+        fields.retries or 0,
+        time_limit_s,
+        soft_time_limit_s,
+        fields.ignore_result,
+        fields.root_id,
+        fields.parent_id,
+        fields.group,
+        fields.argsrepr or "",
+        fields.kwargsrepr or "",
+        linked,
+        has_special_headers or (fields.eta is not None and not _is_valid_eta(fields.eta)),
+    )
+
+
+def _is_valid_eta(text: str) -> bool:
+    try:
+        parse_header_datetime(text, "eta")
+    except DecodeError:
+        return False
+    return True
+
+
+def without_eta(message: Message) -> Message:
+    """Return a message whose ``eta`` header is null, unless that header is signed or cannot be read."""
+    for sealed in (SIGNED, ENCRYPTED):
+        if message.content_type == sealed or (message.content_type == BLOB and sealed.encode() in message.body):
+            return message
+    try:
+        headers = split_json_object(message.headers, "headers")
+    except DecodeError:
+        return message
+    members = (b"%b:%b" % (encode_text(k).encode("ascii"), b"null" if k == "eta" else v) for k, v in headers.items())
+    return msgspec.structs.replace(message, headers=b"{%b}" % b",".join(members))
+
+
+def decode_stamps(message: Message) -> Mapping[str, Any]:
+    """Return a message's stamps, which are empty for protocol 1. May raise `DecodeError`."""
+    return _standard_headers(message.headers).stamps or {}
+
+
+def _standard_headers(data: bytes) -> HeaderFields:
+    """Decode the standard headers and skip the custom ones. May raise `DecodeError`."""
+    try:
+        fields = _decode_open_fields(data)
+        if not (fields.stamps and TYPE_MARK in data):
+            return fields
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        pass
+    except RecursionError:
+        raise DecodeError("headers are nested too deeply") from None
+    return parse_headers_lenient(decode_mapping("headers", data))
+
+
+def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> RequestFields:
+    """Decode the whole message, including its body. May raise `DecodeError` or `ContentDisallowed`."""
+    fields, custom = _decode_headers(message.headers)
+    if fields.task is None:
+        return protocol1.decode_request(message, accept)
+    compression = fields.compression or None
+    if BY_CONTENT_TYPE.get(message.content_type) is JSON and "json" in accept and message.content_encoding == "utf-8":
+        body: Any = decode(message.body if compression is None else decompress(message.body, compression))
+    else:
+        body = load_body(message.body, message.content_type, message.content_encoding, compression, accept)
+    if isinstance(body, dict):
+        if "args" not in body:
+            raise DecodeError("body is a mapping without 'args'; protocol 2 expects [args, kwargs, links]")
+        fields = _hybrid(fields, body)
+        body = [body.get("args"), body.get("kwargs"), body]
+    if type(body) is not list or [*map(type, body)] != _PLAIN_PARTS:
+        body = _body_parts(body)
+    args, kwargs, links = body
+    request = _request(message, fields, custom, args, kwargs, links)
+    if message.content_type == ENCRYPTED:
+        return ALL_HIDDEN.in_fields(check_signed_headers(request, links, is_required=True))
+    if message.content_type == SIGNED:
+        signed = by_content_type(SIGNED)
+        return check_signed_headers(
+            request, links, isinstance(signed, SignedSerializer) and signed.requires_signed_headers
+        )
+    return request
+
+
+class LazyRequest(msgspec.Struct, gc=False):
+    """A message whose arguments are decoded, and whose headers are decoded on demand."""
+
+    message: Message
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+
+    @shielded  # a time limit must not pass for an error of the decoder
+    def decode(self) -> RequestFields:
+        """Return what `decode_request` returns."""
+        message = self.message
+        try:
+            fields, custom = _decode_headers(message.headers)
+            return _request(message, fields, custom, self.args, self.kwargs, {})
+        except DecodeError:  # the task has started, so its outcome must be recorded
+            return RequestFields(
+                message.id, message.task, message.queue, self.args, self.kwargs, reply_to=message.reply_to
+            )
+
+    def labels(self) -> RequestLabels | None:
+        """Return the labels, or None if they need the lenient decoder."""
+        try:
+            labels = _decode_labels(self.message.headers)
+        except msgspec.DecodeError:
+            return None
+        return labels if labels.id else None
+
+
+def decode_lazily(message: Message, accept: Collection[str]) -> LazyRequest | None:
+    """Decode only the arguments of a plain job's message. Return None if `decode_request` has to judge the message."""
+    is_own_json = BY_CONTENT_TYPE.get(message.content_type) is JSON  # an app may register its own decoder
+    if not is_own_json or message.content_encoding != "utf-8" or "json" not in accept:
+        return None
+    # `decode_head` has skipped the values of custom headers, and the properties.
+    if len(message.headers) > _LAZY_BYTES_MAX or not message.headers.isascii():
+        return None
+    if message.properties and message.properties.find(TYPE_MARK) >= 0:
+        return None
+    try:
+        args, kwargs = decode(message.body[_BEFORE_LINKS] + b"]")
+    except (DecodeError, ValueError):
+        return None
+    return LazyRequest(message, args, kwargs) if type(args) is list and type(kwargs) is dict else None
+
+
+def _decode_headers(data: bytes) -> tuple[HeaderFields, Mapping[str, Any]]:
+    """Return the standard headers and the custom ones. May raise `DecodeError`."""
+    try:
+        # Custom headers follow the standard ones, so the strict decoder would only fail at the very end.
+        fields = _decode_fields(data) if data.endswith(_NO_STAMPS) else None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        fields = None
+    if fields is not None and not fields.stamps:
+        return fields, {}
+    fields = _standard_headers(data)
+    headers = decode_mapping("headers", data)
+    return fields, {name: headers[name] for name in filterfalse(NOT_CUSTOM_HEADERS.__contains__, headers)}
+
+
+def _request(
+    message: Message,
+    fields: HeaderFields,
+    custom: Mapping[str, Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    links: Mapping[str, Any],
+) -> RequestFields:
+    time_limit_s, soft_time_limit_s = fields.timelimit or _NO_LIMITS
+    callbacks, errbacks, chain, chord = _checked_links(links)
+    # In the order of the fields, because matching this many keywords would take as long as decoding the headers.
+    return RequestFields(
+        fields.id or _id_of(message),
+        fields.task or "",
+        message.queue,
+        args,
+        kwargs,
+        None if fields.eta is None else parse_header_datetime(fields.eta, "eta"),
+        None if fields.expires is None else parse_header_datetime(fields.expires, "expires"),
+        message.priority,
+        message.content_type,
+        message.content_encoding,
+        fields.compression or None,
+        fields.retries or 0,
+        time_limit_s,
+        soft_time_limit_s,
+        fields.root_id,
+        fields.parent_id,
+        fields.group,
+        fields.group_index,
+        fields.shadow,
+        fields.argsrepr or "",
+        fields.kwargsrepr or "",
+        fields.origin or "",
+        fields.ignore_result,
+        fields.replaced_task_nesting or 0,
+        fields.stamped_headers,
+        fields.stamps or {},
+        custom,
+        message.reply_to,
+        callbacks,
+        errbacks,
+        chain,
+        chord,
+        decode_mapping("properties", message.properties) if message.properties else {},
+        fields.lang or "",
+        2,
+        message.lane,
+        message.routing,
+    )
+
+
+def _checked_links(links: Mapping[str, Any]) -> tuple[Any, Any, Any, Any]:
+    """Return the callbacks, error callbacks, chain and chord of a body. May raise `DecodeError`."""
+    callbacks = links.get("callbacks")
+    errbacks = links.get("errbacks")
+    chain = links.get("chain")
+    chord = links.get("chord")
+    is_plain_chain = chain is None or (type(chain) is list and _ONLY_DICTS.issuperset(map(type, chain)))
+    if not (is_plain_chain and callbacks is None and errbacks is None and chord is None):
+        check_links(links)
+    return callbacks, errbacks, chain, chord
+
+
+def _hybrid(fields: HeaderFields, body: Mapping[str, Any]) -> HeaderFields:
+    """Merge protocol 2 headers with a protocol 1 body. The headers take precedence."""
+    merged = {name: body[name] for name in HeaderFields.__struct_fields__ if name in body}
+    merged.update({name: value for name, value in msgspec.structs.asdict(fields).items() if value not in (None, UNSET)})
+    return parse_headers_lenient(merged)
+
+
+def _body_parts(body: Any) -> tuple[Sequence[Any], Mapping[str, Any], Mapping[str, Any]]:
+    """Validate and return args, kwargs and links, treating null as empty. May raise `DecodeError`."""
+    if not isinstance(body, (list, tuple)) or len(body) != len(_BODY_PARTS):
+        raise DecodeError("body is not [args, kwargs, links]")
+    args, kwargs, links = body
+    args, kwargs = check_arguments(args, kwargs)
+    if links is None:
+        links = {}
+    elif not isinstance(links, dict):
+        raise DecodeError(f"links are a {type(links).__name__}, not a mapping")
+    return args, kwargs, links
+
+
+def _require_text(task_id: str) -> None:
+    """Raise `DecodeError` if an id contains a lone surrogate, because stores need valid text as keys."""
+    try:
+        task_id.encode()
+    except UnicodeEncodeError as exc:
+        raise DecodeError(f"header 'id' is not valid Unicode text: {exc}") from None
+
+
+def _id_of(message: Message) -> str:
+    """Return the broker's id (usually the correlation id) for a message without an id header."""
+    if not message.id:
+        raise DecodeError("message has no id: header 'id' is missing and so is the correlation id")
+    return message.id

@@ -1,0 +1,346 @@
+"""Encoding and decoding of result records in Celery's task meta format."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
+from json.encoder import encode_basestring_ascii as escape
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac._core.model.errors import DecodeError, EncodeError, Retry
+from celeriac._core.model.iso import utc_iso
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Serializer
+from celeriac._core.model.result_handle import ResultHandle
+from celeriac._core.model.states import EXCEPTION_STATES, FAILURE, READY_STATES, RETRY, SUCCESS
+from celeriac._core.wire.encrypted_results import check_clear_result, decrypt_result, encrypt_result, token_of
+from celeriac._core.wire.exceptions import exception_from, exception_record
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.compression import compress, decompress
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._core.wire.serialization.json import decode, encode_text
+from celeriac._core.wire.serialization.serializers import ACCEPT_DEFAULT, BY_CONTENT_TYPE, JSON, load_body
+from celeriac._core.wire.serialization.unset import UNSET_BYTES, without_marks
+
+_INT_MAX = 1 << 63
+"""Larger integers go to the encoder, which reports those that Python refuses to print."""
+
+
+class ExtendedFields(Struct, frozen=True, gc=False):
+    """The fields that ``result_extended`` adds to a record."""
+
+    name: str
+    args: Sequence[Any] = ()
+    kwargs: Mapping[str, Any] = {}
+    worker: str | None = None
+    retries: int | None = None
+    queue: str | None = None
+    stamped_headers: Sequence[str] | None = None
+    stamps: Mapping[str, Any] = {}
+
+
+class RecordHead(Struct, frozen=True, gc=False):
+    """The fields shared by all records of one task run, regardless of its outcome."""
+
+    task_id: str
+    group_id: str | None = None
+    parent_id: str | None = None
+    children: Sequence[Any] | None = ()
+    """Result tuples of the tasks that this run sent, or None if the task did not run."""
+    extended: ExtendedFields | None = None
+    expires_s: float | None = None
+    reply_to: str = ""
+    serializer: Serializer = JSON
+    compression: str | None = None
+    """The compression method's name or MIME type. Readers detect compression from the data."""
+
+
+class ResultMeta(Struct, frozen=True, gc=False, kw_only=True):
+    """A decoded record. `result` is an exception where `status` is FAILURE, RETRY or REVOKED."""
+
+    task_id: str
+    status: str
+    result: Any = None
+    marked_result: Any = None
+    """The result with the marks of its models' unset fields, or None if it has none."""
+    traceback: str | None = None
+    children: Sequence[Any] | None = None
+    date_done: str | None = None
+    """ISO 8601; older releases of Celery write it without a zone, in UTC."""
+    group_id: str | None = None
+    parent_id: str | None = None
+    name: str | None = None
+    args: Sequence[Any] | None = None
+    kwargs: Mapping[str, Any] | None = None
+    worker: str | None = None
+    retries: int | None = None
+    queue: str | None = None
+    stamped_headers: Sequence[str] | None = None
+    stamps: Mapping[str, Any] = {}
+
+
+def encode_success(head: RecordHead, result: Any, done_at: float) -> Record:
+    """Encode the SUCCESS record of a run that returned `result`. May raise `EncodeError`."""
+    if head.serializer is JSON and head.extended is None:
+        # A string template takes a fifth of the time of encoding a mapping.
+        done = utc_iso(done_at)
+        if result is None:
+            text = "null"
+        elif type(result) is int and -_INT_MAX < result < _INT_MAX:
+            text = str(result)
+        else:
+            text = encode_text(result)
+        tail = "" if head.group_id is None else f'"group_id": {escape(head.group_id)}, '
+        if head.parent_id is not None:
+            tail += f'"parent_id": {escape(head.parent_id)}, '
+        if head.children is None:
+            children = "null"
+        elif not head.children:
+            children = "[]"
+        else:
+            children = encode_text(head.children)
+        payload = (
+            f'{{"status": "SUCCESS", "result": {text}, "traceback": null, '
+            f'"children": {children}, '
+            f'"date_done": "{done}", {tail}"task_id": {escape(head.task_id)}}}'
+        ).encode("ascii")
+        if head.compression:
+            payload = _compressed(payload, head.compression)
+        return Record(head.task_id, SUCCESS, payload, head.expires_s, head.reply_to)
+    return _record(head, SUCCESS, result, traceback=None, done_at=done_at)
+
+
+def encode_state(
+    head: RecordHead, state: str, meta: Any = None, done_at: float | None = None, traceback: str | None = None
+) -> Record:
+    """Encode the record of a state without an exception: STARTED, SUCCESS or a custom state.
+
+    Raises:
+        EncodeError: `meta` cannot be serialized.
+    """
+    return _record(head, state, meta, traceback, done_at)
+
+
+def encode_failure(
+    head: RecordHead,
+    exc: BaseException,
+    traceback: str | None,
+    done_at: float | None,
+    state: str = FAILURE,
+) -> Record:
+    """Encode the record of an exception state: FAILURE, REVOKED or RETRY. Any exception can be encoded.
+
+    For RETRY, the cause of a `Retry` exception is recorded instead of the `Retry` itself, as in Celery.
+    """
+    if state == RETRY and isinstance(exc, Retry) and isinstance(exc.exc, BaseException):
+        exc = exc.exc
+    encoded = stored_error(exc, head.serializer)
+    if traceback is not None:  # source lines may hold lone surrogates, which only JSON can carry
+        traceback = traceback.encode("utf-8", "backslashreplace").decode("utf-8")
+    return _record(head, state, encoded, traceback, done_at)
+
+
+def stored_error(exc: BaseException, serializer: Serializer) -> Any:
+    """Return an exception in the form that this serializer stores, and that `exception_from` reads."""
+    if serializer.name != "pickle":
+        return exception_record(exc, serializer.dumps)
+    from celeriac._core.wire.serialization.exception_pickles import ensure_picklable  # few programs need pickle
+
+    return ensure_picklable(exc)
+
+
+COMPRESSED_MARK = b"\0celery-compressed\0"
+"""The prefix of a compressed record. The method's MIME type and another zero byte follow."""
+
+
+def _compressed(payload: bytes, method: str | None) -> bytes:
+    if not method:
+        return payload
+    data, content_type = compress(payload, method)
+    return COMPRESSED_MARK + content_type.encode("ascii") + b"\0" + data
+
+
+def decompress_record(payload: bytes) -> bytes:
+    """Decompress a payload that starts with `COMPRESSED_MARK`. May raise `DecodeError`."""
+    method, _, data = payload[len(COMPRESSED_MARK) :].partition(b"\0")
+    return decompress(data, method.decode("ascii", "replace"))
+
+
+def _record(head: RecordHead, state: str, result: Any, traceback: str | None, done_at: float | None) -> Record:
+    done = None
+    if done_at is not None and state in READY_STATES:
+        done = utc_iso(done_at)
+    meta: dict[str, Any] = {
+        "status": state,
+        "result": result,
+        "traceback": traceback,
+        "children": head.children,
+        "date_done": done,
+    }
+    if head.group_id is not None:
+        meta["group_id"] = head.group_id
+    if head.parent_id is not None:
+        meta["parent_id"] = head.parent_id
+    if head.extended is not None:
+        # Keep this key order, and do not let a stamp overwrite the task's outcome.
+        meta = {**meta, **_extended(head.extended), **meta}
+    meta["task_id"] = head.task_id
+    serializer = head.serializer
+    dumps = head.serializer.dumps
+    if serializer.content_type == ENCRYPTED:
+        dumps = partial(_dumps_encrypted, serializer)
+        serializer = JSON
+    try:
+        payload = dumps(meta)
+    except EncodeError:
+        if head.extended is None:
+            raise
+        # The arguments were sent with another serializer, and the result serializer cannot encode them.
+        meta.update(args=[saferepr(head.extended.args)], kwargs={"repr": saferepr(head.extended.kwargs)})
+        payload = dumps(meta)
+    payload = _compressed(payload, head.compression)
+    return Record(
+        id=head.task_id,
+        state=state,
+        payload=payload,
+        expires_s=head.expires_s,
+        reply_to=head.reply_to,
+        content_type=serializer.content_type,
+    )
+
+
+def _dumps_encrypted(serializer: Serializer, meta: dict[str, Any]) -> bytes:
+    private: dict[str, Any] = {name: meta[name] for name in ("result", "traceback", "args", "kwargs") if name in meta}
+    result = encrypt_result(serializer, meta["task_id"], meta["status"], private)
+    return JSON.dumps({**meta, **dict.fromkeys(private), "result": result})
+
+
+def _extended(extended: ExtendedFields) -> dict[str, Any]:
+    fields: dict[str, Any] = {
+        "name": extended.name,
+        "args": extended.args,
+        "kwargs": extended.kwargs,
+        "worker": extended.worker,
+        "retries": extended.retries,
+        "queue": extended.queue,
+    }
+    if extended.stamped_headers:
+        fields["stamped_headers"] = extended.stamped_headers
+        fields = {**fields, **extended.stamps, **fields}
+    return fields
+
+
+SAVED_GROUP = "celery-taskset-meta-"
+"""The id prefix of saved group records. It cannot collide with a task id, and Celery looks groups up by it."""
+_GROUP = "GROUP"
+_RESULT_TUPLE_LENGTH = 2
+
+
+def encode_group(head: RecordHead, form: Any) -> Record:
+    """Encode the record of a saved group from its result tuple `form`. As in Celery, the payload has no state."""
+    serializer = JSON if head.serializer.content_type == ENCRYPTED else head.serializer  # it holds only ids
+    payload = _compressed(serializer.dumps({"result": form}), head.compression)
+    return Record(
+        id=head.task_id,
+        state=_GROUP,
+        payload=payload,
+        expires_s=head.expires_s,
+        reply_to=head.reply_to,
+        content_type=serializer.content_type,
+    )
+
+
+def _result_tuples(value: Any) -> Sequence[Any] | None:
+    """Return the value if it is a sequence of result tuples, else None."""
+    return value if isinstance(value, (list, tuple)) and all(map(_is_result_tuple, value)) else None
+
+
+def _is_result_tuple(value: Any) -> bool:
+    """Whether it is ``[id, members]`` or ``[[id, parent], members]``, as `as_tuple` of results writes it."""
+    if not isinstance(value, (list, tuple)) or len(value) != _RESULT_TUPLE_LENGTH:
+        return isinstance(value, ResultHandle)
+    head, members = value
+    if isinstance(head, (list, tuple)):
+        if len(head) != _RESULT_TUPLE_LENGTH:
+            return False
+        task_id, parent = head
+        if not isinstance(task_id, str) or (parent and not _is_result_tuple(parent)):
+            return False
+    elif not isinstance(head, str):
+        return False
+    return members is None or _result_tuples(members) is not None
+
+
+def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decrypts: bool = True) -> ResultMeta:
+    """Decode a result record. Unless it `decrypts`, an encrypted result stays as `encrypt_result` has made it.
+
+    Raises:
+        DecodeError: The record is malformed, or `accept` names no key for it.
+        ContentDisallowed: Its serializer is not in `accept`.
+        SecurityError: It names an exception type that is not an exception class.
+    """
+    payload = record.payload
+    if payload.startswith(COMPRESSED_MARK):
+        payload = decompress_record(payload)
+    meta = _load_meta(payload, record.content_type, accept)
+    status = meta.get("status")
+    if not isinstance(status, str):
+        if not record.id.startswith(SAVED_GROUP):
+            raise DecodeError("a result record has no 'status'")
+        status = _GROUP
+    result = meta.get("result")
+    token = None
+    if decrypts:
+        token = token_of(result, meta.get("task_id") or record.id) if type(result) in (str, dict) else None
+        if token:
+            meta |= decrypt_result(token, record.id, status, accept)
+            result = meta.get("result")
+        elif not record.id.startswith(SAVED_GROUP):
+            check_clear_result(accept)
+    if status in EXCEPTION_STATES and result is not None:
+        result = exception_from(result)
+    stored = result
+    if type(result) in (dict, list) and (token or UNSET_BYTES in payload):
+        result = without_marks(stored)
+    children = meta.get("children")
+    if children:
+        children = _result_tuples(children)
+    elif children != []:
+        children = None
+    names = meta.get("stamped_headers")
+    stamped = names if isinstance(names, (list, tuple)) else None
+    return ResultMeta(
+        task_id=str(meta.get("task_id") or record.id),
+        status=status,
+        result=result,
+        marked_result=None if stored is result else stored,
+        traceback=meta.get("traceback"),
+        children=children,
+        date_done=meta.get("date_done"),
+        group_id=meta.get("group_id"),
+        parent_id=meta.get("parent_id"),
+        name=meta.get("name"),
+        args=meta.get("args"),
+        kwargs=meta.get("kwargs"),
+        worker=meta.get("worker"),
+        retries=meta.get("retries"),
+        queue=meta.get("queue"),
+        stamped_headers=stamped,
+        stamps=_stamps(meta, stamped) if stamped else {},
+    )
+
+
+def _stamps(meta: Mapping[str, Any], names: Sequence[Any]) -> dict[str, Any]:
+    return {name: meta[name] for name in names if isinstance(name, str) and name in meta}
+
+
+def _load_meta(payload: bytes, content_type: str, accept: Collection[str]) -> dict[str, Any]:
+    if BY_CONTENT_TYPE.get(content_type) is JSON and "json" in accept:
+        meta = decode(payload)
+    else:
+        meta = load_body(payload, content_type, "binary", compression=None, accept=accept)
+    if not isinstance(meta, dict):
+        raise DecodeError(f"a result record is a {type(meta).__name__}, not a mapping")
+    return meta

@@ -1,0 +1,86 @@
+"""The ``encrypted`` serializer: JSON in a Fernet token.
+
+The registry of serializers belongs to the process, but keys belong to an app. So the name ``encrypted`` has no keys, and
+each list of keys is registered as a key ring under a name of its own. An accept list that holds this name decrypts with
+those keys. Such names never leave the worker's processes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from celeriac._core.model.errors import DecodeError, EncodeError, ImproperlyConfigured, MissingDependency
+from celeriac._core.model.extras import install_command
+from celeriac._core.wire.serialization.json import JsonSerializer
+
+ENCRYPTED = "application/x-celeriac-encrypted"
+"""Content type of encrypted bodies."""
+KEY_RINGS: dict[str, EncryptedSerializer] = {}
+"""The serializers that have keys, by `EncryptedSerializer.ring`."""
+NO_KEYS = "the setting encryption_keys is empty"
+
+_JSON = JsonSerializer()
+_MAKE_KEY = "cryptography.fernet.Fernet.generate_key()"
+
+
+class EncryptedSerializer:
+    """The ``encrypted`` serializer. The first key encrypts, and all keys decrypt.
+
+    Raises:
+        ImproperlyConfigured: A key is malformed, or cryptography is not installed. The message never shows a key.
+    """
+
+    name = "encrypted"
+    content_type = ENCRYPTED
+    content_encoding = "utf-8"
+
+    def __init__(self, keys: Sequence[str | bytes] = ()) -> None:
+        self.ring = ""
+        """The name of these keys, which does not reveal them."""
+        self._fernet: Any = None
+        if not keys:
+            return
+        from hashlib import sha256  # imported lazily: few programs encrypt
+
+        try:
+            from cryptography.fernet import Fernet, InvalidToken, MultiFernet
+        except ImportError:
+            raise MissingDependency("encryption_keys needs cryptography", install_command("auth")) from None
+        fernets = []
+        for index, key in enumerate(keys):
+            try:
+                fernets.append(Fernet(key))
+            except (TypeError, ValueError):
+                raise ImproperlyConfigured(
+                    f"setting encryption_keys: item {index} is not 32 bytes in URL-safe base64; make a key with {_MAKE_KEY}"
+                ) from None
+        self._fernet = MultiFernet(fernets)
+        self._invalid = InvalidToken
+        self.ring = f"{self.name}:{sha256(repr(list(keys)).encode()).hexdigest()[:16]}"
+
+    def dumps(self, value: Any) -> bytes:
+        """Serialize and encrypt a value, or raise `EncodeError` naming the offending element."""
+        if self._fernet is None:
+            raise EncodeError(f"cannot encrypt: {NO_KEYS}")
+        token: bytes = self._fernet.encrypt(_JSON.dumps(value))
+        return token
+
+    def loads(self, data: bytes) -> Any:
+        """Decrypt and deserialize a value, or raise a `DecodeError` that quotes nothing of it."""
+        if self._fernet is None:
+            raise DecodeError(f"cannot decrypt: {NO_KEYS}")
+        try:
+            return _JSON.loads(self._fernet.decrypt(bytes(data)))
+        except self._invalid:
+            raise DecodeError("no key in encryption_keys decrypts it: its key is missing, or it was changed") from None
+        except DecodeError:
+            raise DecodeError("it was decrypted, but holds a value that cannot be decoded here") from None
+
+
+WITHOUT_KEYS = EncryptedSerializer()
+
+
+def key_ring_in(accept: Collection[str]) -> EncryptedSerializer:
+    """Return the serializer with the keys that an accept list names, or the one without keys."""
+    return next((KEY_RINGS[name] for name in accept if name in KEY_RINGS), WITHOUT_KEYS)

@@ -1,0 +1,254 @@
+"""Conversion between workflow nodes and the signature dicts sent in messages.
+
+A signature dict has six keys: ``task, args, kwargs, options, subtask_type, immutable``. Chains and groups keep their
+members in ``kwargs["tasks"]``, and chords in ``kwargs["header"]`` and ``kwargs["body"]``. Callbacks are in the options
+``link`` and ``link_error``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any, Union
+
+from celeriac._core.model.canvas import (
+    E_NESTED,
+    NODES,
+    Chain,
+    Chord,
+    Group,
+    Leaf,
+    Node,
+    add_error_link,
+    add_link,
+    apply_partial,
+    as_signatures,
+    parts_of,
+)
+from celeriac._core.model.errors import DecodeError, EncodeError
+
+KEYS = ("task", "args", "kwargs", "options", "subtask_type", "immutable")
+"""The keys of a signature dict, in order."""
+
+_NOT_OPTIONS = frozenset({"link", "link_error", "immutable"})
+"""Keys in ``options`` that are not call options: callbacks, and a flag that newer senders set on errbacks."""
+
+_PARTS_MAX = 1_000_000
+"""Maximum number of elements visited in one signature, because a pickled signature can be circular."""
+
+_LEAF_KINDS = (None, "xmap", "xstarmap")
+"""The `subtask_type` of a single call. A map is written with None, as Celery does: its workers cannot route the others."""
+
+
+def mapping_of(node: Node) -> dict[str, Any]:
+    """Convert a node to a signature dict made of plain dicts and lists, apart from the user's own values.
+
+    Raises:
+        EncodeError: The node is nested too deeply.
+    """
+    try:
+        return _mapping_of(node)
+    except RecursionError:
+        raise EncodeError(E_NESTED) from None
+
+
+def _mapping_of(node: Node) -> dict[str, Any]:
+    options = {**node.options}
+    if "chain" in options and options["chain"] is not None:
+        options["chain"] = [*map(_plain, options["chain"])]
+    if "chord" in options and options["chord"] is not None:
+        options["chord"] = _plain(options["chord"])
+    if isinstance(node, Leaf):
+        if node.links:
+            options["link"] = [_mapping_of(link) for link in node.links]
+        if node.errlinks:
+            options["link_error"] = [_mapping_of(link) for link in node.errlinks]
+        return {
+            "task": node.task,
+            "args": [*node.args],
+            "kwargs": {**node.kwargs},
+            "options": options,
+            "subtask_type": None,
+            "immutable": node.immutable,
+        }
+    if isinstance(node, Chord):
+        parts: dict[str, Any] = {"kwargs": {}, "header": _mapping_of(node.header), "body": _mapping_of(node.body)}
+        if isinstance(node.body, Chain):
+            _expose_errbacks(node.body, parts["body"]["options"])
+        _expose_errbacks(node, options)
+        if "task_id" in node.header.options:
+            options = {"task_id": node.header.options["task_id"], **options}
+        return _mapping("celery.chord", [], parts, options, "chord", node.immutable)
+    kind, members = ("chain", node.steps) if isinstance(node, Chain) else ("group", node.members)
+    tasks = {"tasks": [_mapping_of(part) for part in members]}
+    return _mapping(f"celery.{kind}", [], tasks, options, kind, node.immutable)
+
+
+def _expose_errbacks(node: Chain | Chord, options: dict[str, Any]) -> None:
+    """Repeat the error callbacks of a whole chain or chord in its own options. Celery's workers look for them only there
+    when it is the body of a failed chord. Reading them back changes nothing."""
+    last: Node = node
+    while isinstance(last, (Chain, Chord)) and parts_of(last):
+        last = parts_of(last)[-1]
+    if isinstance(last, Leaf):
+        shared = [_mapping_of(errback) for errback in last.errlinks if add_error_link(node, errback) == node]
+        if shared:
+            options["link_error"] = shared
+
+
+def _mapping(*values: Any) -> dict[str, Any]:
+    return dict(zip(KEYS, values, strict=True))
+
+
+def plain(signature: Union[Node, Mapping[str, Any]]) -> Mapping[str, Any]:
+    """Convert a signature in any form to one that every serializer accepts. A plain dict is returned as is."""
+    if isinstance(signature, NODES):
+        return mapping_of(signature)
+    return _plain(signature)
+
+
+def _plain(signature: Union[Node, Mapping[str, Any]]) -> Mapping[str, Any]:
+    if isinstance(signature, NODES):
+        return _mapping_of(signature)
+    if type(signature) is dict:
+        return signature
+    reduce = getattr(type(signature), "__json__", None)
+    return dict(signature if reduce is None else reduce(signature))
+
+
+def plain_list(signatures: Sequence[Union[Node, Mapping[str, Any]]] | None) -> list[Mapping[str, Any]] | None:
+    """Convert a list of signatures to a form that every serializer accepts."""
+    try:
+        return None if signatures is None else [*map(_plain, signatures)]
+    except RecursionError:
+        raise EncodeError(E_NESTED) from None
+
+
+def node_of(signature: object) -> Node:
+    """Convert a signature to a node. Raise `DecodeError` if it is not a valid signature."""
+    node = getattr(signature, "node", None)
+    if isinstance(node, NODES):
+        return node
+    try:
+        return _node_of(signature)
+    except RecursionError:
+        raise DecodeError("a signature is nested too deeply") from None
+    except (TypeError, ValueError) as exc:  # unexpected types inside: the message is at fault, not this process
+        raise DecodeError(f"a signature cannot be understood: {exc}") from None
+
+
+def _node_of(signature: object) -> Node:
+    if type(signature) is not dict and not isinstance(signature, Mapping):
+        raise DecodeError(f"a signature is a mapping with the key 'task', not a {type(signature).__name__}")
+    kind = signature.get("subtask_type")
+    if kind is not None and not isinstance(kind, str):
+        raise DecodeError(f"a signature has the unknown type {str(kind)[:60]!r}")
+    args = _part(signature, "args", Sequence)
+    kwargs = _part(signature, "kwargs", Mapping)
+    options = _part(signature, "options", Mapping)
+    immutable = bool(signature.get("immutable"))
+    own = {name: value for name, value in options.items() if name not in _NOT_OPTIONS}
+    node: Node
+    if kind in _LEAF_KINDS:
+        name = signature.get("task")
+        if not isinstance(name, str) or not name:
+            raise DecodeError(f"a signature needs a task name under 'task', got {str(name)[:60]!r}")
+        node = Leaf(name, tuple(args), kwargs, own, immutable)
+    elif kind in ("chain", "group"):
+        node = _chain_or_group_of(kind, args, kwargs, own, immutable)
+    elif kind == "chord":
+        node = _chord_of(args, kwargs, own, immutable)
+    elif kind == "chunks":
+        node = _chunks_of(kwargs, own)
+    else:
+        raise DecodeError(f"a signature has the unknown type {str(kind)[:60]!r}")
+    return with_links(node, options) if len(own) != len(options) else node
+
+
+def _chain_or_group_of(
+    kind: str, args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], immutable: bool
+) -> Node:
+    parts = tuple(node_of(part) for part in _part(kwargs, "tasks", Sequence))
+    node = Chain(parts, options, immutable) if kind == "chain" else Group(parts, options, immutable)
+    # Arguments of the whole signature apply to a chain's first step, or to each member of a group.
+    more = {name: value for name, value in kwargs.items() if name != "tasks"}
+    return apply_partial(node, tuple(args), more) if args or more else node
+
+
+def _chord_of(args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any], immutable: bool) -> Node:
+    header = kwargs.get("header")
+    body = kwargs.get("body")
+    group = Group(tuple(node_of(part) for part in header)) if isinstance(header, (list, tuple)) else node_of(header)
+    if not isinstance(group, Group):
+        group = Group((group,))
+    if options.get("task_id") == group.options.get("task_id"):  # the id belongs to the header, not the body
+        options.pop("task_id", None)
+    node = Chord(group, Chain() if body is None else node_of(body), options, immutable)
+    return apply_partial(node, tuple(args), _part(kwargs, "kwargs", Mapping))
+
+
+def _chunks_of(kwargs: Mapping[str, Any], options: Mapping[str, Any]) -> Node:
+    size = kwargs.get("n")
+    if not isinstance(size, int) or size < 1:
+        raise DecodeError(f"chunks need a positive size under 'n', got {str(size)[:60]!r}")
+    return chunked(node_of(kwargs.get("task")), _part(kwargs, "it", Sequence), size, options)
+
+
+def mapped(task: Node, it: Iterable[Any], *, starred: bool, options: Mapping[str, Any]) -> Leaf:
+    """Build one call that runs `task` on each item in turn. If `starred`, each item is unpacked as arguments."""
+    kwargs = {"task": mapping_of(task), "it": list(it)}
+    return Leaf("celery.starmap" if starred else "celery.map", (), kwargs, options, immutable=True)
+
+
+def chunked(task: Node, it: Iterable[Any], size: int, options: Mapping[str, Any]) -> Group:
+    """Build a group of starmap calls with at most `size` items each."""
+    items = iter(it)
+    chunks = iter(lambda: list(islice(items, size)), [])
+    return Group(tuple(mapped(task, chunk, starred=True, options={}) for chunk in chunks), options)
+
+
+def with_links(node: Node, options: Mapping[str, Any]) -> Node:
+    """Return the node with the `link` and `link_error` callbacks in `options` added. May raise `DecodeError`."""
+    for callback in as_signatures(options.get("link")):
+        node = add_link(node, node_of(callback))
+    for errback in as_signatures(options.get("link_error")):
+        node = add_error_link(node, node_of(errback))
+    return node
+
+
+def _part(signature: Mapping[str, Any], name: str, kind: Any) -> Any:
+    value: Any = signature.get(name)
+    if value is None:
+        return () if kind is Sequence else {}
+    is_plain = type(value) is (list if kind is Sequence else dict)  # avoids the slower ABC check
+    if not is_plain and (not isinstance(value, kind) or isinstance(value, (str, bytes))):
+        raise DecodeError(f"{name!r} of a signature is a {type(value).__name__}")
+    if kind is Mapping:
+        for key in value:
+            if not isinstance(key, str):
+                raise DecodeError(f"{name!r} of a signature has the key {str(key)[:60]!r}, which is not a string")
+    return value
+
+
+def iter_task_ids(signature: object) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the id and options of every task in a signature of any type, including unknown types.
+
+    This allows clients that wait for those tasks to be notified even if the signature cannot be run.
+    """
+    waiting: list[Any] = [signature]
+    seen = 0
+    while waiting and seen < _PARTS_MAX:
+        seen += 1
+        part = waiting.pop()
+        if isinstance(part, (list, tuple)):
+            waiting.extend(reversed(part))
+        elif isinstance(part, Mapping):
+            options = part.get("options")
+            kwargs = part.get("kwargs")
+            if part.get("subtask_type") in _LEAF_KINDS:
+                if isinstance(options, Mapping):
+                    task_id = options.get("task_id")
+                    if isinstance(task_id, str) and task_id:
+                        yield task_id, options
+            elif isinstance(kwargs, Mapping):
+                waiting.extend(kwargs[name] for name in ("body", "header", "tasks") if name in kwargs)

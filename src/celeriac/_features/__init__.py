@@ -1,0 +1,1 @@
+"""What Celeriac adds to a task."""

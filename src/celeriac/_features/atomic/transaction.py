@@ -1,0 +1,283 @@
+"""The transaction around the body of an atomic task.
+
+The body's writes are committed with a completion record. The node then settles the message as it does for any task, and
+a delivery that finds the record continues from it. A run reports an error only if it knows that nothing was committed;
+otherwise it returns its message to the queue, and the next delivery finds out.
+"""
+
+from __future__ import annotations
+
+import random
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, nullcontext
+from contextvars import ContextVar
+from functools import cache, partial
+from typing import Any, cast
+
+import msgspec
+
+from celeriac._client.producer import AtomicBatch, BatchBlock
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.model.atomic import ATTEMPTS_MAX, AtomicCall, AtomicControl
+from celeriac._core.model.context import CallRefused, Run, get_current_run
+from celeriac._core.model.errors import (
+    ImproperlyConfigured,
+    OperationalError,
+    Reject,
+    Retry,
+    TaskPredicate,
+    TransactionBroken,
+)
+from celeriac._core.model.message import Record
+from celeriac._core.model.ports import Broker, TaskTransaction, Transactions
+from celeriac._core.model.shield import shield
+from celeriac._core.runtime.alchemy import has_unflushed_changes
+from celeriac._core.wire.arguments import restore_result
+from celeriac._core.wire.exceptions import format_exception, shown_error
+from celeriac._settings.adapters import make_broker
+from celeriac.adapters.registry import CLIENT_BROKERS
+
+_STORE_ERRORS = (OperationalError, ImproperlyConfigured)
+_UNAVAILABLE_DELAY_S = 1.0
+_FIRST_DELAY_S = 0.02
+_DELAY_MAX_S = 5.0
+
+_sessions: ContextVar[set[Any]] = ContextVar("celeriac_atomic_sessions")
+"""The SQLAlchemy sessions that the running body has begun on its connection."""
+
+
+def perform_atomic(task: TaskLike, body: Callable[[], Any]) -> Any:
+    """Call `body` in a transaction and return its value, or the value with which this call has committed before."""
+    run = get_current_run()
+    app = task.app
+    assert run is not None, "a body is only called in a run"
+    control = run.atomic
+    if control is None:
+        _refuse_in_task_body(run)
+        return _perform_unrecorded(app, run, body)
+    if _is_simulated(app):
+        return _perform_simulated(app, run, control, body)
+    completion = control.completion
+    try:
+        transaction = _store_of(app).task_transaction()
+    except _STORE_ERRORS as error:
+        raise _requeued(run, control, error, _UNAVAILABLE_DELAY_S) from error
+    phase = "begin"
+    try:
+        if completion is None and (completion := transaction.begin(control.call)) is None:
+            phase = "body"
+            sends = AtomicBatch(app._celeriac.producer, transaction.connection)
+            with sends.collecting():
+                with _inside(run, transaction):
+                    value = body()
+                _end_interrupts(run)
+                transaction.record(control.encode(value, run.dump_result))
+            phase = "commit"
+            transaction.commit()
+            sends.awaits_commit = False
+            return value
+        _end_interrupts(run)
+    except BaseException as error:
+        transaction.rollback()
+        if phase == "begin" and isinstance(error, _STORE_ERRORS):
+            raise _requeued(run, control, error, _UNAVAILABLE_DELAY_S) from error
+        if phase == "body" or (completion := _committed_despite(app, run, control, error)) is None:
+            _requeue_if_passing(run, control, transaction, error)
+            raise
+    return restore_result(run, control.replay(completion))
+
+
+def _repeatable_caller(run: Run) -> Run | None:
+    """Return the enclosing run whose body a worker may start again, or None."""
+    caller = run.parent
+    while caller is not None:
+        if (
+            cast("TaskLike", caller.task)._celeriac.batching is not None
+        ):  # a worker calls the function of a batch directly
+            return caller
+        if not caller.context.is_eager and not caller.context.called_directly:
+            return caller if caller.in_body else None
+        caller = caller.parent
+    return None
+
+
+def _refuse_in_task_body(run: Run) -> None:
+    """Refuse a call without a completion record if a worker may start its caller again after the commit."""
+    caller = _repeatable_caller(run)
+    if caller is None or _enclosing(run) is not None:
+        return
+    from celeriac._features.durable.run import refuse  # imported lazily: not every app needs it
+
+    text = (
+        f"task {run.task.name} is atomic, but task {caller.task.name} runs it in its own process, so it would commit "
+        "again whenever that task starts again; send it with delay() or durable.call(name, task.s()), or make the "
+        "caller atomic too"
+    )
+    refuse(CallRefused(text))
+
+
+def find_completion(app: AppLike, call: AtomicCall) -> Record | None:
+    """Return the completion record of a call. If there is none, no earlier run of this message can commit any more."""
+    if _is_simulated(app):
+        (data,) = app._celeriac.state_store.open("atomic tasks").get_many([_key_of(call)])
+        return None if data is None else msgspec.msgpack.decode(data, type=Record)
+    transaction = _store_of(app).task_transaction()
+    completion = transaction.begin(call)
+    transaction.rollback()
+    return completion
+
+
+def connection_of(task: TaskLike) -> Any:
+    """Return the SQLAlchemy connection of the atomic body that the caller is in. Raises RuntimeError if there is none."""
+    transaction = _enclosing(get_current_run())
+    if transaction is None or transaction.connection is None:
+        raise RuntimeError(
+            f"{task.name}: connection exists only in the body of a task with atomic=True; with the broker django://, use "
+            "Django's models or django.db.connections instead"
+        )
+    if "sqlalchemy.orm" in sys.modules:
+        _watch_sessions()
+    return transaction.connection
+
+
+def _enclosing(run: Run | None) -> TaskTransaction | None:
+    while run is not None and run.transaction is None:
+        run = run.parent
+    return None if run is None else run.transaction
+
+
+@contextmanager
+def _inside(run: Run, transaction: TaskTransaction) -> Iterator[None]:
+    run.transaction = transaction
+    token = _sessions.set(set())
+    try:
+        yield
+        if run.retry_calls:  # after ``retry(throw=False)``, which must not leave this attempt's writes behind
+            raise Retry("the task has asked for a retry")
+        for session in _sessions.get():
+            _require_flushed(session)
+    finally:
+        _sessions.reset(token)
+        run.transaction = None
+
+
+def _require_flushed(session: Any) -> None:
+    if has_unflushed_changes(session):
+        raise TransactionBroken("a session has changes that the task's commit would leave out; call session.commit()")
+
+
+@cache
+def _watch_sessions() -> None:
+    from sqlalchemy import event, orm
+
+    def close(session: Any) -> None:
+        if session in _sessions.get(()) and sys.exc_info()[0] is None:  # an error gives the changes up
+            _require_flushed(session)
+        type(session).close(session)
+
+    def on_begin(session: Any, _transaction: object) -> None:
+        transaction = _enclosing(get_current_run())
+        if transaction is not None and session.bind is not None and session.bind is transaction.connection:
+            _sessions.get(set()).add(session)
+            session.close = partial(close, session)  # it forgets its changes before any event is sent
+
+    event.listen(orm.Session, "after_transaction_create", on_begin)
+
+
+def _end_interrupts(run: Run) -> None:
+    """Keep time limits from raising from here on, because the error could arrive after the commit."""
+    guard = shield.mine
+    guard.enter()
+    run.in_body = False
+    guard.leave()
+
+
+def _committed_despite(app: AppLike, run: Run, control: AtomicControl, error: BaseException) -> Record | None:
+    """Look the record up after an error outside the body, such as a lost reply or that of a callback of the commit."""
+    try:
+        completion = find_completion(app, control.call)
+    except _STORE_ERRORS:
+        raise _requeued(run, control, error, _UNAVAILABLE_DELAY_S) from error
+    if completion is not None and run.context.fields is not None:
+        log_tasks.error_after_commit(run.context.fields, error)
+    return completion
+
+
+def _requeue_if_passing(run: Run, control: AtomicControl, transaction: TaskTransaction, error: BaseException) -> None:
+    """Requeue the message if the transaction has ended for a reason that is not the task's."""
+    if not isinstance(error, Exception) or isinstance(error, TaskPredicate) or run.interrupted_by is not None:
+        return
+    attempt = run.context.attempt
+    if attempt < ATTEMPTS_MAX and transaction.may_repeat(error):
+        delay_s = min(_FIRST_DELAY_S * 2**attempt, _DELAY_MAX_S) * random.uniform(0.5, 1.0)
+        raise _requeued(run, control, error, delay_s) from error
+
+
+def _requeued(run: Run, control: AtomicControl, error: BaseException, after_s: float) -> Reject:
+    control.release_after_s = after_s
+    text = format_exception(shown_error(run.context, error)).partition("\n")[0]
+    return Reject(f"its transaction did not complete ({text})", requeue=True)
+
+
+def _store_of(app: AppLike) -> Transactions:
+    return _required(app._celeriac.producer.broker())
+
+
+def _required(broker: Broker) -> Transactions:
+    if broker.transactions is None:
+        raise ImproperlyConfigured(
+            "atomic=True needs the broker in the database that the task writes to, also in eager mode and in a sandbox; "
+            "set broker_url to your PostgreSQL or MySQL database, or to django://"
+        )
+    return broker.transactions
+
+
+# ---------------------------------------------------------------- without a worker
+
+
+def _is_simulated(app: AppLike) -> bool:
+    """Return whether messages stay in memory, as in a sandbox. The body still uses the configured database."""
+    return app._celeriac.producer.facts().name == "memory"
+
+
+def _key_of(call: AtomicCall) -> str:
+    return f"atomic:{call.task}:{call.task_id}"
+
+
+def _unblocked_broker(app: AppLike) -> Broker:
+    """Return a new broker that the sandbox lets work, because a body needs a transaction on the real database."""
+    broker = make_broker(app.conf)
+    CLIENT_BROKERS.pop(id(broker), None)
+    return broker
+
+
+def _perform_unrecorded(app: AppLike, run: Run, body: Callable[[], Any]) -> Any:
+    """Run a plain call, an eager run or that of a sandbox. Inside another atomic task, it has a savepoint."""
+    is_simulated = _is_simulated(app)
+    with closing(_unblocked_broker(app)) if is_simulated else nullcontext(app._celeriac.producer.broker()) as broker:
+        transaction = _required(broker).task_transaction(_enclosing(run))
+        with BatchBlock(app._celeriac.producer) if is_simulated else nullcontext():
+            try:
+                transaction.begin(None)
+                sends = AtomicBatch(app._celeriac.producer, transaction.connection)
+                with nullcontext() if is_simulated else sends.collecting(), _inside(run, transaction):
+                    value = body()
+                transaction.commit()
+                sends.awaits_commit = False
+            except BaseException:
+                transaction.rollback()
+                raise
+    return value
+
+
+def _perform_simulated(app: AppLike, run: Run, control: AtomicControl, body: Callable[[], Any]) -> Any:
+    """Run the body in a sandbox, whose memory holds the completion records."""
+    if (completion := find_completion(app, control.call)) is not None:
+        return restore_result(run, control.replay(completion))
+    value, completion = _perform_unrecorded(
+        app, run, lambda: (result := body(), control.encode(result, run.dump_result))
+    )
+    app._celeriac.state_store.open("atomic tasks").set(_key_of(control.call), msgspec.msgpack.encode(completion), None)
+    return value

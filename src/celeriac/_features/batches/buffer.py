@@ -1,0 +1,243 @@
+"""Batches in a worker: each message is a coroutine that waits until one call of the body has processed many of them.
+
+Until then the worker holds the message as it holds any running task, so a killed worker loses none.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager, ExitStack
+from functools import partial
+from itertools import islice
+from math import inf
+from types import TracebackType
+from typing import Any, NamedTuple
+
+from celeriac._core.execution.coroutine_interrupts import INTERRUPT_ERRORS, InterruptibleCoroutine, unwrap_interrupt
+from celeriac._core.execution.thread_calls import ThreadCall
+from celeriac._core.model.context import Context, Run, awaited_in, time_limits_of, under_limits
+from celeriac._core.model.errors import Retry, SoftTimeLimitExceeded
+from celeriac._core.model.exception_groups import ungrouped
+from celeriac._core.model.task_exit import TimeLimitExit, reported_error
+
+_POLL_S = 0.2
+"""How often a buffer with messages checks whether the worker is shutting down."""
+_UNWIND_S = 1.0
+"""How long a body may go on after its hard time limit before it is left behind."""
+
+BODY_SCOPES: list[Callable[[Any], AbstractContextManager[None]]] = []
+"""The context managers that enclose the body of each batch in a worker, on its thread. They are given the task."""
+
+collector: contextvars.ContextVar[Callable[[Run, Any], Awaitable[Any]] | None] = contextvars.ContextVar(
+    "celeriac_batch_collector", default=None
+)
+"""Takes the items in place of the task's buffer. The sandbox forms its batches with it."""
+
+
+class BatchItems(list[Any]):
+    """The argument that makes a call of a batch task run its body, whereas any other argument is one item."""
+
+
+class RetryOfItems(Retry):
+    """What `Task.retry` gives in the body of a batch. Each item that has it as its outcome retries itself."""
+
+    retry_item: Callable[[], object]
+    """Retries the current run, and always raises."""
+
+
+class Raised(NamedTuple):
+    """The outcome of an item that has failed."""
+
+    error: BaseException
+    trace: TracebackType | None
+    """Kept apart, because many items share the error, and each clears its traceback when it ends."""
+
+
+def outcomes_of(name: str, count: int, returned: object) -> Sequence[Any]:
+    """Return the value or the `Raised` of each of `count` items, given what the body has returned or raised."""
+    if returned is None or isinstance(returned, Raised):
+        return [returned] * count
+    if not isinstance(returned, (list, tuple)):
+        problem = TypeError(f"{name} returned {type(returned).__name__}; return a list with a value per item, or None")
+        return [Raised(problem, None)] * count
+    if len(returned) != count:
+        text = f"{name} returned {len(returned)} values for {count} items; return one per item, in their order"
+        return [Raised(ValueError(text), None)] * count
+    return [Raised(one, one.__traceback__) if isinstance(one, BaseException) else one for one in returned]
+
+
+def value_of(outcome: Any) -> Any:
+    """Return the value of an item, or raise its exception."""
+    if type(outcome) is Raised:
+        if isinstance(again := ungrouped(outcome.error), RetryOfItems):
+            again.retry_item()
+        raise BaseException.with_traceback(outcome.error, outcome.trace)
+    return outcome
+
+
+def limits_of_batch(runs: Iterable[Run]) -> list[tuple[float, BaseException]]:
+    """Return the time limits of a batch in their order, with their exceptions. They are the shortest of its items."""
+    soft_s = inf
+    hard_s = inf
+    for soft, hard in {time_limits_of(run.context) for run in runs}:
+        soft_s = min(soft_s, soft or inf)
+        hard_s = min(hard_s, hard or inf)
+    limits: list[tuple[float, BaseException]] = [(soft_s, SoftTimeLimitExceeded())] if soft_s < hard_s else []
+    return [*limits, (hard_s, TimeLimitExit(hard_s))] if hard_s < inf else limits
+
+
+async def await_batch(task: Any, body: Coroutine[Any, Any, Any]) -> Any:
+    """Await the body of a batch in a run of its own."""
+    return await awaited_in(Run(task, Context()), body)
+
+
+class _Member(NamedTuple):
+    run: Run
+    item: Any
+    due_at: float
+    """The time of the loop at which it stops waiting for others."""
+
+
+class BatchBuffer:
+    """The messages of one task that wait in this process. Their batches run one at a time.
+
+    Args:
+        task: The task.
+        body: Processes a batch. It is awaited if the task runs on the loop, and otherwise called on a thread.
+        size: The most items in a batch.
+    """
+
+    def __init__(self, task: Any, body: Callable[[BatchItems], Any], size: int) -> None:
+        self._task = task
+        self._body = body
+        self._size = size
+        self._waiting: dict[asyncio.Future[Any], _Member] = {}
+        self._running: dict[asyncio.Future[Any], _Member] = {}
+        self._due_at = inf
+        self._changed = asyncio.Event()
+        self._flusher: asyncio.Task[None] | None = None
+        self._thread = ThreadPoolExecutor(1, "batch")
+        self._call: tuple[asyncio.Future[Any], Callable[[BaseException], None]] | None = None
+        """The latest call of the body, and the function that interrupts it."""
+
+    def call_for(self, run: Run) -> asyncio.Future[Any] | None:
+        """Return the call of the body that is processing the item of `run`, if any. Any thread may ask."""
+        is_running = any(member.run is run for member in tuple(self._running.values()))
+        return self._call[0] if is_running and self._call is not None else None
+
+    async def add(self, run: Run, item: Any, wait_s: float) -> Any:
+        """Return the value of an item once its batch has run, which begins within `wait_s` unless another is running."""
+        loop = asyncio.get_running_loop()
+        if run.context.attempt > 1 and run.context.attempt >= self._task.app.conf["task_crash_limit"]:
+            wait_s = 0.0  # a last attempt has a process of its own, where no other message arrives
+        done = loop.create_future()
+        due_at = loop.time() + wait_s
+        self._waiting[done] = _Member(run, item, due_at)
+        if due_at < self._due_at or len(self._waiting) == self._size:
+            self._due_at = min(self._due_at, due_at)
+            self._changed.set()
+        if self._flusher is None or self._flusher.done():
+            self._flusher = contextvars.Context().run(loop.create_task, self._flush())  # not as part of this run
+        try:
+            outcome = await done
+        except INTERRUPT_ERRORS as error:
+            # The body goes on for the other items. The last waits for its end, so that the node kills one that is stuck.
+            if self._running.pop(done, None) and not self._running and self._call is not None:
+                call, interrupt = self._call
+                interrupt(unwrap_interrupt(error))
+                await asyncio.wait([call])
+            raise
+        finally:
+            self._waiting.pop(done, None)
+        return value_of(outcome)
+
+    async def _flush(self) -> None:
+        """Run each batch when it is full or due, until no message waits."""
+        loop = asyncio.get_running_loop()
+        while self._waiting:
+            left_s = self._due_at - loop.time()
+            is_stopping = next(iter(self._waiting.values())).run.context.is_stopping
+            if len(self._waiting) < self._size and left_s > 0 and not is_stopping:
+                self._changed.clear()
+                timer = loop.call_later(min(left_s, _POLL_S), self._changed.set)
+                await self._changed.wait()
+                timer.cancel()
+                continue
+            members = {done: self._waiting.pop(done) for done in [*islice(self._waiting, self._size)]}
+            self._due_at = min((member.due_at for member in self._waiting.values()), default=inf)
+            members = {done: member for done, member in members.items() if not done.cancelled()}
+            if members:
+                self._running = dict(members)
+                returned = await self._run([*members.values()])
+                self._running = {}
+                for done, outcome in zip(members, outcomes_of(self._task.name, len(members), returned), strict=True):
+                    if not done.done():
+                        done.set_result(outcome)
+        self._due_at = inf
+
+    async def _run(self, members: Sequence[_Member]) -> object:
+        """Call the body within its time limits. Return what it returns, or a `Raised`."""
+        loop = asyncio.get_running_loop()
+        call: asyncio.Future[Any]
+        if self._task._celeriac.runs_on_loop:
+            coroutine: Any = InterruptibleCoroutine(self._await_body(members))
+            call = asyncio.Task(coroutine, loop=loop)
+            coroutine.task = call
+            interrupt = coroutine.break_in
+        else:
+            call = on_thread = ThreadCall(loop, Run(self._task, Context()))
+            on_thread.submitted = loop.run_in_executor(
+                self._thread, on_thread.perform, partial(self._call_body, members)
+            )
+            on_thread.submitted.add_done_callback(on_thread.settle)
+            interrupt = on_thread.interrupt
+        self._call = call, interrupt
+        began_at = loop.time()
+        hard_limit = None
+        for limit_s, error in limits_of_batch(member.run for member in members):
+            await asyncio.wait([call], timeout=began_at + limit_s - loop.time())
+            if not call.done():
+                interrupt(error)
+                hard_limit = error if isinstance(error, TimeLimitExit) else None
+        await asyncio.wait([call], timeout=None if hard_limit is None else _UNWIND_S)
+        if not call.done():
+            assert hard_limit is not None
+            call.cancel()
+            if isinstance(call, ThreadCall):
+                self._thread = ThreadPoolExecutor(1, "batch")
+                for member in islice(self._running.values(), 1):  # its outcome has the process replaced
+                    member.run.thread_calls = {call}
+                    member.run.interrupted_by = hard_limit
+            return Raised(reported_error(hard_limit), None)
+        # An interrupt can also arrive just before or after the body.
+        failure = asyncio.CancelledError() if call.cancelled() else call.exception()
+        returned = call.result() if failure is None else Raised(failure, None)
+        if hard_limit is not None and isinstance(returned, Raised):
+            return Raised(reported_error(hard_limit), returned.trace)
+        return returned
+
+    def _scopes(self, members: Sequence[_Member]) -> ExitStack:
+        with ExitStack() as scopes:
+            scopes.enter_context(under_limits(member.run.limited_call for member in members))
+            for scope in BODY_SCOPES:
+                scopes.enter_context(scope(self._task))
+            return scopes.pop_all()
+
+    def _call_body(self, members: Sequence[_Member]) -> object:
+        items = BatchItems(member.item for member in members)
+        try:
+            with self._scopes(members):
+                return self._body(items)
+        except BaseException as error:  # noqa: BLE001 - it is the outcome of every item
+            return Raised(error, error.__traceback__)
+
+    async def _await_body(self, members: Sequence[_Member]) -> object:
+        items = BatchItems(member.item for member in members)
+        try:
+            with self._scopes(members):
+                return await await_batch(self._task, self._body(items))
+        except BaseException as error:  # noqa: BLE001 - it is the outcome of every item
+            return Raised(unwrap_interrupt(error), error.__traceback__)

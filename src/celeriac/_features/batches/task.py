@@ -1,0 +1,139 @@
+"""Batch tasks: a function that takes a list becomes an ordinary task that takes one item."""
+
+from __future__ import annotations
+
+import inspect
+import operator
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial, reduce, wraps
+from types import UnionType
+from typing import Annotated, Any, Union, get_args, get_origin
+
+from celeriac._core.model.context import get_current_run, is_batch_item
+from celeriac._core.model.introspection import CONVERT_HINTS, signature_of
+from celeriac._core.model.policy import Batching
+from celeriac._core.rules.durations import seconds_of
+
+_SIZE_MAX = 10_000
+_WAIT_MAX_S = 60.0
+_REFUSED = {
+    "atomic": "the function and the calls end separately; make the function idempotent instead",
+    "bind": "a batch has no single request; call retry() on the task itself",
+    "durable": "send the items from a durable task instead",
+    "pool": "a batch task has a pool of its own",
+    "pydantic": "annotate the parameter as list[Model] instead",
+}
+
+
+def batch_decorator(task: Callable[..., Any], size: object, wait: Any, options: Mapping[str, Any]) -> Any:
+    """Return the decorator of a batch task, which registers it with the decorator `task`."""
+    if type(size) is not int or not 1 <= size <= _SIZE_MAX:
+        raise ValueError(f"size: {size!r} is not a whole number from 1 to {_SIZE_MAX}")
+    try:
+        wait_s = seconds_of(wait)
+    except ValueError as exc:
+        raise ValueError(f"wait: {exc}") from None
+    if wait_s > _WAIT_MAX_S:
+        raise ValueError(f"wait: {wait_s:g} s is more than {_WAIT_MAX_S:g} s; for longer, use a periodic task")
+    for name, value in options.items():
+        if value and name in _REFUSED:
+            raise ValueError(f"{name}: not an option of a batch task; {_REFUSED[name]}")
+    batching = Batching(size, wait_s)
+    register = task(batching=batching, **options)
+    return lambda function: register(_of_one_item(function, batching))
+
+
+def _of_one_item(function: Callable[..., Any], batching: Batching) -> Callable[..., Any]:
+    """Return the `run` of a batch task. Models, argument checks and retries treat it as any function of one argument."""
+    parameters = [*signature_of(function).parameters.values()]
+    if len(parameters) != 1 or parameters[0].kind > inspect.Parameter.POSITIONAL_OR_KEYWORD:
+        raise ValueError(f"{function.__name__}: a batch task has exactly one parameter, the list of items")
+    calls = _ItemCalls(function, parameters[0].name, batching)
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        proceed, is_alone = calls.begin(args, kwargs)
+        if not is_alone:
+            return proceed()
+        try:
+            returned = proceed()
+        except Exception as error:  # noqa: BLE001 - raised again, unless it asks for a retry
+            returned = [error]
+        return calls.only_value(returned)
+
+    async def call_later(*args: Any, **kwargs: Any) -> Any:
+        proceed, is_alone = calls.begin(args, kwargs)
+        if not is_alone:
+            return await proceed()
+        try:
+            returned = await proceed()
+        except Exception as error:  # noqa: BLE001 - raised again, unless it asks for a retry
+            returned = [error]
+        return calls.only_value(returned)
+
+    run = wraps(function)(call_later if inspect.iscoroutinefunction(function) else call)
+    setattr(run, CONVERT_HINTS, lambda hints: {name: _element_of(hint) for name, hint in hints.items()})
+    return run
+
+
+class _ItemCalls:
+    """The calls of a batch function with one item each. `parameter` is the name of its only parameter."""
+
+    def __init__(self, function: Callable[..., Any], parameter: str, batching: Batching) -> None:
+        self._function = function
+        self._name = function.__name__
+        self._parameter = parameter
+        self._batching = batching
+
+    def begin(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Callable[[], Any], bool]:
+        """Return the function that runs the body or joins the buffer, and whether it runs a batch of this item alone."""
+        import celeriac._features.batches.buffer as batches  # lazily, as it loads asyncio; this form is faster
+
+        item = self._item_of(args, kwargs)
+        if type(item) is batches.BatchItems:
+            return partial(self._function, list(item)), False
+        run = get_current_run()
+        task: Any = None if run is None or run.context.called_directly else run.task
+        if run is None or task is None or task._celeriac.batching is not self._batching:
+            return partial(self._function, [item]), True
+        if not is_batch_item(run):
+            return partial(task, batches.BatchItems([item])), True
+        collect = batches.collector.get()
+        if collect is not None:
+            return partial(collect, run, item), False
+        buffer = task._celeriac.batch_buffer
+        if buffer is None:
+            buffer = batches.BatchBuffer(task, task, self._batching.size)
+            task._celeriac.batch_buffer = buffer
+        return partial(buffer.add, run, item, self._batching.wait_s), False
+
+    def _item_of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        if len(args) + len(kwargs) != 1 or not (args or self._parameter in kwargs):
+            raise TypeError(f"{self._name}() is a batch task, and a call of it has exactly one item")
+        return args[0] if args else kwargs[self._parameter]
+
+    def only_value(self, returned: object) -> Any:
+        """Return the value, or raise the error, that the function has returned for a batch of one item."""
+        from celeriac._features.batches.buffer import outcomes_of, value_of  # imported lazily, as it loads asyncio
+
+        (outcome,) = outcomes_of(self._name, 1, returned)
+        return value_of(outcome)
+
+
+def _element_of(hint: Any) -> Any:
+    """Return the type of the values in a list of this type, without exceptions."""
+    elements: list[Any] = []
+    for alternative in _alternatives(hint):
+        origin = get_origin(alternative)
+        inner = get_args(alternative)
+        if origin is Annotated:
+            elements.append(_element_of(inner[0]))
+        elif isinstance(origin, type) and issubclass(origin, Iterable) and inner:
+            elements += _alternatives(inner[0])
+        else:
+            elements.append(alternative if alternative is type(None) else Any)
+    values = [element for element in elements if not (type(element) is type and issubclass(element, BaseException))]
+    return reduce(operator.or_, values) if values else type(None)
+
+
+def _alternatives(hint: Any) -> Sequence[Any]:
+    return get_args(hint) if get_origin(hint) in {Union, UnionType} else (hint,)

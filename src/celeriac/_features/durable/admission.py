@@ -1,0 +1,293 @@
+"""Deciding whether a message of a durable task may run, and claiming the journal for it."""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._client.protocols import TaskLike
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.model import states
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.context import Run, get_current_run
+from celeriac._core.model.durable import (
+    COPY_PROPERTY,
+    NOTIFY_TASK,
+    SENT_PROPERTY,
+    TICKET_HEADER,
+    Duplicate,
+    DurableControl,
+    DurableJob,
+    cancelled_id_error,
+)
+from celeriac._core.model.errors import (
+    BackendRejected,
+    CeleriacError,
+    DecodeError,
+    JournalLost,
+    JournalMismatch,
+    TaskError,
+    TaskRevokedError,
+)
+from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.message import Ack, Release
+from celeriac._core.model.run import JobResult, OutcomeSummary
+from celeriac._core.wire.headers import aware
+from celeriac._features.durable import rules
+from celeriac._features.durable.children import revoke_children
+from celeriac._features.durable.journals.call_outcomes import recover_call
+from celeriac._features.durable.journals.index import remove_from_index
+from celeriac._features.durable.journals.store import StoredJournal, UnstoredJournal, new_copy
+from celeriac._features.durable.repeats import RepeatCheck
+from celeriac._features.durable.rules import Admission, Claimant, Journal
+from celeriac._features.durable.run import DurableRun, refuse
+from celeriac._features.output.lifetimes import expire_with_result, is_renewal_due, renew_output
+
+_DROP = JobResult(states.SKIPPED, Ack())
+_DROP_DUPLICATE = replace(_DROP, summary=OutcomeSummary(discard_reason="duplicate"))
+_REVOKE = JobResult(states.REVOKED, Ack())
+"""Asks the node to end the task as a revoked one, with its failure path."""
+_DUPLICATE_S_MIN = 1.0
+_DUPLICATE_S_MAX = 3600.0
+
+
+class _Claim(Struct):
+    """One message's attempt to become the owner of a journal."""
+
+    claimant: Claimant
+    job: DurableJob
+    is_expired: bool
+    now: float
+    token: str
+    admission: Admission = Admission.RUN
+    is_of_other_task: bool = False
+    """Whether the first journal of the id belongs to a task of another name."""
+    follows_retry: bool = False
+    follows_failure: bool = False
+    renews_output: bool = False
+
+    def apply_to_first(self, journal: Journal) -> Journal | None:
+        """Like `apply`, for the id's first journal. If another task owns it, add this task to its `others`."""
+        self.is_of_other_task = not rules.is_journal_of(journal, self.claimant)
+        if not self.is_of_other_task:
+            return self.apply(journal)
+        return replace(journal, others=tuple(dict.fromkeys((*journal.others, self.claimant.task))))
+
+    def apply(self, journal: Journal) -> Journal | None:
+        """Set `admission`, and return the journal to write, if any: claimed, renewed, or with the final state."""
+        claimant = self.claimant
+        final_state = self.job.final_state
+        self.follows_retry |= journal.wait is not None and journal.wait.kind == "retry"
+        self.follows_failure |= journal.end == states.FAILURE
+        if journal.end:
+            self.renews_output |= journal.has_stream and not journal.is_over
+        elif journal.owner is not None:
+            self.renews_output |= is_renewal_due(journal.started_at, journal.claimed_at, self.now)
+        if self.job.is_cancelled:
+            journal = rules.revoked(journal, "cancel") or journal
+        self.admission = rules.admit(journal, claimant, self.now)
+        if (
+            final_state == journal.end
+            and claimant.copy != journal.ended_by
+            and self.admission is not Admission.DUPLICATE
+        ):
+            self.admission = Admission.DISCARD  # another message, the timer or a wakeup, has recorded this state
+        if self.admission in (Admission.DISCARD, Admission.DUPLICATE, Admission.LOST):
+            return None
+        if final_state is not None:
+            if journal.owner is None or journal.end:
+                journal = rules.claimed(journal, claimant, self.token, self.now)
+            return rules.ended(replace(journal, token=self.token), final_state, claimant.copy, time.time())
+        if self.admission is not Admission.RUN:
+            return replace(journal, end="")  # the write renews its lifetime
+        return None if self.ends_unrun(journal) else rules.claimed(journal, claimant, self.token, self.now)
+
+    def ends_unrun(self, journal: Journal) -> bool:
+        """Return whether the task is revoked or expired, and ends without running its body for cleanup."""
+        if journal.owner is None:
+            return self.is_expired or self.job.is_cancelled or bool(journal.revocation)
+        if journal.end == states.REVOKED and (journal.is_over or (self.is_expired and not journal.steps)):
+            return True
+        return journal.revocation == "terminate" and journal.result is None
+
+
+def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
+    """Implement `Runnable.open_journal`."""
+    run = get_current_run()
+    assert run is not None
+    now = task.app._celeriac.times.wall()
+    is_expired = fields.expires is not None and aware(fields.expires).timestamp() <= now
+    token = new_id()[-12:]  # short, because each step writes it again
+    claim = _Claim(_claimant_of(fields, job), job, is_expired, now, token)
+    stored = StoredJournal(task.app, fields.id, is_encrypted=hides_all(fields))
+    try:
+        stored = _make_claim(stored, claim)
+    except (JournalLost, BackendRejected) as error:
+        return _failing_run(task, run, stored, job, error)
+    if claim.admission is Admission.DISCARD:
+        return _DROP
+    if claim.admission is Admission.DUPLICATE:
+        answer = _settle_duplicate(stored, claim, fields)
+        if isinstance(answer, Duplicate):  # the result is stored again
+            expire_with_result(task, stored)
+        return answer
+    if claim.admission is Admission.LOST:
+        loss = JournalLost(f"the journal of task {fields.task}[{fields.id}] is missing from the state store")
+        return _REVOKE if job.is_cancelled and job.final_state is None else _failing_run(task, run, stored, job, loss)
+    if job.final_state is not None:
+        _clean_up(stored, fields)
+        expire_with_result(task, stored)
+        return None
+    if claim.renews_output:
+        renew_output(task, stored)
+    if claim.admission is not Admission.RUN:
+        return _keep_waiting(stored, claim)
+    if stored.journal.owner is None:  # it has never begun
+        has_expired = is_expired and not job.is_cancelled
+        return replace(_REVOKE, summary=OutcomeSummary(discard_reason="expired" if has_expired else "revoked"))
+    if stored.journal.token != claim.token:
+        return _REVOKE
+    durable_run = DurableRun(task, run, stored, job.on_record)
+    durable_run.follows_retry = claim.follows_retry or claim.follows_failure
+    if claim.follows_failure:
+        durable_run.repeat_check = RepeatCheck(stored.steps, stored.journal.open_steps)
+    durable_run.stays.is_allowed = job.may_stay
+    if not task._celeriac.is_durable and stored.journal.result is None:  # its body would repeat the recorded work
+        text = f"task {task.name} began as a durable task; restore durable=True and its steps, and retry the task"
+        durable_run.writer.ending = JournalMismatch(text)
+    return durable_run
+
+
+def _claimant_of(fields: RequestFields, job: DurableJob) -> Claimant:
+    copy = str(fields.properties.get(COPY_PROPERTY, ""))
+    send_stamp = str(fields.properties.get(SENT_PROPERTY, ""))
+    sent_at = None
+    with suppress(ValueError):  # its sender does not know the task
+        sent_at = float(send_stamp.partition(":")[0])
+    return Claimant(
+        task=fields.task,
+        queue=fields.queue,
+        nesting=fields.replaced_task_nesting,
+        copy=copy,
+        ticket=str(fields.headers.get(TICKET_HEADER)) if copy else "",
+        sent=send_stamp,
+        sent_at=sent_at,
+        is_redelivered=job.is_redelivered or job.final_state is not None,
+        workflow=_workflow_of(fields),
+        has_caller=any(map(_is_notification, fields.errbacks or ())),
+    )
+
+
+def _is_notification(errback: object) -> bool:
+    return isinstance(errback, Mapping) and errback.get("task") == NOTIFY_TASK
+
+
+def _workflow_of(fields: RequestFields) -> str:
+    """Return a digest of the message's chain and chord, or an empty string if it has neither."""
+    if not (fields.chain or fields.chord):
+        return ""
+    return hashlib.blake2b(repr((fields.chain, fields.chord, fields.group)).encode(), digest_size=8).hexdigest()
+
+
+def _make_claim(stored: StoredJournal, claim: _Claim) -> StoredJournal:
+    """Apply a claim to the task's journal, and return the journal."""
+    if claim.claimant.copy:  # otherwise there is usually no journal yet
+        stored.read()
+    stored.change(claim.apply_to_first)
+    if claim.is_of_other_task:
+        stored = stored.of_further_task(claim.claimant.task)
+        stored.change(claim.apply)
+    wait = stored.journal.wait
+    if claim.job.final_state is None and claim.admission is Admission.WAIT and wait and wait.kind == "call":
+        recover_call(stored, wait.key)
+        stored.change(claim.apply)
+    if claim.job.final_state is None and stored.journal.token == claim.token and stored.journal.result is None:
+        stored.read_pages()
+    return stored
+
+
+def _failing_run(
+    task: TaskLike, run: Run, stored: StoredJournal, job: DurableJob, error: CeleriacError
+) -> DurableRun | None:
+    if job.final_state is not None:
+        return None
+    failing_run = DurableRun(task, run, stored)
+    failing_run.writer.abort(error)
+    return failing_run
+
+
+def _keep_waiting(stored: StoredJournal, claim: _Claim) -> JobResult:
+    wait = stored.journal.wait
+    assert wait is not None
+    if claim.admission is Admission.WAIT:
+        return JobResult(states.SKIPPED, Release(rules.delay_s(stored.journal, wait, claim.now)))
+    wakeup, *child_messages = wait.messages
+    return JobResult(states.SKIPPED, Ack(), follow_ups=(new_copy(wakeup), *child_messages))
+
+
+def _clean_up(stored: StoredJournal, fields: RequestFields) -> None:
+    """Remove a task that the node has ended from the index. If it was revoked, revoke the tasks that it called."""
+    remove_from_index(stored)
+    if stored.journal.end == states.REVOKED:
+        is_terminated = stored.journal.revocation == "terminate"
+        revoke_children(stored.app, fields, rules.called_task_ids(stored.journal), terminate=is_terminated)
+
+
+def _settle_duplicate(stored: StoredJournal, claim: _Claim, fields: RequestFields) -> JobResult | Duplicate:
+    """Drop or answer a duplicate call. Delay it while it awaits the first call's outcome or may be that call itself."""
+    journal = stored.journal
+    claimant = claim.claimant
+    is_same_workflow = claimant.workflow in ("", journal.workflow)
+    facts = stored.app._celeriac.result_consumer.facts()
+    needs_reply = facts is not None and facts.addressed and claim.job.final_state is None
+    needs_outcome = needs_reply or not is_same_workflow
+    if not journal.end and (needs_outcome or rules.may_be_owner(journal, claimant)):
+        age_s = claim.now - journal.started_at
+        return JobResult(states.SKIPPED, Release(min(max(_DUPLICATE_S_MIN, age_s / 10), _DUPLICATE_S_MAX)))
+    log_tasks.durable_duplicate(fields)
+    value = None
+    error = _error_of_ended(journal, fields)
+    try:
+        value = stored.decode(journal.result)
+    except DecodeError as refusal:
+        error = refusal
+    if is_same_workflow:
+        # The stored result may have expired. That of a failure is left alone, because it has the task's own error.
+        return Duplicate(value, error, "same") if needs_reply or error is None or journal.is_over else _DROP_DUPLICATE
+    return Duplicate(value, error, "of_caller" if claimant.has_caller else "other")
+
+
+def _error_of_ended(journal: Journal, fields: RequestFields) -> Exception | None:
+    if journal.result is not None:
+        return None
+    if journal.end == states.REVOKED:
+        return cancelled_id_error(fields.task, fields.id) if journal.revocation else TaskRevokedError("revoked")
+    return TaskError(f"task {fields.task}[{fields.id}] was sent twice, and its one run has ended in {journal.end}")
+
+
+def begin_eager_run(task: TaskLike, run: Run, earlier_run: Run | None) -> DurableRun:
+    """Implement `TaskLike.open_eager_journal`."""
+    caller = get_current_run()
+    related_run = None if earlier_run is None else earlier_run.durable
+    while caller is not None:
+        context = caller.context
+        if not (context.is_eager or context.called_directly):
+            text = (
+                f"task {task.name} is durable, but task {caller.task.name} runs it in its own process, where its steps "
+                "would not be recorded; send it with delay(), or from a durable task with durable.call(name, task.s())"
+            )
+            refuse(RuntimeError(text))
+        related_run = related_run or caller.durable
+        caller = caller.parent
+    task_id = run.context.id or new_id()
+    nesting = run.context.replaced_task_nesting
+    stored = related_run.writer.stored if isinstance(related_run, DurableRun) else None
+    if isinstance(stored, UnstoredJournal):
+        return DurableRun(task, run, stored.of_task(task.name, task_id, nesting))
+    return DurableRun(task, run, UnstoredJournal(task.app, task.name, task_id, nesting))

@@ -1,0 +1,311 @@
+"""The threads and asyncio tasks of one run that make durable calls.
+
+Each of them is a *branch*, and the task's body is the first. A replay must match each call to the same journal entry
+as before, and concurrent calls must return in the same order.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import threading
+from concurrent.futures import Future
+from contextvars import ContextVar, Token
+from traceback import walk_tb
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac._core.model.context import TASK_SCOPED
+from celeriac._core.model.durable import Cancelled
+from celeriac._core.model.errors import WaitTimeout
+from celeriac._core.model.exception_groups import members_of
+from celeriac._core.runtime.asyncio_internals import has_visible_timers, is_in_task_group, is_under_timeout
+from celeriac._core.runtime.event_loop import running_loop
+from celeriac._features.durable.drivers import Driver
+from celeriac._features.durable.rules import Place, key_of
+
+GRACE_S = 2.0
+"""How long a replay waits for a recorded call or cancellation, which may never happen if the code has changed."""
+
+
+class Branch(Struct, eq=False):
+    """A thread or an asyncio task. A *moment* is a value of a counter that orders the events of a run."""
+
+    run_id: object
+    caller: Any
+    """The thread or the asyncio task."""
+    parent: Branch | None = None
+    start_moment: int = 0
+    """The moment of its first durable call."""
+    end_moment: int | None = None
+    """The moment at which its asyncio task was seen to be done."""
+    is_in_task_group: bool = False
+
+    def descends_from(self, ancestor: Branch) -> bool:
+        """Return whether `ancestor` has started this branch, directly or not."""
+        return self.parent is not None and (self.parent is ancestor or self.parent.descends_from(ancestor))
+
+    def has_ended_before(self, moment: int) -> bool:
+        """Return whether the branch ended before `moment`. For a thread, return whether it has ended by now."""
+        if isinstance(self.caller, threading.Thread):
+            return self.caller not in threading.enumerate()
+        return self.caller.done() if self.end_moment is None else self.end_moment < moment
+
+    def note_task_group(self) -> None:
+        """Note whether a task group will raise this branch's error. That shows only while the branch runs."""
+        self.is_in_task_group = is_in_task_group(self.caller)
+
+    def has_dropped_cancellation(self) -> bool:
+        """Return whether its asyncio task has ended with a `Cancelled` that nothing has raised again.
+
+        That is so after ``gather(return_exceptions=True)`` and ``asyncio.wait``. Raising it would extend its traceback.
+        """
+        task = self.caller
+        if task is None or isinstance(task, threading.Thread) or self.is_in_task_group:
+            return False
+        error = task.exception() if task.done() and not task.cancelled() else None
+        if not isinstance(error, Cancelled):
+            return False
+        # Where asyncio's Task is not compiled, as on PyPy, its own frames are in the traceback too.
+        frames = (frame for frame, _ in walk_tb(error.__traceback__))
+        first_code = next((each.f_code for each in frames if each.f_globals.get("__name__") != "asyncio.tasks"), None)
+        return first_code is getattr(task.get_coro(), "cr_code", None)
+
+
+class Use(Struct, eq=False):
+    """One use of a name by a durable call."""
+
+    name: str
+    occurrence: int
+    key: str
+    branch: Branch
+    end_moment: int | None = None
+    """The moment at which the call returned or raised."""
+
+
+_branch: ContextVar[Branch | None] = ContextVar("celeriac_branch", default=None)
+_shielded_run: ContextVar[object] = ContextVar("celeriac_shielded_run", default=None)
+TASK_SCOPED.extend((_branch, _shielded_run))
+_last_call: ContextVar[tuple[object, str]] = ContextVar("celeriac_last_call", default=(None, ""))
+"""The id of a run, and the key of its last call that has ended in the current context."""
+running_step: ContextVar[object] = ContextVar("celeriac_step", default=None)
+"""The step whose function is running in the current context."""
+
+
+class ShieldedBlock:
+    """The context manager of `durable.shielded`. The branches that start in it inherit it with their context."""
+
+    def __init__(self, run_id: object) -> None:
+        self._run_id = run_id
+        self._tokens: list[Token[object]] = []
+
+    def __enter__(self) -> None:
+        self._tokens.append(_shielded_run.set(self._run_id))
+
+    def __exit__(self, *_: object) -> None:
+        _shielded_run.reset(self._tokens.pop())
+
+    async def __aenter__(self) -> None:
+        self.__enter__()
+
+    async def __aexit__(self, *_: object) -> None:
+        self.__exit__()
+
+
+class Branches:
+    """The branches of one run, and the names that they have used."""
+
+    def __init__(self) -> None:
+        self._id = object()
+        self.body = Branch(self._id, caller=None)
+        """The body's branch. With a custom `__call__`, its `caller` stays None and every caller counts as the body."""
+        self.has_others = False
+        """Whether any branch but the body has made a call."""
+        self._outer_error: BaseException | None = None
+        self._moments = itertools.count(1)
+        self._body_call_moment = 0
+        self._body_use: Use | None = None
+        self._last_uses: dict[str, Use] = {}
+        self._open_uses: set[Use] = set()
+        self._lock = threading.Lock()
+
+    def begin_body(self) -> None:
+        """Register the current thread or asyncio task as the body."""
+        self.body.caller = current_caller()
+        self._outer_error = sys.exc_info()[1]
+
+    def current(self) -> Branch:
+        """Return the caller's branch."""
+        caller = current_caller()
+        if self.body.caller is None or self.body.caller is caller:
+            return self.body
+        context_branch = _branch.get()
+        parent = context_branch if context_branch is not None and context_branch.run_id is self._id else self.body
+        if parent.caller is caller:
+            return parent
+        branch = Branch(self._id, caller, parent, start_moment=next(self._moments))
+        if not isinstance(caller, threading.Thread):
+            caller.add_done_callback(lambda _: setattr(branch, "end_moment", next(self._moments)))
+        self.has_others = True
+        _branch.set(branch)
+        return branch
+
+    # Names
+
+    def occurrences(self, name: str) -> int:
+        """Return how many calls have had this name."""
+        last_use = self._last_uses.get(name)
+        return 0 if last_use is None else last_use.occurrence
+
+    def begin_use(self, branch: Branch, name: str) -> Use:
+        """Give a call its key. Raises ValueError if a concurrent branch has used its name."""
+        with self._lock:
+            last_use = self._last_uses.get(name)
+            if last_use is not None and not self._is_in_sequence(last_use, branch):
+                raise ValueError(
+                    "two concurrent branches use this name; add what tells them apart, such as an item's id"
+                )
+            occurrence = self.occurrences(name) + 1
+            use = Use(name, occurrence, key_of(name, occurrence), branch)
+            if branch is self.body:
+                self._body_call_moment = next(self._moments)
+                self._body_use = use
+            self._last_uses[name] = use
+            self._open_uses.add(use)
+            return use
+
+    def next_key(self, name: str) -> str:
+        """Allocate the next key for a name, without checking for concurrent use. For calls that return at once."""
+        with self._lock:
+            occurrence = self.occurrences(name) + 1
+            self._last_uses[name] = Use(name, occurrence, key_of(name, occurrence), self.body)
+            return self._last_uses[name].key
+
+    def end_use(self, use: Use) -> None:
+        """Note that a call has returned or raised."""
+        use.end_moment = next(self._moments)
+        self._open_uses.discard(use)
+        _last_call.set((self._id, use.key))
+
+    def last_key(self) -> str:
+        """Return the key of the last call that has ended in the caller's branch or before its start, or ""."""
+        run_id, key = _last_call.get()
+        return key if run_id is self._id else ""
+
+    def place_of(self, use: Use) -> Place:
+        """Return the place of a call that has not returned."""
+        if use.branch is self.body:
+            return "body" if len(self._open_uses) == 1 else "overlap"
+        return "overlap" if self._body_use in self._open_uses else "branch"
+
+    def has_used(self, key: str) -> bool:
+        """Return whether this run has reached the entry with this key."""
+        name, _, number = key.rpartition("#")
+        return key in self._last_uses or (number.isdecimal() and int(number) <= self.occurrences(name))
+
+    def _is_in_sequence(self, last_use: Use, branch: Branch) -> bool:
+        if last_use.end_moment is None:
+            return False
+        return self.precedes(last_use, branch) or last_use.end_moment < self._body_call_moment < branch.start_moment
+
+    def precedes(self, use: Use, branch: Branch) -> bool:
+        """Return whether the body's control flow puts the end of `use` before the current call of `branch`."""
+        call_branch = use.branch
+        if use.end_moment is None:
+            return False
+        if call_branch is branch or call_branch.descends_from(branch):
+            return True
+        if branch.descends_from(call_branch):
+            return use.end_moment < branch.start_moment
+        return call_branch.has_ended_before(branch.start_moment)
+
+    def surely_precedes(self, use: Use, branch: Branch) -> bool:
+        """Like `precedes`, but ignore that a thread has ended: other threads of its pool may just be slower."""
+        call_branch = use.branch
+        is_related = call_branch is branch or call_branch.descends_from(branch) or branch.descends_from(call_branch)
+        if is_related or not isinstance(call_branch.caller, threading.Thread):
+            return self.precedes(use, branch)
+        return use.end_moment is not None and use.end_moment < self._body_call_moment < branch.start_moment
+
+    # Clean-up
+
+    def shielded(self) -> ShieldedBlock:
+        """Implement `durable.shielded`."""
+        return ShieldedBlock(self._id)
+
+    def is_shielded(self) -> bool:
+        """Return whether the caller is in a `shielded` block of this run."""
+        return _shielded_run.get() is self._id
+
+    def is_handling_error(self) -> bool:
+        """Return whether the caller is in an ``except`` or ``finally`` block of an exception."""
+        return self._is_own(sys.exc_info()[1])
+
+    def is_handling_failure(self) -> bool:
+        """Like `is_handling_error`, but `WaitTimeout` counts only if it was raised in the handler of another error."""
+        error = sys.exc_info()[1]
+        while error is not None and self._is_own(error) and _is_timeout(error):
+            error = error.__context__
+        return self._is_own(error)
+
+    def _is_own(self, error: BaseException | None) -> bool:
+        return error is not None and error is not self._outer_error
+
+
+def _is_timeout(error: BaseException) -> bool:
+    members = members_of(error)  # ``except*`` wraps it
+    return isinstance(error, WaitTimeout) or (bool(members) and all(map(_is_timeout, members)))
+
+
+def current_caller() -> Any:
+    """Return the current asyncio task, or else the current thread."""
+    task = None if running_loop() is None else sys.modules["asyncio"].current_task()
+    return task or threading.current_thread()
+
+
+def is_under_asyncio_timeout() -> bool:
+    """Return whether the caller is in a timeout block of asyncio or AnyIO. Only asyncio's own loop shows its timers."""
+    return is_under_timeout(running_loop(), current_caller())
+
+
+def may_be_under_asyncio_timeout() -> bool:
+    """Like `is_under_asyncio_timeout`, for a caller on an event loop, but also true if the loop hides its timers."""
+    return not has_visible_timers(running_loop()) or is_under_asyncio_timeout()
+
+
+class EndOrder:
+    """Makes concurrent calls return in the order in which they were recorded, in the first run and in replays."""
+
+    def __init__(self) -> None:
+        self.last_key: str | None = None
+        """The key of the last entry that this run recorded."""
+        self._returned_keys: set[str] = set()
+        self._waiters: dict[str, Future[None]] = {}
+        self._is_given_up = False
+        self._lock = threading.Lock()
+
+    async def wait_for_turn(self, driver: Driver, previous_key: str) -> None:
+        """Wait until the call with `previous_key` has returned, and the body has had time to see that."""
+        with self._lock:
+            is_due = not previous_key or previous_key in self._returned_keys or self._is_given_up
+            future = None if is_due else self._waiters.setdefault(previous_key, Future())
+        if future is not None and not await driver.wait_for(future, GRACE_S):
+            self.give_up()  # the code has changed
+        await driver.settle()
+
+    def give_up(self) -> None:
+        """Let all calls return in any order."""
+        with self._lock:
+            self._is_given_up = True
+            keys = [*self._waiters]
+        for key in keys:
+            self.note_return(key)
+
+    def note_return(self, key: str) -> None:
+        """Wake the next call in the recorded order."""
+        with self._lock:
+            self._returned_keys.add(key)
+            future = self._waiters.pop(key, None)
+        if future is not None:
+            future.set_result(None)

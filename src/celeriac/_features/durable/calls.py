@@ -1,0 +1,499 @@
+"""The base class of durable calls.
+
+A call gets a key, runs until the journal has an outcome for that key, and then returns or raises the recorded outcome.
+A replay finds the outcome already there, so the body sees the same values as in the first run.
+"""
+
+from __future__ import annotations
+
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, ClassVar, NoReturn
+
+from msgspec.structs import replace
+
+from celeriac._core.model.durable import Cancelled, Revoked, Suspended
+from celeriac._core.model.errors import DecodeError, JournalMismatch, WaitTimeout
+from celeriac._core.model.hidden import hides_all
+from celeriac._features.durable import rules
+from celeriac._features.durable.branches import GRACE_S, Branch, Use, running_step
+from celeriac._features.durable.drivers import ON_LOOP, Driver, is_asyncio_cancellation
+from celeriac._features.durable.keys import ADVICE
+from celeriac._features.durable.options import StepRetries, retries_of
+from celeriac._features.durable.repeats import checksum_of
+from celeriac._features.durable.rules import (
+    CHECK_PREFIX,
+    GUARD_PREFIX,
+    OpenStep,
+    Payload,
+    Place,
+    RecordedStep,
+    StepKind,
+    StepOutcome,
+)
+from celeriac._features.durable.run import DurableRun, StepRetry, Suspension, refuse
+from celeriac._features.durable.writer import describe
+
+_POLL_S = 0.01
+
+
+class DurableCall(ABC):
+    """One durable call.
+
+    Args:
+        run: The run that makes it.
+        driver: The driver of its caller.
+        name: Its name, already validated.
+        options: The options of its `Step`.
+    """
+
+    kind: ClassVar[StepKind]
+    is_wait: ClassVar[bool] = False
+    """Whether it waits for something outside the run."""
+    has_effect: ClassVar[bool] = True
+    """Whether it does any work. Such a call may be a refund."""
+    _arguments: object = ()
+    """What it passes to the user's code."""
+    _checksum = 0
+    _use: Use
+    _is_in_handler: bool
+    _is_cleanup: bool
+    """Whether it is exempt from a cancellation."""
+
+    def __init__(self, run: DurableRun, driver: Driver, name: str, options: Mapping[str, Any]) -> None:
+        self.run = run
+        self.name = name
+        self._writer = run.writer
+        self._driver = driver
+        self._options = options
+        self._started_at = run.now()
+        self._original_error: BaseException | None = None
+
+    @abstractmethod
+    async def _advance(self) -> None:
+        """Make one attempt: record an outcome, suspend the run, or prepare the next attempt."""
+
+    @abstractmethod
+    def _value_of(self, step: RecordedStep) -> Any:
+        """Decode the call's return value from its record."""
+
+    def _check_unread_values(self) -> None:
+        """In a dry run, fail the task if a value is stored for this unfinished call that it could not read."""
+
+    def _work_identity(self) -> object | None:
+        """Return what tells this call's work from other work, whatever its name, or None if nothing does."""
+        return None
+
+    def _make_checksum(self) -> int:
+        """Return the value for `RecordedStep.checksum`."""
+        run = self.run
+        if run.is_eager:
+            return 0
+        if hides_all(run.fields) or run.task._celeriac.policy.hidden is not None:  # a short secret could be guessed
+            return 0
+        identity = self._work_identity()
+        if identity is None:
+            return 0
+        return checksum_of(identity, run.keys.derive(self.name, self.occurrence))
+
+    async def perform(self) -> Any:
+        """Make the call, and return or raise its outcome."""
+        run = self.run
+        branch = await self._enter()
+        self._is_in_handler = self.has_effect and run.branches.is_handling_failure()
+        self._is_cleanup = self._is_in_handler or run.branches.is_shielded()
+        try:
+            self._use = run.branches.begin_use(branch, self.name)
+        except ValueError as error:
+            refuse(ValueError(self.describe(error)))
+        try:
+            self._check_entry()
+            await self._check_path()
+            self._check_idempotency_keys()
+            run.record_caught_errors(branch)
+            step = await self._reach_outcome()
+            if run.branches.has_others or step.after:
+                await run.order.wait_for_turn(self._driver, step.after)
+        finally:
+            self._leave()
+        if step.outcome == "value":
+            return self._value_of(step)
+        raise self._error_of(step)
+
+    @property
+    def key(self) -> str:
+        """The key of the call's journal entry."""
+        return self._use.key
+
+    @property
+    def occurrence(self) -> int:
+        """The number of this call among those with the same name, starting at 1."""
+        return self._use.occurrence
+
+    def describe(self, problem: object) -> str:
+        """Return the text of an error that concerns this call."""
+        return describe(self.run.task.name, self.name, problem)
+
+    async def _enter(self) -> Branch:
+        """Check that a durable call is allowed here, and return the caller's branch."""
+        run = self.run
+        transactions = run.transactions
+        if transactions is None:
+            raise RuntimeError(self.describe("hooks and signal receivers cannot make durable calls"))
+        if current_step(run) is not None:
+            refuse(RuntimeError(self.describe("a step cannot make durable calls; make them in the task's body")))
+        await self._check_earlier_calls_awaited()
+        branch = run.branches.current()
+        if branch is not run.branches.body and (run.uncaught_calls or run.cancelled_calls):
+            await self._driver.settle()  # an earlier call's error may be about to end the body
+        run.check_error_classes(branch)
+        if run.is_ending:
+            await run.stop(self._driver)
+        if self.is_wait and (run.running_keys or branch is not run.branches.body):
+            text = "only the body's own thread or asyncio task can wait, and only while no step is running"
+            if self.kind == "call":
+                text += "; to run several tasks at once, give one call a group(...) of their signatures"
+            refuse(RuntimeError(self.describe(f"{text}; for a deadline, give the wait timeout=")))
+        if (transaction := transactions.opened_since() or run.sessions.around_caller(is_wait=self.is_wait)) is not None:
+            text = (
+                f"it is called inside {transaction}, which a wait or a retry would roll back while the steps stay "
+                "recorded; open the transaction inside the function of one step"
+            )
+            refuse(RuntimeError(self.describe(text)))
+        return branch
+
+    async def _check_earlier_calls_awaited(self) -> None:
+        unawaited = self.run.unawaited
+        earlier_calls = unawaited.note_start()
+        if not earlier_calls:
+            return
+        await self._driver.settle()  # a call that was given to `create_task` starts now
+        forgotten_call = next((call for call in unawaited.waiting() if call in earlier_calls), None)
+        if forgotten_call is not None and not self.run.is_ending:
+            forgotten_call.coroutine.close()  # avoids Python's "never awaited" warning
+            self._writer.fail(RuntimeError, forgotten_call.name, forgotten_call.problem)
+
+    def _leave(self) -> None:
+        run = self.run
+        run.branches.end_use(self._use)
+        run.order.note_return(self.key)
+        if self._writer.step(self.key) is None and self._outcome() is not None:
+            run.uncaught_calls[self.key] = self._use
+
+    def _outcome(self) -> RecordedStep | None:
+        step = self._writer.step(self.key)
+        progress = None if step is not None else self._writer.open_step(self.key)
+        return step if progress is None else progress.raised
+
+    async def _reach_outcome(self) -> RecordedStep:
+        step = self._outcome()
+        abandoned_step = None
+        if step is not None and step.outcome == "abandoned":
+            # An earlier run cancelled this call. Wait for the body to do so again, unless its code has changed.
+            await self._driver.sleep(step.ended_at - step.started_at + GRACE_S)
+            abandoned_step = step
+        try:
+            while step is None or step is abandoned_step:
+                if self.run.is_dry:
+                    self._check_unread_values()
+                    self._writer.ending = self._writer.ending or Suspended()
+                    await self.run.stop(self._driver)
+                await self._advance()
+                step = self._outcome()
+        except BaseException as error:
+            is_by_body = is_asyncio_cancellation(error) and self.run.run.interrupted_by is None
+            if is_by_body and not self.is_wait and not self.run.is_ending and self._outcome() is None:
+                self._keep_open(raised=RecordedStep(self.kind, self._started_at, self.run.now(), "abandoned"))
+                self._warn_if_cut_off()
+            raise
+        return step
+
+    def _warn_if_cut_off(self) -> None:
+        """Warn if the cancellation of this call follows the failure of another, as in a `TaskGroup`."""
+        if self.run.uncaught_calls:
+            text = (
+                f"the body has cancelled the running step {self.name!r}, so a retry runs it again; unlike a TaskGroup, "
+                "asyncio.gather lets the other steps end when one fails"
+            )
+            self.run.warn(text)
+
+    def _check_entry(self) -> None:
+        if self._options.get("limits") and self.kind != "step":
+            text = f"durable.{self.kind} cannot take limits; give them to a step, or to the task that is called"
+            self._writer.fail(ValueError, self.key, text)
+        entry = self._writer.step(self.key) or self._writer.open_step(self.key)
+        if entry is None and self._writer.step_count >= rules.STEPS_MAX:
+            refuse(ValueError(self.describe(f"a task has at most {rules.STEPS_MAX:,} steps; use durable.loop")))
+        if entry is not None and entry.kind != self.kind:
+            text = f"it was recorded by durable.{entry.kind}; give durable.{self.kind} another name"
+            self._writer.fail(DecodeError, self.key, text)
+        if entry is not None:
+            self._started_at = entry.started_at
+
+    async def _check_path(self) -> None:
+        """Fail the task if changed code would do work for the past here, or would skip work that is due."""
+        replay = self.run.replay
+        is_in_body = self._use.branch is self.run.branches.body
+        problem = None
+        if is_in_body:
+            problem = replay.problem_of_record(self.key, is_in_handler=self._is_in_handler)
+            replay.note_call(self.key, is_wait=self.is_wait)
+        is_work = self._outcome() is None
+        if is_work:
+            problem = await self._problem_of_work("body" if is_in_body else "branch")
+        if problem is None:
+            problem = await self._problem_of_repeat(is_work=is_work)
+        if is_work and not is_in_body and problem is None:
+            problem = await self._problem_among_branches()
+        if problem is not None and self.run.branches.is_handling_failure():  # that error is the likely cause
+            error = sys.exc_info()[1]
+            text = f"the body has raised {type(error).__name__}, and this call is in its handler; {problem}"
+            self._writer.fail(JournalMismatch, self.key, text, cause=error)
+        if problem is not None:
+            self._writer.fail(JournalMismatch, self.key, problem)
+        if is_work and is_in_body:
+            replay.end()
+
+    async def _problem_of_work(self, place: Place) -> str | None:
+        """Like `Replay.problem_of_work`, but give the other branches time to reach their entries."""
+        run = self.run
+        is_concurrent = run.replay.is_concurrent or run.branches.has_others or run.branches.body.caller is None
+        find_problem = partial(run.replay.problem_of_work, place)
+        return await self._lasting_problem(find_problem) if is_concurrent else find_problem()
+
+    async def _problem_of_repeat(self, *, is_work: bool) -> str | None:
+        """Take the checksum, before the function can change its arguments, and return how this call is mistaken for another."""
+        check = self.run.repeat_check
+        if is_work or check is not None:
+            self._checksum = self._make_checksum()
+        if check is None:
+            return None
+        if not is_work:
+            return check.problem_of_replay(self.key, self._checksum)
+        find_problem = partial(check.problem_of_work, self._checksum)
+        return await self._lasting_problem(find_problem) if self.run.replay.is_concurrent else find_problem()
+
+    async def _problem_among_branches(self) -> str | None:
+        """Return why a branch must not do work before the records of other branches have been reached.
+
+        That is certain only if all asyncio tasks wait here. Any other may be slow, or may wait for this one's semaphore.
+        """
+        run = self.run
+        replay = run.replay
+        if self._writer.open_step(self.key) is None and not run.repeats_lost_steps:
+            replay.waiting_callers.add(self._use.branch.caller)
+            problem = await self._lasting_problem(replay.problem_among_branches)
+            if problem is not None:
+                subtasks = run.run.subtasks if self._driver is ON_LOOP else None
+                if subtasks is not None and subtasks.pending() <= replay.waiting_callers:
+                    return problem
+                run.warn(
+                    f"runs the new step {self.key!r} although recorded steps lie ahead; if it was renamed, it is repeated"
+                )
+        replay.last_branch_key = None
+        return None
+
+    async def _lasting_problem(self, find_problem: Callable[[], str | None]) -> str | None:
+        # Counting the turns keeps a blocked event loop from using up the time.
+        for _ in range(round(GRACE_S / _POLL_S)):
+            if find_problem() is None:
+                return None
+            await self._driver.sleep(_POLL_S)
+            if self.run.is_ending:
+                await self.run.stop(self._driver)
+        return find_problem()
+
+    def _check_idempotency_keys(self) -> None:
+        problem = self.run.keys.note_call(self.key, self._arguments)
+        if problem is not None and self._outcome() is None:
+            self._writer.fail(RuntimeError, self.key, problem)
+
+    def _error_of(self, step: RecordedStep) -> BaseException:
+        if step.outcome == "cancelled":
+            self._use.branch.note_task_group()
+            self.run.cancelled_calls.append(self._use)
+            return Cancelled(self.describe("the task was revoked"))
+        error: BaseException
+        if step.outcome == "timeout":
+            problem = "its tasks have not ended" if self.kind == "call" else "no event has arrived"
+            error = WaitTimeout(self.describe(f"{problem} in time"))
+        else:
+            error = self._error_from(self._writer.decode(self.key, step.payload))
+        original_error = self._original_error
+        self.run.note_raised(error, original_error)
+        return error if original_error is None else BaseException.with_traceback(error, original_error.__traceback__)
+
+    def _error_from(self, record: Any) -> Exception:
+        return self.run.errors.rebuild(self.key, record, is_remote=self.kind == "call")
+
+    # Used by subclasses in `_advance`
+
+    def _progress(self) -> OpenStep:
+        """Return the progress of this call."""
+        return self._writer.open_step(self.key) or OpenStep(self.kind, self._started_at)
+
+    def _keep_open(self, **changes: Any) -> OpenStep:
+        """Update this call's progress, and queue it for the next write."""
+        progress = self._progress_with(**changes)
+        self._writer.keep_open(self.key, progress)
+        return progress
+
+    def _progress_with(self, **changes: Any) -> OpenStep:
+        return replace(
+            self._progress(),
+            place=self.run.branches.place_of(self._use),
+            is_cleanup=self._is_cleanup and self.has_effect,
+            **changes,
+        )
+
+    async def _is_cancelled(self) -> bool:
+        """Look for a revocation, and return whether this call has to raise `Cancelled`. A termination stops the run."""
+        run = self.run
+        writer = self._writer
+        if writer.is_stale and not run.is_ending:
+            await self._driver.do_io(writer.refresh)
+        journal = writer.journal
+        run.signals = journal.signals
+        if journal.revocation == "terminate" and writer.may_write:
+            writer.ending = Revoked()
+        if run.is_ending:
+            await run.stop(self._driver)
+        branch = self._use.branch
+        if journal.revocation and self._is_cleanup and not (run.cancelled_calls or run.has_deferred_cancellation):
+            run.has_deferred_cancellation = True
+            run.warn(
+                f"was revoked, but goes on with {self.key!r}, which is shielded or handles an error; it is cancelled at "
+                "its next other call, so a loop needs one. revoke(terminate=True) ends it at once"
+            )
+        if not journal.revocation or self._is_cleanup:
+            return False
+        noticed_calls = (use for use in run.cancelled_calls if not use.branch.has_dropped_cancellation())
+        return not any(run.branches.surely_precedes(use, branch) for use in noticed_calls)
+
+    def _ended(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> RecordedStep:
+        """Mark this call as the latest to end, and return its record."""
+        run = self.run
+        previous_key = self._latest_key() if run.branches.has_others else ""
+        run.order.last_key = self.key
+        run.note_step_end(self.key)
+        return RecordedStep(
+            self.kind,
+            self._started_at,
+            run.now(),
+            outcome,
+            payload,
+            after=previous_key,
+            place=run.branches.place_of(self._use),
+            is_cleanup=self._is_cleanup and self.has_effect,
+            is_in_handler=self._is_in_handler,
+            checksum=self._checksum,
+            **fields,
+        )
+
+    def _latest_key(self) -> str:
+        if self.run.order.last_key is not None:
+            return self.run.order.last_key
+        steps = reversed(self._writer.steps().items())
+        return next((key for key, step in steps if step.kind != "done" and step.outcome != "abandoned"), "")
+
+    async def _record(self, outcome: StepOutcome, payload: Payload | None = None, **fields: Any) -> None:
+        """Write the call's final outcome to the journal."""
+        step = self._ended(outcome, payload, **fields)
+        self._writer.record(self.key, step)
+        self.run.note_recorded(self.key, step.ended_at - step.started_at)
+        await self._driver.do_io(self._writer.save)
+        self._writer.discount_loop_delay()
+
+    async def _record_error(self, error: BaseException) -> None:
+        """Record an error provisionally. It becomes final if the body catches it."""
+        self._original_error = error
+        step = self._ended("error", self._writer.encode_error(self.key, error))
+        if self._writer.step(self.key) is None:
+            self._keep_open(raised=step, retry_at=None)
+        else:  # replace the record of an abandoned call
+            self._writer.record(self.key, step)
+        await self._driver.do_io(self._writer.save)
+
+    async def _retry_or_record(self, error: BaseException) -> None:
+        """Retry the call if its options cover the error, and else record the error."""
+        retries = retries_of(self.run.task, self._options)
+        if retries.allows(error, self._progress().retries):
+            await self._retry(error, retries)
+        else:
+            await self._record_error(error)
+
+    async def _retry(self, error: BaseException, retries: StepRetries, until_at: float | None = None) -> None:
+        """Retry after the delay of an automatic retry. See `_retry_at`."""
+        retry_at = self.run.now() + retries.delay_s(self._progress().retries)
+        await self._retry_at(retry_at, StepRetry(error, retries.call_options), until_at)
+
+    async def _retry_at(self, retry_at: float, retry: StepRetry, until_at: float | None = None) -> None:
+        """Count a failed attempt, and suspend until the retry or `until_at`. An eager run retries at once."""
+        run = self.run
+        if run.is_eager:
+            retry_at = run.now()
+            run.run.context.retries += 1  # as the message of the retry would
+        self._keep_open(retries=self._progress().retries + 1, retry_at=retry_at, raised=None, is_reopened=False)
+        if not run.is_eager:
+            await self._wait_for_retry(min(retry_at, until_at or retry_at), retry)
+
+    async def _wait_for_retry(self, until_at: float | None, retry: StepRetry | None = None) -> NoReturn:
+        await self.run.suspend(self._driver, Suspension("retry", self.key, until_at, retry=retry))
+
+
+def current_step(run: DurableRun) -> DurableCall | None:
+    """Return this run's step whose function is running in the current context, or None."""
+    step = running_step.get()
+    return step if isinstance(step, DurableCall) and step.run is run else None
+
+
+def is_done(run: DurableRun, name: str) -> bool:
+    """Implement `durable.done`."""
+    if run.transactions is None or current_step(run) is not None:
+        return _is_recorded(run, name)
+    return _recorded_answer(run, CHECK_PREFIX, name, partial(_is_recorded, run, name))
+
+
+def is_changed(run: DurableRun, name: str) -> bool:
+    """Implement `durable.changed`."""
+    if run.transactions is None or current_step(run) is not None or run.branches.current() is not run.branches.body:
+        text = (
+            "only the body itself can ask durable.changed; ask before the step or the branches, and pass the answer on"
+        )
+        refuse(RuntimeError(describe(run.task.name, name, text)))
+    return _recorded_answer(run, GUARD_PREFIX, name, lambda: run.replay.key_ahead() is None)
+
+
+def _recorded_answer(run: DurableRun, prefix: str, name: str, answer: Callable[[], bool]) -> bool:
+    """Return the first answer at this use of a name. It is saved with the next write; until then, a replay computes it."""
+    if run.is_ending:
+        return answer()
+    writer = run.writer
+    branch = run.branches.current()
+    # Concurrent branches may ask about the same name, so skip the check in `begin_use`.
+    key = run.branches.next_key(prefix + name)
+    step = writer.step(key)
+    if step is None:
+        run.record_caught_errors(branch)
+        step = RecordedStep("done", run.now(), run.now(), payload=writer.encode(name, answer()))
+        writer.record(key, step)
+    return bool(writer.decode(name, step.payload))
+
+
+def _is_recorded(run: DurableRun, name: str) -> bool:
+    writer = run.writer
+    return writer.step(name) is not None or any(step.event == name for step in writer.steps().values())
+
+
+def idempotency_key(run: DurableRun, name: str) -> str:
+    """Implement `durable.key`."""
+    step = current_step(run)
+    if step is not None and step.name == name:
+        return run.keys.derive(name, step.occurrence)
+    if step is not None:  # a replay does not get here, so a second use after a wait could not be detected
+        run.warn(
+            f"asks for durable.key({name!r}) in the step {step.key!r}, so other steps may get the same key; {ADVICE}"
+        )
+    return run.keys.request(name, run.branches.occurrences(name) + 1)

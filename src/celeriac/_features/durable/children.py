@@ -1,0 +1,354 @@
+"""The durable call that sends a workflow and waits for it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from celeriac._client.encrypted_calls import has_encrypted_task
+from celeriac._client.protocols import AppLike
+from celeriac._client.retry_policy import PublishRetries
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.canvas import Group, Node, tasks_of
+from celeriac._core.model.durable import Caller
+from celeriac._core.model.errors import CeleriacError, ChordError, DecodeError, JournalMismatch
+from celeriac._core.model.ids import new_id, new_seed
+from celeriac._core.model.message import Message
+from celeriac._core.model.result_handle import tuple_if_handle
+from celeriac._core.wire.exceptions import caught_error_from
+from celeriac._features.durable import child_workflows as workflows
+from celeriac._features.durable import rules
+from celeriac._features.durable.drivers import Driver
+from celeriac._features.durable.journals.call_outcomes import (
+    GROUP_WAIT_S_MAX,
+    MemberOutcome,
+    delete_outcomes,
+    offer_id_of,
+    read_outcomes,
+)
+from celeriac._features.durable.journals.offers import CallOffer, store_offer, withdraw_offer
+from celeriac._features.durable.journals.store import UnstoredJournal
+from celeriac._features.durable.options import retries_of, warn_of_unused_retries
+from celeriac._features.durable.rules import OpenStep, RecordedStep, SentCall
+from celeriac._features.durable.run import DurableRun, Suspension, refuse
+from celeriac._features.durable.waits import WaitCall, When
+from celeriac.canvas.sending import apply_node
+from celeriac.result import allow_join_result
+
+_FIRST_POLL_S = 0.008
+
+
+class WorkflowCall(WaitCall):
+    """`durable.call`. Each member of a group is sent, tracked and retried separately."""
+
+    kind = "call"
+
+    def __init__(
+        self,
+        run: DurableRun,
+        driver: Driver,
+        name: str,
+        options: Mapping[str, Any],
+        node: Node,
+        *,
+        timeout: When | None,
+        propagate: bool,
+    ) -> None:
+        super().__init__(run, driver, name, options, timeout)
+        if "soft_time_limit" in options:
+            refuse(TypeError(self.describe("soft_time_limit cannot stop another task; give timeout= to durable.call")))
+        if options:
+            warn_of_unused_retries(run.task, name, options)
+        self._app = run.task.app
+        self._node = node
+        self._arguments = node
+        self._members = workflows.members_of(node)
+        self._is_group = isinstance(node, Group)
+        self._propagates = propagate
+
+    def _work_identity(self) -> object | None:
+        if has_encrypted_task(self._app, [self._node]):  # a short secret could be guessed
+            return None
+        return [(leaf.task, leaf.args, leaf.kwargs) for leaf in tasks_of(self._node)]
+
+    async def _advance(self) -> None:
+        is_cancelled = await self._is_cancelled()
+        progress = self._progress()
+        sent_call = progress.sent
+        if sent_call is None:
+            await (self._record("cancelled") if is_cancelled else self._send_all())
+            return
+        outcomes = await self._read_outcomes(sent_call, progress.until_at)
+        errors = {
+            member: self._error_in(outcome) for member, outcome in enumerate(outcomes) if outcome and outcome.is_error
+        }
+        pending_members = [member for member, outcome in enumerate(outcomes) if outcome is None]
+        if not pending_members and not errors:  # even after a revocation, so that the body knows what it has to undo
+            await self._record_values(sent_call, outcomes, errors)
+        elif is_cancelled:
+            await self._give_up(sent_call, pending_members, "cancelled")
+        elif progress.is_reopened and errors:
+            await self._send(errors)
+        elif pending_members or progress.retry_at is not None:
+            await self._keep_waiting(progress, sent_call, pending_members, errors)
+        else:
+            await self._handle_errors(progress, sent_call, outcomes, errors)
+
+    async def _keep_waiting(
+        self, progress: OpenStep, sent_call: SentCall, pending_members: Sequence[int], errors: Mapping[int, Exception]
+    ) -> None:
+        now = self.run.now()
+        if rules.is_due(progress.until_at, now) and not self.run.is_eager:
+            await self._give_up(sent_call, pending_members, "timeout")
+        elif pending_members:
+            self._keep_open(is_reopened=False, retry_at=None)
+            await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at))
+        elif rules.is_due(progress.retry_at, now):
+            await self._send(self._to_retry(errors, progress.retries - 1) or errors)
+        else:
+            deadlines = [deadline for deadline in (progress.retry_at, progress.until_at) if deadline is not None]
+            await self._wait_for_retry(min(deadlines))
+
+    async def _handle_errors(
+        self,
+        progress: OpenStep,
+        sent_call: SentCall,
+        outcomes: Sequence[MemberOutcome | None],
+        errors: Mapping[int, Exception],
+    ) -> None:
+        for error in errors.values():
+            if _is_stop(error):  # that task has only stopped, so this one must not undo its own work
+                self._keep_open(is_reopened=True)
+                self._writer.fail(JournalMismatch, self.key, f"a task that it has called has stopped: {error}")
+        if retryable_errors := self._to_retry(errors, progress.retries):
+            error = self._error_of_call(sent_call, retryable_errors)
+            await self._retry(error, retries_of(self.run.task, self._options), progress.until_at)
+        elif self._propagates:
+            await self._record_error(self._error_of_call(sent_call, errors))
+        else:
+            await self._record_values(sent_call, outcomes, errors)
+
+    def _to_retry(self, errors: Mapping[int, Exception], count: int) -> Mapping[int, Exception]:
+        """Return the errors of the members that are to be sent again, after `count` retries."""
+        retries = retries_of(self.run.task, self._options)
+        if self._is_group and retries.allows(ChordError(), count):
+            return errors
+        retryable_errors = {member: error for member, error in errors.items() if retries.allows(error, count)}
+        fails_anyway = self._propagates and len(retryable_errors) < len(errors)
+        return {} if fails_anyway else retryable_errors
+
+    def _error_of_call(self, sent_call: SentCall, errors: Mapping[int, Exception]) -> Exception:
+        member, error = next(iter(errors.items()))
+        if not self._is_group:
+            return error
+        failure = ChordError(f"Dependency {', '.join(sent_call.task_ids[member][-1:])} raised {error!r}")
+        failure.__cause__ = error
+        return failure
+
+    # Sending
+
+    async def _send_all(self) -> None:
+        progress = self._progress()
+        deadlines = [deadline for deadline in (progress.until_at, self._implicit_deadline()) if deadline is not None]
+        sent_call = SentCall(new_id() + new_seed(), task_ids=((),) * len(self._members))
+        progress = replace(progress, until_at=min(deadlines, default=None), sent=sent_call)
+        try:
+            workflows.check_call(self._app, self._node)
+            await self._send(range(len(self._members)), progress)
+        except Exception as error:
+            if self.run.run.ended_by is not None:  # a time limit or a termination, which a replay would not meet
+                raise
+            await self._retry_or_record(error)  # the body may catch it, and a replay must then raise it too
+
+    def _implicit_deadline(self) -> float | None:
+        """Return the time after which the earliest results of a group or chord may expire, or None."""
+        if any(map(workflows.needs_chord, self._members)):
+            return self.run.now() + max(rules.JOURNAL_S, self._app.conf.seconds("result_expires") or 0.0)
+        return self.run.now() + GROUP_WAIT_S_MAX if len(self._members) > 1 else None
+
+    async def _send(self, members: Iterable[int], first_progress: OpenStep | None = None) -> None:
+        """Send members and wait for them. `first_progress` is None for a retry."""
+        progress = first_progress or self._progress()
+        sent_call = progress.sent
+        assert sent_call is not None
+        sent_count = len(sent_call.task_ids)
+        if sent_count != len(self._members):
+            text = f"it had {sent_count} members and now has {len(self._members)}; retry the task --from this call"
+            self._writer.fail(DecodeError, self.key, text)
+        children = workflows.Children()
+        task_ids = [*sent_call.task_ids]
+        attempts = dict(sent_call.attempts)
+        for member in members:
+            if first_progress is None:
+                attempts[member] = attempts.get(member, 0) + 1
+            task_ids[member] = await self._start(children, self._caller(sent_call, member, attempts.get(member, 0)))
+        sent_call = SentCall(sent_call.id, tuple(task_ids), attempts)
+        progress = self._progress_with(until_at=progress.until_at, sent=sent_call, retry_at=None, is_reopened=False)
+        if stay_s := self._stay_s(progress):
+            if await self._relay(self._offer_of(progress, children), stay_s):
+                children = workflows.Children()
+            elif await self._is_cancelled():
+                await self._record("cancelled")
+                return
+        self._writer.keep_open(self.key, progress)
+        if children.messages:
+            await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at, children=children))
+
+    def _stay_s(self, progress: OpenStep) -> float:
+        """Return how long the call may stay in the run, or 0. Staying could use up a deadline. A chord always has one."""
+        is_first_attempt = self._writer.open_step(self.key) is None
+        if self._is_group or progress.until_at is not None or not is_first_attempt:
+            return 0.0
+        return self.run.stays.call_limit_s()
+
+    def _offer_of(self, progress: OpenStep, children: workflows.Children) -> CallOffer:
+        assert progress.sent is not None
+        stored = self._writer.stored
+        return CallOffer(
+            id=offer_id_of(progress.sent),
+            task_id=stored.task_id,
+            task=self.run.task.name,
+            token=stored.journal.token,
+            page_count=len(stored.journal.pages),
+            key=self.key,
+            progress=progress,
+            messages=tuple(children.messages),
+        )
+
+    async def _relay(self, offer: CallOffer, stay_s: float) -> bool:
+        """Offer the call to a relay, and give it time to end. Return whether the relay has taken over the sending."""
+        run = self.run
+        writer = self._writer
+        messages = workflows.relay_messages(run.task, run.fields, offer.id)
+        if await self._driver.do_io(partial(self._publish_offer, offer, messages)):
+            await run.stays.wait(self._driver, stay_s, run.signals, _FIRST_POLL_S)
+        if writer.journal.signals == run.signals:
+            writer.add(partial(rules.with_slow_call, entry_count=writer.step_count))
+        if writer.open_step(self.key) is not None:
+            return True
+        return not await self._driver.do_io(partial(writer.use_store, partial(withdraw_offer, self._app, offer)))
+
+    def _publish_offer(self, offer: CallOffer, relay_messages: Sequence[Message]) -> bool:
+        """Store an offer and publish its relay. Return whether both have certainly succeeded."""
+        self._writer.save()  # the decisions that led to the call must be recorded before it is
+        try:
+            store_offer(self._app, offer)
+            for message in relay_messages:
+                self._app._celeriac.producer.send_now(message, PublishRetries(max_retries=0))
+        except CeleriacError:  # a suspension can outlast an outage, and reports a refusal
+            return False
+        return True
+
+    def _caller(self, sent_call: SentCall, member: int, attempt: int) -> Caller:
+        task_id = self._writer.stored.task_id
+        return Caller(task_id, self.run.task.name, self.key, sent_call.id, member, len(self._members), attempt)
+
+    async def _start(self, children: workflows.Children, caller: Caller) -> tuple[str, ...]:
+        """Add a member's messages to `children` and return its task ids. In eager mode, run the member instead."""
+        node = self._members[caller.member]
+        if not self.run.is_eager:
+            return workflows.add_member(children, self.run.task, self.run.fields, node, caller)
+        outcome = await self._driver.do_io(partial(self._apply, node, caller))
+        self._eager_outcomes()[caller.call_id, caller.member] = outcome
+        return (f"number {caller.member + 1}",)
+
+    def _eager_outcomes(self) -> dict[tuple[str, int], Any]:
+        stored = self._writer.stored
+        assert isinstance(stored, UnstoredJournal)
+        return stored.outcomes
+
+    def _apply(self, node: Node, caller: Caller) -> MemberOutcome:
+        writer = self._writer
+        node = workflows.with_durable_ids(self._app, node, caller)
+        self.run.eager_caller = caller
+        try:
+            result: Any = apply_node(node, self._app, (), {}, {"throw": False})
+            with allow_join_result():
+                value = [] if result is None else result.get()
+        except Exception as error:  # noqa: BLE001 - the outcome of the member
+            return MemberOutcome(self.run.now(), caller.attempt, writer.encode_error(self.key, error), is_error=True)
+        finally:
+            self.run.eager_caller = None
+        payload = writer.encode(self.key, tuple_if_handle(value), partial(workflows.dump_result, self._app, node))
+        return MemberOutcome(self.run.now(), caller.attempt, payload, is_error=False)
+
+    # Ending
+
+    async def _read_outcomes(self, sent_call: SentCall, until_at: float | None) -> Sequence[MemberOutcome | None]:
+        """Return the outcome of each member, or None if it is unfinished or missed the deadline."""
+        if self.run.is_eager:
+            return [self._eager_outcomes()[sent_call.id, member] for member in range(len(sent_call.task_ids))]
+        read = partial(self._writer.use_store, partial(read_outcomes, self._app, sent_call))
+        outcomes: list[MemberOutcome | None] = await self._driver.do_io(read)
+        if until_at is None or not rules.is_due(until_at, self.run.now()):
+            return outcomes
+        return [outcome if outcome is not None and outcome.at <= until_at else None for outcome in outcomes]
+
+    def _check_unread_values(self) -> None:
+        sent_call = self._progress().sent
+        outcomes = () if sent_call is None else read_outcomes(self._app, sent_call)
+        for node, outcome in zip(self._members, outcomes, strict=False):
+            if outcome is not None and not outcome.is_error:
+                self._writer.decode(self.key, outcome.payload, partial(workflows.result_as_annotated, self._app, node))
+
+    def _error_in(self, outcome: MemberOutcome) -> Exception:
+        return caught_error_from(self._writer.decode(self.key, outcome.payload))
+
+    async def _give_up(self, sent_call: SentCall, pending_members: Sequence[int], outcome: rules.StepOutcome) -> None:
+        """Revoke the unfinished members before recording the outcome, so that a crash cannot leave them running."""
+        task_ids = [task_id for member in pending_members for task_id in sent_call.task_ids[member]]
+        revoke = partial(revoke_children, self._app, self.run.fields, task_ids)
+        await self._driver.do_io(partial(self._writer.use_store, revoke))
+        await self._record(outcome)
+        await self._delete_outcomes(sent_call)
+
+    async def _record_values(
+        self, sent_call: SentCall, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]
+    ) -> None:
+        values = [self._writer.decode(self.key, outcome.payload) for outcome in outcomes if outcome is not None]
+        payload = self._writer.encode(self.key, values if self._is_group else values[0])
+        await self._record("value", payload, failed_members=tuple(errors))
+        await self._delete_outcomes(sent_call)
+
+    async def _delete_outcomes(self, sent_call: SentCall) -> None:
+        if not self.run.is_eager:
+            await self._driver.do_io(partial(delete_outcomes, self._app, sent_call))
+
+    def _value_of(self, step: RecordedStep) -> Any:
+        if not step.failed_members:
+            return self._writer.decode(
+                self.key, step.payload, partial(workflows.result_as_annotated, self._app, self._node)
+            )
+        if not self._is_group:
+            return self._error_from(self._writer.decode(self.key, step.payload))
+        values = self._writer.decode(self.key, step.payload, partial(self._with_types, step.failed_members))
+        for member in step.failed_members:
+            values[member] = self._error_from(values[member])
+        return values
+
+    def _with_types(self, failed_members: Sequence[int], values: list[Any]) -> list[Any]:
+        failures = set(failed_members)
+        for member, node in enumerate(self._members[: len(values)]):
+            if member not in failures:
+                values[member] = workflows.result_as_annotated(self._app, node, values[member])
+        return values
+
+
+def _is_stop(error: Exception) -> bool:
+    """Return whether a workflow has failed with JournalMismatch. A chord passes its header's error on only as text."""
+    if isinstance(error, ChordError):
+        return f" raised {JournalMismatch.__name__}(" in str(error)
+    return isinstance(error, JournalMismatch)
+
+
+def revoke_children(app: AppLike, caller: RequestFields, task_ids: Sequence[str], *, terminate: bool = False) -> None:
+    """Revoke the tasks of a call, or log that the broker cannot. Raises BrokerUnavailable or BackendUnavailable."""
+    try:
+        if task_ids:
+            cast("Any", app).revoke(list(task_ids), terminate=terminate)
+    except NotImplementedError as error:
+        log_tasks.durable_note(caller, f"cannot revoke the tasks that it has called, so they go on: {error}")

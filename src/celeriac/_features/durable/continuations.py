@@ -1,0 +1,57 @@
+"""The messages that continue a durable task after a wait or a retry."""
+
+from __future__ import annotations
+
+from datetime import datetime, timezone
+
+from msgspec.structs import replace
+
+from celeriac._client.hidden import with_hidden
+from celeriac._client.lanes import with_retry_lane
+from celeriac._client.protocols import TaskLike
+from celeriac._core.limits.lanes import LANE_HEADER
+from celeriac._core.model.call import Call, RequestFields
+from celeriac._core.model.durable import COPY_PROPERTY, TICKET_HEADER
+from celeriac._core.model.hidden import ALL_HIDDEN, hides_all
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.message import Message
+from celeriac._core.rules.prepare import prepare_retry
+from celeriac._core.wire.protocol2 import encode_call
+from celeriac._core.wire.serialization.serializers import by_content_type
+from celeriac._settings.serializers import app_serializer
+
+
+def next_run_of(task: TaskLike, fields: RequestFields) -> Call:
+    """Return a call that runs the task again. Unlike a retry, it is not counted and sends no publish signal."""
+    fields = replace(fields, expires=None)
+    serializer = by_content_type(fields.content_type).name
+    call = prepare_retry(
+        fields, task.app._celeriac.router(), serializer, {}, fields.args, fields.kwargs, task.app._celeriac.times.wall()
+    )
+    call = replace(call, retries=fields.retries)
+    hidden = ALL_HIDDEN if hides_all(fields) else task._celeriac.policy.hidden
+    if hidden is not None:
+        call = with_hidden(hidden, call)
+    return with_retry_lane(task._celeriac.policy, call, fields.lane)
+
+
+def as_continuation(call: Call, ticket: str) -> Call:
+    """Return a call as the continuation of the wait with this ticket. It is due at once, and never expires."""
+    headers = {**call.headers, TICKET_HEADER: ticket}
+    if call.ordered:  # set by a sender that does not know the task; the timer would block wakeups in the lane
+        del headers[LANE_HEADER]
+        call = replace(call, lane="", ordered=False)
+    properties = {**call.properties, COPY_PROPERTY: new_id()}
+    return replace(call, eta=None, expires=None, headers=headers, properties=properties)
+
+
+def delayed(continuation: Call, now: float, delay_s: float) -> Call:
+    """Return the continuation with an ETA of `delay_s` after `now`, so that it serves as the wait's timer."""
+    if not delay_s:
+        return continuation
+    return replace(continuation, eta=datetime.fromtimestamp(now + delay_s, timezone.utc))
+
+
+def encode_continuation(task: TaskLike, continuation: Call) -> Message:
+    """Return the message of a continuation. Raises EncodeError."""
+    return encode_call(continuation, app_serializer(task.app.conf, continuation.serializer))

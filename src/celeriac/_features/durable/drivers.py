@@ -1,0 +1,152 @@
+"""Drivers, which let functions and coroutines share one implementation of durable calls.
+
+Each call is a coroutine that delegates blocking operations to a driver. `ON_LOOP` awaits them on the event loop.
+`BLOCKING` never yields, so `run_blocking` can run the same coroutine in a plain function.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+import time
+from collections.abc import Callable, Coroutine
+from concurrent.futures import Future, wait
+from typing import Any, Protocol, TypeVar
+
+from celeriac._client.blocking import run_in_thread
+from celeriac.result.base import ResultBase
+
+T = TypeVar("T")
+
+END: Any = object()
+"""The sentinel that `Driver.next_item` returns after the last item."""
+
+_SETTLE_TURNS = 10
+"""Enough event loop iterations for a task's outcome to pass through a few levels of `gather` or `wait`."""
+_SETTLE_S = 0.001
+
+
+class Driver(Protocol):
+    """The operations that differ between a function and a coroutine."""
+
+    async def do_io(self, call: Callable[[], T]) -> T:
+        """Make a call that may wait for a server."""
+        ...
+
+    async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
+        """Run user code in the web framework's context. Its transaction commits before the step is recorded."""
+        ...
+
+    def iterate(self, items: Any) -> Any:
+        """Return the iterator of a loop."""
+        ...
+
+    def next_item(self, iterator: Any) -> Any:
+        """Return the next item or `END`. On an event loop, return an awaitable of it for `perform` to await."""
+        ...
+
+    async def close(self, iterator: Any) -> None:
+        """Close the iterator if it is a generator."""
+        ...
+
+    async def sleep(self, duration_s: float) -> None:
+        """Wait in this process."""
+        ...
+
+    async def settle(self) -> None:
+        """Pause briefly, so that the other branches can run."""
+        ...
+
+    async def wait_for(self, future: Future[None], timeout_s: float) -> bool:
+        """Wait until a future is done, and return whether it is."""
+        ...
+
+
+class _Blocking:
+    """The driver of functions."""
+
+    async def do_io(self, call: Callable[[], T]) -> T:
+        return call()
+
+    async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
+        integration = task.app._celeriac.integration
+        return work() if integration is None else integration.run(task.request, work)
+
+    def iterate(self, items: Any) -> Any:
+        return iter(items)
+
+    def next_item(self, iterator: Any) -> Any:
+        return next(iterator, END)
+
+    async def close(self, iterator: Any) -> None:
+        if inspect.isgenerator(iterator):
+            iterator.close()
+
+    async def sleep(self, duration_s: float) -> None:
+        time.sleep(duration_s)  # noqa: ASYNC251 - never on a loop
+
+    async def settle(self) -> None:
+        await self.sleep(_SETTLE_S)
+
+    async def wait_for(self, future: Future[None], timeout_s: float) -> bool:
+        return bool(wait([future], timeout_s).done)
+
+
+class _OnLoop:
+    """The driver of coroutines."""
+
+    async def do_io(self, call: Callable[[], T]) -> T:
+        return await run_in_thread(call)
+
+    async def perform(self, task: Any, work: Callable[[], Any]) -> Any:
+        integration = task.app._celeriac.integration
+
+        async def finish() -> Any:
+            # Accept plain functions too. They have already run, so an error here would make a retry repeat them.
+            value = work()
+            is_pending = inspect.isawaitable(value) and not isinstance(value, ResultBase)  # returned by `delay`
+            return await value if is_pending else value
+
+        return await (finish() if integration is None else integration.arun(task.request, finish))
+
+    def iterate(self, items: Any) -> Any:
+        return aiter(items)
+
+    def next_item(self, iterator: Any) -> Any:
+        return anext(iterator, END)
+
+    async def close(self, iterator: Any) -> None:
+        if inspect.isasyncgen(iterator):
+            await iterator.aclose()  # pyright: ignore[reportGeneralTypeIssues] - narrowed to Never
+
+    async def sleep(self, duration_s: float) -> None:
+        await sys.modules["asyncio"].sleep(duration_s)
+
+    async def settle(self) -> None:
+        for _ in range(_SETTLE_TURNS):
+            await self.sleep(0)
+
+    async def wait_for(self, future: Future[None], timeout_s: float) -> bool:
+        asyncio = sys.modules["asyncio"]
+        done, _ = await asyncio.wait([asyncio.wrap_future(future)], timeout=timeout_s)
+        return bool(done)
+
+
+BLOCKING: Driver = _Blocking()
+ON_LOOP: Driver = _OnLoop()
+
+
+def run_blocking(call: Coroutine[Any, Any, T]) -> T:
+    """Run a durable call that has the driver `BLOCKING`."""
+    try:
+        call.send(None)
+    except StopIteration as stop:
+        value: T = stop.value
+        return value
+    raise AssertionError("a blocking call has yielded")
+
+
+def is_asyncio_cancellation(error: BaseException) -> bool:
+    """Return whether an error is `asyncio.CancelledError`, without importing asyncio."""
+    asyncio = sys.modules.get("asyncio")
+    return asyncio is not None and isinstance(error, asyncio.CancelledError)

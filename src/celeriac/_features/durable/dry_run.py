@@ -1,0 +1,75 @@
+"""Replaying the journal of a waiting task against this process's code, without running a step or writing."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import Future, wait
+from types import CoroutineType
+
+from celeriac._client.protocols import TaskLike
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.context import Run, RunEnvironment, context_of, enter_run
+from celeriac._core.model.durable import Suspended
+from celeriac._core.model.errors import DecodeError, JournalLost, JournalMismatch
+from celeriac._core.model.hidden import hides_all
+from celeriac._core.wire.protocol2 import decode_request
+from celeriac._features.durable.journals.store import JournalCopy, StoredJournal
+from celeriac._features.durable.run import DurableRun
+from celeriac._settings.serializers import accepted_content
+
+_TIMEOUT_S = 10.0
+
+
+def find_replay_problem(stored: StoredJournal, *, timeout_s: float = _TIMEOUT_S) -> str | None:
+    """Run a task's body up to its first unfinished call, and return why a worker could not continue it, if so.
+
+    No step, hook or signal receiver runs, and neither the journal nor the task's state changes. The body's code outside
+    its steps does run, but the tasks and events that it sends are dropped.
+
+    Args:
+        stored: A journal that has been read. Only that of a suspended task has the arguments; any other gives None.
+        timeout_s: How long the body may take. After that it is left behind on its thread.
+
+    Raises:
+        BackendUnavailable: The state store cannot be reached.
+    """
+    journal = stored.journal
+    if journal.wait is None or journal.end:
+        return None
+    message = journal.wait.messages[0]
+    task = stored.app._celeriac.load_tasks().get(message.task)
+    if task is None or not task._celeriac.is_durable:
+        return f"no durable task is registered as {message.task!r}"
+    try:
+        stored.read_pages()
+        fields = decode_request(message, accepted_content(stored.app.conf))
+    except (DecodeError, JournalLost) as error:
+        return str(error)
+    problem = Future[str | None]()
+    threading.Thread(target=lambda: problem.set_result(_replay(task, fields, stored)), daemon=True).start()
+    return problem.result() if wait([problem], timeout_s).done else f"its replay has not ended in {timeout_s:g} s"
+
+
+def _replay(task: TaskLike, fields: RequestFields, stored: StoredJournal) -> str | None:
+    run = Run(task, context_of(fields, task._celeriac.policy, RunEnvironment()), collects=True)
+    run.run_coroutine = asyncio.run
+    durable_run = DurableRun(task, run, JournalCopy(stored))
+    run.durable = durable_run
+    enter_run(run)  # until the thread ends
+    try:
+        if task._celeriac.preload_function is not None:
+            task._celeriac.ensure_preloaded()
+        value = durable_run.perform(fields.args, fields.kwargs)
+        if type(value) is CoroutineType:
+            asyncio.run(value)
+    except Suspended:
+        return None
+    except JournalMismatch as error:
+        return str(error)
+    except BaseException as error:  # noqa: BLE001 - whatever a body raises
+        if run.retry_calls and durable_run.replay.key_ahead() is None:  # it waits for this retry
+            return None
+        is_secret = hides_all(fields) or task._celeriac.policy.hidden is not None
+        return f"its replay raises {type(error).__name__}" + ("" if is_secret else f": {error!s:.1000}")
+    return None

@@ -1,0 +1,178 @@
+"""The outcomes of the workflows that durable tasks have called.
+
+Each member of a call has a key of its own in the state store, so that the members of a large group do not all rewrite
+the journal. The member that finds all outcomes stored updates the journal and wakes the calling task, which reads them.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.durable import Caller
+from celeriac._core.model.errors import BackendError, EncodeError, TaskRevokedError
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.states import REVOKED
+from celeriac._core.runtime.batches import batched
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.store import StoredJournal, find_stored, wake_if_due
+from celeriac._features.durable.rules import Payload, SentCall
+
+GROUP_WAIT_S_MAX = 3 * rules.JOURNAL_S
+"""The longest wait for a group. Its first outcome must not expire before its last one arrives."""
+_OUTCOME_S = GROUP_WAIT_S_MAX + rules.JOURNAL_S
+_KEYS_PER_READ = 500
+_SAMPLE_FIRST = 8
+
+
+class MemberOutcome(Struct, frozen=True, gc=False, array_like=True):
+    """How one member of a call has ended."""
+
+    at: float
+    attempt: int
+    payload: Payload
+    is_error: bool
+    """Whether `payload` is an error record. An error applies only to its own attempt; a value applies to all."""
+
+
+def deliver_outcome(app: AppLike, caller: Caller, value: Any, *, is_error: bool, is_encrypted: bool) -> None:
+    """Store the value or the error record of a member, and wake the calling task after the last one. Idempotent.
+
+    Raises:
+        BackendUnavailable: The state store cannot be reached.
+        BrokerUnavailable: The task could not be woken.
+    """
+    codec = StoredJournal(app, caller.task_id, is_encrypted=is_encrypted)
+    try:
+        payload = codec.encode(value)
+    except EncodeError as error:  # the caller must not wait for ever
+        payload = codec.encode_error(error)
+        is_error = True
+    store = _store_of(app)
+    _put(
+        store,
+        _key(caller.call_id, caller.member),
+        MemberOutcome(app._celeriac.times.wall(), caller.attempt, payload, is_error),
+    )
+    if caller.size == 1 or _are_all_present(store, caller):
+        stored = find_stored(app, caller.task_id, caller.task)
+        stored.change(partial(rules.with_call_ended, key=caller.key, call_id=caller.call_id))
+        wake_if_due(stored)
+
+
+def _put(store: AtomicKvStore, key: str, outcome: MemberOutcome) -> None:
+    """Store an outcome, unless the member has a value or an error of this or a later attempt."""
+    data = msgspec.msgpack.encode(outcome)
+    old_data = None
+    while not store.compare_and_set(key, old_data, data, _OUTCOME_S):
+        (old_data,) = store.get_many([key])
+        old_outcome = _decode(old_data)
+        if old_outcome is not None and (
+            not old_outcome.is_error or (outcome.is_error and old_outcome.attempt >= outcome.attempt)
+        ):
+            return
+
+
+def _are_all_present(store: AtomicKvStore, caller: Caller) -> bool:
+    """Return whether every member has an outcome. Growing random samples keep this cheap while many are missing."""
+    count = _SAMPLE_FIRST
+    while True:
+        members = random.sample(range(caller.size), min(count, caller.size))
+        for batch in batched(members, _KEYS_PER_READ):
+            if None in store.get_many([_key(caller.call_id, member) for member in batch]):
+                return False
+        if count >= caller.size:
+            return True
+        count *= _SAMPLE_FIRST
+
+
+def read_outcomes(app: AppLike, sent_call: SentCall) -> list[MemberOutcome | None]:
+    """Return the outcome of each member, or None while its latest attempt has not ended. Raises BackendUnavailable."""
+    store = _store_of(app)
+    outcomes: list[MemberOutcome | None] = []
+    for batch in batched(_keys(sent_call), _KEYS_PER_READ):
+        outcomes += map(_decode, store.get_many(batch))
+    for member, attempt in sent_call.attempts.items():
+        outcome = outcomes[member]
+        if outcome is not None and outcome.is_error and outcome.attempt < attempt:
+            outcomes[member] = None
+    return outcomes
+
+
+def delete_outcomes(app: AppLike, sent_call: SentCall) -> None:
+    """Delete the outcomes and the offer of a call that is recorded. Never raises a store's error."""
+    with suppress(BackendError):  # they expire
+        for batch in batched([offer_key(offer_id_of(sent_call)), *_keys(sent_call)], _KEYS_PER_READ):
+            _store_of(app).delete_many(batch)
+
+
+def resume_member(app: AppLike, caller: Caller) -> None:
+    """Forget the error of a member whose failed tasks are about to be retried. Raises BackendUnavailable."""
+    store = _store_of(app)
+    key = _key(caller.call_id, caller.member)
+    (data,) = store.get_many([key])
+    old_outcome = _decode(data)
+    if old_outcome is not None and old_outcome.is_error and old_outcome.attempt == caller.attempt:
+        store.compare_and_set(key, data, None, None)
+
+
+def recover_call(stored: StoredJournal, key: str) -> None:
+    """End the wait for a call whose members have all ended without notifying the task. Raises BackendUnavailable.
+
+    A notification may have been lost, and a revoked task that is deleted from its queue never sends one.
+    """
+    app = stored.app
+    sent_call = stored.journal.open_steps[key].sent
+    assert sent_call is not None
+    for member, outcome in enumerate(read_outcomes(app, sent_call)):
+        if outcome is None and _has_revoked_task(app, sent_call.task_ids[member]):
+            payload = stored.encode_error(TaskRevokedError("revoked"))
+            attempt = sent_call.attempts.get(member, 0)
+            outcome = MemberOutcome(app._celeriac.times.wall(), attempt, payload, is_error=True)  # noqa: PLW2901
+            _put(_store_of(app), _key(sent_call.id, member), outcome)
+        if outcome is None:
+            return
+    stored.change(partial(rules.with_call_ended, key=key, call_id=sent_call.id))
+
+
+def _has_revoked_task(app: AppLike, task_ids: Sequence[str]) -> bool:
+    facts = app._celeriac.result_consumer.facts()
+    if facts is None or facts.addressed:
+        return False
+    return any(
+        record is not None and record.state == REVOKED for record in app._celeriac.result_consumer.read_many(task_ids)
+    )
+
+
+def _store_of(app: AppLike) -> AtomicKvStore:
+    return app._celeriac.state_store.open("a durable task")
+
+
+def offer_id_of(sent_call: SentCall) -> str:
+    """Return the id of a call's `CallOffer`. Logs show it, so it must not reveal the id of the call."""
+    return hashlib.blake2b(sent_call.id.encode(), digest_size=16).hexdigest()
+
+
+def offer_key(offer_id: str) -> str:
+    """Return the key of a call's `CallOffer`."""
+    return f"durable-call:{offer_id}:offer"
+
+
+def _key(call_id: str, member: int) -> str:
+    return f"durable-call:{call_id}:{member}"
+
+
+def _keys(sent_call: SentCall) -> list[str]:
+    return [_key(sent_call.id, member) for member in range(len(sent_call.task_ids))]
+
+
+def _decode(data: bytes | None) -> MemberOutcome | None:
+    return None if data is None else msgspec.msgpack.decode(data, type=MemberOutcome)

@@ -1,0 +1,112 @@
+"""The index of unfinished durable tasks that have been suspended, in the sorted keys of the state store.
+
+A task is added before each suspension is written, and removed after it ends. The index may therefore have stale
+entries, but never misses a suspended task. A task that never waits causes no write here.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+import msgspec
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import BackendError
+from celeriac._core.model.ports import SortedStore
+from celeriac._features.durable.journals.store import StoredJournal, journals_of
+
+INDEX_PREFIX = b"j"
+"""The task history uses other first bytes."""
+_INDEX_END = b"k"
+
+
+class IndexEntry(NamedTuple):
+    """A task in the index. It may have ended."""
+
+    key: bytes
+    task_id: str
+    task: str
+
+
+def add_to_index(stored: StoredJournal) -> None:
+    """Add a task to the index, if the state store has sorted keys. Idempotent. Raises BackendUnavailable."""
+    index = _index(stored)
+    if index is not None:
+        index.write_sorted({index_key(stored): msgspec.msgpack.encode((stored.task_id, stored.journal.task))})
+
+
+def remove_from_index(stored: StoredJournal) -> None:
+    """Remove a task that has ended. Never raises a store's error."""
+    if stored.journal.has_timers:
+        with suppress(BackendError):  # listings skip stale entries
+            index = _index(stored)
+            if index is not None:
+                index.write_sorted({}, delete=[index_key(stored)])
+
+
+def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> list[IndexEntry]:
+    """Return the entries that follow a key, the oldest first. There are fewer than `limit` only at the end.
+
+    Raises:
+        NotImplementedError: The state store has no sorted keys.
+        ImproperlyConfigured: There is no state store.
+        BackendUnavailable: The store cannot be reached.
+    """
+    index = _required_index(app)
+    entries: list[IndexEntry] = []
+    while len(entries) < limit:
+        count = limit - len(entries)
+        keys = index.scan_sorted((after + b"\0", _INDEX_END), count)
+        for key, value in zip(keys, index.read_sorted(keys) if keys else (), strict=True):
+            if value is not None:  # otherwise its task has just ended
+                entries.append(IndexEntry(key, *msgspec.msgpack.decode(value, type=tuple[str, str])))
+        if len(keys) < count:
+            break
+        after = keys[-1]
+    return entries
+
+
+def read_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
+    """Return the journals of the unfinished tasks by key, and remove the other entries. Raises like `scan_index`."""
+    journals = unfinished_journals(app, entries)
+    stale_entries = [entry for entry in entries if entry.key not in journals]
+    if stale_entries:
+        with suppress(BackendError):  # the store may be read-only for this process
+            _required_index(app).write_sorted({}, delete=[entry.key for entry in stale_entries])
+        # A failed task may have been retried, and have added its entry again, since its journal was read.
+        for stored in unfinished_journals(app, stale_entries).values():
+            add_to_index(stored)
+    return journals
+
+
+def unfinished_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
+    """Like `read_journals`, without a write."""
+    keys = {entry.key for entry in entries}
+    journals = journals_of(app, [*{entry.task_id for entry in entries}])
+    journals_by_key = {index_key(stored): stored for stored in journals if stored.journal.is_unfinished}
+    return {key: stored for key, stored in journals_by_key.items() if key in keys}
+
+
+def _required_index(app: AppLike) -> SortedStore:
+    backend = app._celeriac.state_store.backend("the list of durable tasks")
+    if backend.sorted is None:
+        raise NotImplementedError(
+            f"durable tasks cannot be listed, because the {backend.facts.name} state store has no sorted keys; "
+            "set state_backend to SQLite, Redis, PostgreSQL or MySQL"
+        )
+    return backend.sorted
+
+
+def _index(stored: StoredJournal) -> SortedStore | None:
+    return stored.app._celeriac.state_store.backend("a durable task").sorted
+
+
+def index_key(stored: StoredJournal) -> bytes:
+    """Return a key that sorts by the task's start time. The id is hashed, because it may be too long for a key."""
+    journal = stored.journal
+    digest = hashlib.blake2b(msgspec.msgpack.encode((stored.task_id, journal.task)), digest_size=12).digest()
+    return INDEX_PREFIX + struct.pack(">Q", int(journal.started_at * 1e6)) + digest

@@ -1,0 +1,100 @@
+"""What the messages in a queue mean for their durable tasks.
+
+A wait that ends early leaves its timer in the queue until that is due. Such a timer is *spent*: a worker discards it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.durable import COPY_BYTES, COPY_PROPERTY, SENT_PROPERTY, TICKET_HEADER
+from celeriac._core.model.errors import CeleriacError, DecodeError
+from celeriac._core.model.message import Message, PeekedMessage
+from celeriac._core.wire.headers import decode_mapping
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.store import StoredJournal, journals_of
+from celeriac._features.durable.rules import Admission, Claimant
+
+V = TypeVar("V", bound=PeekedMessage)
+
+_SENT_BYTES = SENT_PROPERTY.encode("ascii")
+_CARRYING = frozenset({Admission.RUN, Admission.WAIT, Admission.RESEND})
+
+
+def is_continuation(message: Message) -> bool:
+    """Return whether a message is a timer or a wakeup of a durable task."""
+    return COPY_BYTES in message.properties
+
+
+def is_durable(message: Message) -> bool:
+    """Return whether a message is marked as that of a durable task."""
+    return is_continuation(message) or _SENT_BYTES in message.properties
+
+
+class DurableMessages:
+    """Some messages, and the journals of the durable tasks among them. Raises BackendUnavailable."""
+
+    def __init__(self, app: AppLike, messages: Sequence[Message]) -> None:
+        self._now = app._celeriac.times.wall()
+        self._messages = [message for message in messages if is_durable(message)]
+        self._journals: dict[str, list[StoredJournal]] = {}
+        ids = [*{message.id for message in self._messages}]
+        for stored in journals_of(app, ids) if ids else ():
+            self._journals.setdefault(stored.task_id, []).append(stored)
+
+    def is_spent(self, message: Message) -> bool:
+        """Return whether one of the messages continues a wait that another message has ended."""
+        return is_continuation(message) and self._admit(message)[0] is Admission.DISCARD
+
+    def is_duplicate(self, message: Message) -> bool:
+        """Return whether one of the messages is a second call of a task that has begun, and does not depend on it."""
+        return is_durable(message) and self._admit(message)[0] is Admission.DUPLICATE
+
+    def carried(self) -> list[StoredJournal]:
+        """Return the journals of the tasks that have begun, and that would go on with these messages."""
+        journals: list[StoredJournal] = []
+        for message in self._messages:
+            admission, stored = self._admit(message)
+            if stored is None or admission not in _CARRYING or stored in journals:
+                continue
+            if stored.journal.owner is not None and not stored.journal.is_over:
+                journals.append(stored)
+        return journals
+
+    def _admit(self, message: Message) -> tuple[Admission | None, StoredJournal | None]:
+        """Return what a worker would do with a message, and its journal, if that is known."""
+        claimant = _claimant_of(message)
+        if claimant is not None:
+            for stored in self._journals.get(message.id, ()):
+                if rules.is_journal_of(stored.journal, claimant):
+                    return rules.admit(stored.journal, claimant, self._now), stored
+        return None, None
+
+
+def _claimant_of(message: Message) -> Claimant | None:
+    """Read a message without its body, which may be pickled or encrypted. Return None if it is malformed."""
+    try:
+        headers = decode_mapping("headers", message.headers)
+        properties = decode_mapping("properties", message.properties)
+    except DecodeError:
+        return None
+    nesting = headers.get("replaced_task_nesting")
+    return Claimant(
+        task=message.task,
+        queue=message.queue,
+        nesting=nesting if isinstance(nesting, int) else 0,
+        copy=str(properties.get(COPY_PROPERTY, "")),
+        ticket=str(headers.get(TICKET_HEADER, "")),
+        sent=str(properties.get(SENT_PROPERTY, "")),
+    )
+
+
+def without_spent_timers(app: AppLike, views: Sequence[V]) -> Sequence[V]:
+    """Leave out the spent timers. Messages without a continuation among them cost no request."""
+    with suppress(CeleriacError):  # a queue can be listed without the state store
+        continuations = DurableMessages(app, [view.message for view in views if is_continuation(view.message)])
+        return [view for view in views if not continuations.is_spent(view.message)]
+    return views

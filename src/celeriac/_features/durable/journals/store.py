@@ -1,0 +1,380 @@
+"""The journals of durable tasks in the state store: finding, reading and changing them, and waking their tasks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import cached_property, partial
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac._client.options import resolve_options_by_name
+from celeriac._client.protocols import AppLike
+from celeriac._core.execution.failures import require_fit
+from celeriac._core.model.dumped import DumpResult
+from celeriac._core.model.durable import COPY_PROPERTY
+from celeriac._core.model.errors import (
+    BackendError,
+    BackendUnavailable,
+    DecodeError,
+    ImproperlyConfigured,
+    JournalLost,
+)
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.message import Message
+from celeriac._core.model.ports import AtomicKvStore, Serializer
+from celeriac._core.model.shield import shielded
+from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.codec.codec import Dump
+from celeriac._core.wire.exceptions import caught_error_record
+from celeriac._core.wire.headers import decode_mapping, encode_mapping
+from celeriac._core.wire.serialization.serializers import is_pickle, load_body
+from celeriac._features.durable import rules
+from celeriac._features.durable.rules import Journal, Payload, RecordedStep, Revocation
+from celeriac._settings import Settings
+from celeriac._settings.adapters import result_formats
+from celeriac._settings.serializers import result_serializer
+
+_CONFLICTS_MAX = 10_000
+"""The limit on attempts of one change. Each conflict means that another process has succeeded."""
+_PAGE_S = 3 * rules.JOURNAL_S
+"""The lifetime of a page. It is renewed after a third of this, so it outlasts its journal."""
+
+_KEYS_PER_READ = 500
+_PAGES_PER_RENEWAL = 50
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_journal = msgspec.msgpack.Decoder(Journal).decode
+_decode_page = msgspec.msgpack.Decoder(dict[str, RecordedStep]).decode
+
+
+class _JournalSettings(NamedTuple):
+    """The settings that every step needs, read once."""
+
+    result_expires_s: float | None
+    value_bytes_max: int | None
+    accepted: frozenset[str]
+    """The formats that recorded values may have."""
+
+
+def _journal_settings(conf: Settings) -> _JournalSettings:
+    formats = conf.derived(result_formats)
+    return _JournalSettings(
+        result_expires_s=conf.seconds("result_expires"),
+        value_bytes_max=conf["task_body_bytes_max"],
+        accepted=frozenset({*formats.accepted, formats.written, "encrypted"}),
+    )
+
+
+def journal_key(task_id: str, task: str = "") -> str:
+    """Return the key of the first journal of an id or, with `task`, that of a further task with the same id."""
+    return f"durable-of:{task}:{task_id}" if task else f"durable:{task_id}"
+
+
+class StoredJournal:
+    """The journal of one task. It is assumed to be absent until it is read or a write conflicts. Not thread-safe.
+
+    Args:
+        app: The app whose state store has it.
+        task_id: The task's id.
+        further_task: The task's name, if another task was the first to use the id. See `find_stored`.
+        is_encrypted: Whether values are encrypted if the app has keys. The sender of an event cannot know the task.
+
+    Raises:
+        ImproperlyConfigured: From any method that reads or writes, if there is no state store.
+        BackendUnavailable: From those methods, if the store cannot be reached.
+    """
+
+    def __init__(self, app: AppLike, task_id: str, further_task: str = "", *, is_encrypted: bool = True) -> None:
+        self.app = app
+        self.task_id = task_id
+        self.journal = Journal()
+        """The journal as it was last read or written."""
+        self.steps: dict[str, RecordedStep] = {}
+        """The steps of the journal, and of its pages that have been read or written, in the order of their records."""
+        self.is_encrypted = is_encrypted
+        self._key = journal_key(task_id, further_task)
+        self._data: bytes | None = None
+        self._is_read = False
+        self._known_pages: set[str] = set()
+
+    @cached_property
+    def _store(self) -> AtomicKvStore:
+        return self.app._celeriac.state_store.open("a durable task")
+
+    @cached_property
+    def _settings(self) -> _JournalSettings:
+        return self.app.conf.derived(_journal_settings)
+
+    @cached_property
+    def _serializer(self) -> Serializer:
+        return result_serializer(self.app.conf, self.is_encrypted)
+
+    def of_further_task(self, task: str) -> StoredJournal:
+        """Return the journal of another task with the same id."""
+        return StoredJournal(self.app, self.task_id, task, is_encrypted=self.is_encrypted)
+
+    def read(self) -> bool:
+        """Read the journal, and return whether it exists. Raises JournalLost if it is malformed."""
+        (data,) = self._store.get_many([self._key])
+        self.adopt(data)
+        return data is not None
+
+    def adopt(self, data: bytes | None) -> None:
+        """Load the journal from data that was already read. Raises JournalLost if it is malformed."""
+        self._remember(Journal() if data is None else self._decoded(_decode_journal, data), data)
+
+    def read_pages(self, start: int = 0) -> None:
+        """Add the steps of unread pages, from the index `start`, to `steps`. Raises JournalLost if a page is missing."""
+        if self._known_pages.issuperset(self.journal.pages):
+            return
+        pages = [page for page in self.journal.pages[start:] if page not in self._known_pages]
+        page_steps = [self._decoded(_decode_page, data) for data in self._read_pages(pages)]
+        if page_steps:
+            self.steps = {name: step for steps in (*page_steps, self.steps) for name, step in steps.items()}
+        self._known_pages.update(pages)
+
+    @shielded
+    def change(self, transition: Callable[[Journal], Journal | None]) -> None:
+        """Apply a transition and renew the journal's lifetime. If the transition returns None, write nothing.
+
+        It is applied again to the newer journal whenever another process has written first.
+        """
+        for _ in range(_CONFLICTS_MAX):
+            journal = transition(self.journal)
+            if journal is None:
+                if self._is_read:
+                    return
+            elif self._write(journal):
+                return
+            self.read()
+        raise BackendUnavailable(f"other processes keep changing {self._key}; try again")
+
+    def _write(self, journal: Journal) -> bool:
+        """Replace the journal, unless another process has changed it. Return whether it was replaced."""
+        old_journal = self.journal
+        steps = journal.steps
+        journal = self._paged(journal)
+        data = _encode(journal)
+        result_expires_s = self._settings.result_expires_s
+        if not self._store.compare_and_set(self._key, self._data, data, rules.lifetime_s(journal, result_expires_s)):
+            return False
+        self._remember(journal, data)
+        self.steps.update(steps)
+        if old_journal.pages or journal.pages:
+            self._known_pages.update(journal.pages[len(old_journal.pages) :])
+            with suppress(BackendError):  # pages expire by themselves
+                self._tidy_pages(old_journal, result_expires_s)
+        return True
+
+    def _tidy_pages(self, old_journal: Journal, result_expires_s: float | None) -> None:
+        """Delete the pages that the journal has dropped. After a success, keep the others as long as the result."""
+        if self.journal.pages[: len(old_journal.pages)] != old_journal.pages:
+            dropped_pages = set(old_journal.pages) - set(self.journal.pages)
+            self._store.delete_many([self._page_key(page) for page in dropped_pages])
+        if self.journal.result is not None and old_journal.result is None:
+            self._renew_pages(self.journal.pages, result_expires_s or rules.JOURNAL_S)
+
+    def _renew_pages(self, pages: Sequence[str], keep_s: float) -> None:
+        for batch in batched(pages, _PAGES_PER_RENEWAL):
+            self._store.renew_many([self._page_key(page) for page in batch], keep_s)
+
+    def _paged(self, journal: Journal) -> Journal:
+        """Renew old pages, and move the journal's steps to a new page if they have become large."""
+        now = self.app._celeriac.times.wall()
+        if journal.pages and now - journal.pages_at > rules.JOURNAL_S:
+            self._renew_pages(journal.pages, _PAGE_S)
+            journal = replace(journal, pages_at=now)
+        if not rules.needs_page(journal):
+            return journal
+        page = rules.next_page(journal)
+        data = _encode(journal.steps)
+        # The name is taken if an earlier write has failed, or if another run has been writing too.
+        while not self._store.add_if_absent(self._page_key(page), data, _PAGE_S):
+            page = new_id()[-12:]
+        return rules.with_page(journal, page, now)
+
+    def _read_pages(self, pages: Sequence[str]) -> list[bytes]:
+        contents = self._store.get_many([self._page_key(page) for page in pages]) if pages else ()
+        if None in contents:
+            raise JournalLost(f"a page of {self._key} is missing from the state store, so its steps cannot be replayed")
+        return [data for data in contents if data is not None]
+
+    def _page_key(self, page: str) -> str:
+        return f"page:{page}:{self._key}"
+
+    def _remember(self, journal: Journal, data: bytes | None) -> None:
+        if journal.nesting != self.journal.nesting:
+            self.steps = {}
+        self._is_read = True
+        self.journal = journal
+        self._data = data
+        self.steps.update(journal.steps)
+
+    def _decoded(self, decode: Callable[[bytes], Any], data: bytes) -> Any:
+        try:
+            return decode(data)
+        except msgspec.MsgspecError as error:
+            raise JournalLost(f"{self._key} in the state store cannot be read: {error}") from None
+
+    def encode(self, value: Any, dump: Dump | None = None) -> Payload:
+        """Encode a value with the result serializer. Raises EncodeError, also if the value is too large."""
+        serializer = self._serializer
+        if dump is not None and not is_pickle(serializer):
+            value = dump(value, lambda data: self.decode(Payload(serializer.content_type, serializer.dumps([data]))))
+        data = serializer.dumps([value])  # a custom serializer may accept only containers
+        require_fit(len(data), self._settings.value_bytes_max, "the value")
+        return Payload(serializer.content_type, data)
+
+    def encode_result(self, value: Any, dump: DumpResult | None) -> Payload:
+        """Encode the result of the task as its record has it. Raises like `encode`."""
+        return self.encode(value if dump is None else dump(value, self._serializer))
+
+    def encode_error(self, error: BaseException) -> Payload:
+        """Encode an error with the details that an ``except`` clause may use. Raises like `encode`."""
+        return self.encode(caught_error_record(error, self.encode))
+
+    def decode(self, payload: Payload | None) -> Any:
+        """Decode a value, accepting the formats of results. Raises DecodeError."""
+        if payload is None:
+            return None
+        values = load_body(payload.data, payload.content_type, accept=self._settings.accepted)
+        if not isinstance(values, (list, tuple)) or len(values) != 1:
+            raise DecodeError("the recorded value is malformed")
+        return values[0]
+
+
+class UnstoredJournal(StoredJournal):
+    """The journal of an eager run or a plain call. It encodes values as a stored one does, and stays in memory."""
+
+    def __init__(self, app: AppLike, task: str, task_id: str, nesting: int = 0) -> None:
+        super().__init__(app, task_id, is_encrypted=False)
+        self.journal = Journal(nesting=nesting)
+        self.outcomes: dict[tuple[str, int], Any] = {}
+        """The outcomes of the members of its calls, by the id of the call and the number of the member."""
+        self._family: dict[tuple[str, str, int], UnstoredJournal] = {(task, task_id, nesting): self}
+
+    def of_task(self, task: str, task_id: str, nesting: int) -> UnstoredJournal:
+        """Return the journal for a retry of this task or for a task that it calls, so that retries replay its steps."""
+        journal = self._family.setdefault((task, task_id, nesting), UnstoredJournal(self.app, task, task_id, nesting))
+        journal._family = self._family  # noqa: SLF001 - same class
+        return journal
+
+    def read(self) -> bool:
+        """Return True, because nobody else can have changed it."""
+        return True
+
+    def change(self, transition: Callable[[Journal], Journal | None]) -> None:
+        """Apply a transition."""
+        journal = transition(self.journal) or self.journal
+        self.steps.update(journal.steps)
+        self._remember(replace(journal, steps={}), None)
+
+
+class JournalCopy(UnstoredJournal):
+    """A copy in memory of a journal and its pages, for a replay that does no work."""
+
+    def __init__(self, stored: StoredJournal) -> None:
+        super().__init__(stored.app, stored.journal.task, stored.task_id)
+        self.journal = replace(stored.journal, pages=())
+        self.steps = dict(stored.steps)
+
+
+def find_stored(app: AppLike, task_id: str, task: str | None = None, *, is_encrypted: bool = True) -> StoredJournal:
+    """Read and return the journal of a task, which is empty if there is none.
+
+    Args:
+        app: The app whose state store has it.
+        task_id: The task's id.
+        task: Its name, if known. If it is None and several tasks share the id, the latest unfinished one is used.
+        is_encrypted: See `StoredJournal`.
+
+    Raises:
+        ImproperlyConfigured: There is no state store.
+        BackendUnavailable: The store cannot be reached.
+        JournalLost: The journal is malformed.
+    """
+    first_journal = StoredJournal(app, task_id, is_encrypted=is_encrypted)
+    first_journal.read()
+    journal = first_journal.journal
+    if task is None:
+        candidates = [first_journal, *_further_journals(first_journal)]
+        return next((candidate for candidate in reversed(candidates) if not candidate.journal.end), candidates[-1])
+    is_replaced = journal.nesting > 0 and task not in journal.others
+    if journal.task in ("", task) or is_replaced:
+        return first_journal
+    further_journal = first_journal.of_further_task(task)
+    further_journal.read()
+    return further_journal
+
+
+def _further_journals(first_journal: StoredJournal) -> list[StoredJournal]:
+    candidates = map(first_journal.of_further_task, first_journal.journal.others)
+    return [candidate for candidate in candidates if candidate.read()]
+
+
+def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[StoredJournal]:
+    """Yield the readable journals that exist for these ids, without their pages. Raises BackendUnavailable."""
+    try:
+        store = app._celeriac.state_store.open("a durable task")
+    except BackendUnavailable:
+        raise
+    except ImproperlyConfigured:  # no task is durable
+        return
+    for batch in batched(task_ids, _KEYS_PER_READ):
+        keys = [journal_key(task_id) for task_id in batch]
+        for task_id, data in zip(batch, store.get_many(keys), strict=True):
+            if data is None:
+                continue
+            with suppress(JournalLost):  # the next run reports it
+                first_journal = StoredJournal(app, task_id)
+                first_journal.adopt(data)
+                yield first_journal
+                yield from _further_journals(first_journal)
+
+
+def new_copy(continuation: Message) -> Message:
+    """Return a continuation with a new copy id."""
+    properties = {**decode_mapping("properties", continuation.properties), COPY_PROPERTY: new_id()}
+    return replace(continuation, properties=encode_mapping("properties", properties))
+
+
+def wake_if_due(stored: StoredJournal) -> None:
+    """Publish the continuation of a task whose wait is over, without a delay. Raises BrokerUnavailable.
+
+    Call it even if an earlier attempt ended the wait, because that attempt may have failed before publishing.
+    """
+    app = stored.app
+    journal = stored.journal
+    if journal.wait is None or journal.end or rules.delay_s(journal, journal.wait, app._celeriac.times.wall()):
+        return
+    wakeup = new_copy(journal.wait.messages[0])
+    app._celeriac.producer.send_now(wakeup, resolve_options_by_name(app, wakeup.task).retries)
+
+
+def revoke_journal(stored: StoredJournal, revocation: Revocation) -> None:
+    """Record a revocation, and wake the task if it is waiting. Raises BackendUnavailable or BrokerUnavailable."""
+    stored.change(partial(rules.revoked, revocation=revocation))
+    wake_if_due(stored)
+
+
+def revoke_running(app: AppLike, task: str, task_id: str, *, terminate: bool) -> None:
+    """Revoke a task that a worker has started, even if it has not written its journal yet. Raises like `revoke_journal`."""
+    revoke_journal(find_stored(app, task_id, task), "terminate" if terminate else "cancel")
+
+
+def revoke_durable_tasks(app: AppLike, task_ids: Sequence[str], *, terminate: bool) -> set[str]:
+    """Revoke the tasks that have a journal. Return the ids of the started, unfinished ones, which a worker must end.
+
+    Raises:
+        BackendUnavailable: The state store cannot be reached.
+        BrokerUnavailable: A task could not be woken. Its timer does that within 12 hours.
+    """
+    unfinished_ids: set[str] = set()
+    for stored in journals_of(app, task_ids):
+        revoke_journal(stored, "terminate" if terminate else "cancel")
+        if stored.journal.owner is not None and not stored.journal.end:
+            unfinished_ids.add(stored.task_id)
+    return unfinished_ids

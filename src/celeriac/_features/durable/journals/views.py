@@ -1,0 +1,231 @@
+"""The progress of a durable task, for display."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import chain, islice
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac._client.hidden import hidden_of
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.errors import CeleriacError, JournalLost
+from celeriac._core.model.hidden import ENCRYPTED_TEXT, HiddenArguments
+from celeriac._core.model.introspection import signature_of
+from celeriac._core.model.message import Message
+from celeriac._core.wire.saferepr import saferepr
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._core.wire.serialization.serializers import load_body
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.store import find_stored
+from celeriac._features.durable.rules import Journal, OpenStep, Payload, RecordedStep, StepKind, StepOutcome
+
+_SHOWN_IDS_MAX = 100
+_TEXT_CHARS_MAX = 500
+_DEPTH_MAX = 8
+_SHOWN_FORMATS = frozenset({"json", "msgpack"})
+"""Decoding other formats may run arbitrary code."""
+_HIDDEN_TEXT = "<hidden>"
+
+
+class JournalEntry(Struct, frozen=True):
+    """A durable call of a task. Times are POSIX seconds."""
+
+    name: str
+    kind: StepKind
+    started_at: float
+    ended_at: float | None = None
+    """None until the outcome is final."""
+    outcome: StepOutcome | None = None
+    """Provisional without `ended_at`: it becomes final if the body continues, and is dropped if the task fails."""
+    until_at: float | None = None
+    """The deadline of a wait that has not ended, if it has one."""
+    task_ids: tuple[str, ...] = ()
+    """The first 100 tasks of a call that has failed or not ended."""
+    events: tuple[str, ...] = ()
+    """The names of the events that a wait is waiting for, or of the one that has ended it."""
+    retry: int = 0
+    """The number of the retry that it waits for, or 0."""
+    retries: int = 0
+    """The number of retries so far, for an unfinished step."""
+    has_failed: bool = False
+    """Whether its error has ended the last run, so that a retry of the task repeats it."""
+    text: str | None = None
+    """Its value, its error, or the cursor of an unfinished loop, cut to about 500 characters.
+
+    A placeholder in angle brackets stands for one that is encrypted, hidden, or in a format such as pickle.
+    """
+
+
+class JournalEvent(Struct, frozen=True):
+    """An event that a durable task has not read."""
+
+    name: str
+    at: float
+    """When it was sent, in POSIX seconds."""
+    text: str | None
+    """Its value, like `JournalEntry.text`."""
+    refusal: str | None
+    """The reason why a wait rejected its value, or None."""
+
+
+class JournalView(Struct, frozen=True):
+    """The progress of a durable task."""
+
+    steps: list[JournalEntry]
+    """The steps by start time. After a success, they are kept as long as the result."""
+    wait: JournalEntry | None
+    """The step at which the task is suspended, if it is."""
+    events: list[JournalEvent]
+    """The events that the task has not read, the oldest first."""
+    end: str | None
+    """The state in which the task has ended, or None."""
+    owner: str | None
+    """The copy id of the message that has run the task last, or None before its first run."""
+    retry_ticket: str | None = None
+    """The ticket of the pending retry, if the whole task is being retried instead of one step."""
+
+    def is_retried_by(self, continuation: Message) -> bool:
+        """Return whether a continuation is the pending retry of the whole task."""
+        return bool(self.retry_ticket and self.retry_ticket.encode() in continuation.headers)
+
+    def is_owned_by(self, continuation: Message) -> bool:
+        """Return whether a continuation has run the task, or is the retry of one that has. A timer has not."""
+        return bool(self.owner and self.owner.encode() in continuation.properties)
+
+
+class _Texts(Struct, frozen=True):
+    """Turns the values of one task into bounded text, without decrypting or unpickling them."""
+
+    is_wanted: bool
+    placeholder: str | None = None
+    """If set, the text shown in place of every value."""
+    hidden: HiddenArguments | None = None
+    """The names of the steps, events and keys whose values are not shown."""
+
+    def of_step(self, key: str, step: RecordedStep) -> str | None:
+        name = step.event or rules.name_of(key)
+        return self.of_value(name, step.payload, step.failed_members, is_error=step.outcome == "error")
+
+    def of_value(
+        self, name: str, payload: Payload | None, failed_members: tuple[int, ...] = (), *, is_error: bool = False
+    ) -> str | None:
+        if payload is None or not self.is_wanted:
+            return None
+        if payload.content_type == ENCRYPTED:
+            return ENCRYPTED_TEXT
+        if self.placeholder is not None:
+            return self.placeholder
+        if self.hidden is not None and self.hidden.has_name(name):
+            return _HIDDEN_TEXT
+        try:
+            (value,) = load_body(payload.data, payload.content_type, accept=_SHOWN_FORMATS)
+            if self.hidden is not None:
+                value = self.hidden.in_value(value)
+            if is_error or (failed_members and not isinstance(value, list)):
+                return _error_text(value)
+            for member in failed_members:
+                value[member] = _error_text(value[member])
+        except (CeleriacError, LookupError, TypeError, ValueError):
+            return f"<not decoded: {payload.content_type:.80}>"
+        return saferepr(value, _TEXT_CHARS_MAX, _DEPTH_MAX)
+
+    def of_refusal(self, refusal: str) -> str | None:
+        if refusal and self.hidden is not None:  # a validator may quote the value
+            return "its value does not fit"
+        return refusal or None
+
+
+def _error_text(record: Any) -> str:
+    """Describe the record of an error without rebuilding it, which would call its constructor."""
+    args = ", ".join(saferepr(arg, _TEXT_CHARS_MAX, _DEPTH_MAX) for arg in record["exc_message"])
+    return f"{record['exc_type']}({args})"[:_TEXT_CHARS_MAX]
+
+
+def _texts_of(app: AppLike, task: str, *, is_wanted: bool) -> _Texts:
+    hidden = hidden_of(app, task) if is_wanted else None
+    if hidden is None:
+        return _Texts(is_wanted)
+    if hidden.is_all:
+        return _Texts(is_wanted, ENCRYPTED_TEXT, hidden)
+    return _Texts(is_wanted, _HIDDEN_TEXT if _may_have_hidden_parameter(app, task, hidden) else None, hidden)
+
+
+def _may_have_hidden_parameter(app: AppLike, name: str, hidden: HiddenArguments) -> bool:
+    """Return whether a task is given a secret, which its steps may return in any form."""
+    task = app._celeriac.load_tasks().get(name)
+    return task is None or any(map(hidden.has_name, signature_of(task.run).parameters))
+
+
+def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> JournalView | None:
+    """Return the progress of a durable task, or None if it has no journal. Values are decoded only `with_texts`.
+
+    Raises:
+        ImproperlyConfigured: There is no state store.
+        BackendUnavailable: The store cannot be reached.
+        JournalLost: The journal is malformed.
+    """
+    stored = find_stored(app, task_id)
+    journal = stored.journal
+    if journal == Journal():
+        return None
+    with suppress(JournalLost):  # the values have expired with the result, or the next run reports the loss
+        stored.read_pages()
+    texts = _texts_of(app, journal.task, is_wanted=with_texts)
+    entries = {key: _recorded_entry(key, step, texts) for key, step in stored.steps.items() if step.kind != "done"}
+    entries |= {key: _open_entry(journal, key, progress, texts) for key, progress in journal.open_steps.items()}
+    wait = journal.wait
+    is_waiting = wait is not None and rules.delay_s(journal, wait, app._celeriac.times.wall()) > 0
+    return JournalView(
+        steps=sorted(entries.values(), key=lambda entry: entry.started_at),
+        wait=entries.get(wait.key) if wait is not None and is_waiting else None,
+        events=[
+            JournalEvent(
+                event.name, event.at, texts.of_value(event.name, event.payload), texts.of_refusal(event.refusal)
+            )
+            for event in journal.events
+        ],
+        end=journal.end or None,
+        owner=journal.owner,
+        retry_ticket=wait.ticket if wait is not None and wait.kind == "retry" and not wait.key else None,
+    )
+
+
+def _recorded_entry(key: str, step: RecordedStep, texts: _Texts) -> JournalEntry:
+    return JournalEntry(
+        key,
+        step.kind,
+        step.started_at,
+        ended_at=step.ended_at,
+        outcome=step.outcome,
+        events=(step.event,) if step.event else (),
+        text=texts.of_step(key, step),
+    )
+
+
+def _open_entry(journal: Journal, key: str, progress: OpenStep, texts: _Texts) -> JournalEntry:
+    task_ids = () if progress.sent is None else tuple(islice(chain(*progress.sent.task_ids), _SHOWN_IDS_MAX))
+    wait = journal.wait
+    return JournalEntry(
+        key,
+        progress.kind,
+        progress.started_at,
+        outcome=None if progress.raised is None else progress.raised.outcome,
+        until_at=progress.retry_at or progress.until_at,
+        task_ids=task_ids,
+        events=wait.events if wait is not None and wait.key == key else (),
+        retry=0 if progress.retry_at is None else progress.retries,
+        retries=progress.retries,
+        has_failed=progress.is_reopened,
+        text=texts.of_value(rules.name_of(key), progress.cursor)
+        if progress.raised is None
+        else texts.of_step(key, progress.raised),
+    )
+
+
+def find_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> JournalView | None:
+    """Like `read_journal`, but also return None if the journal cannot be read. For use in diagnostics."""
+    with suppress(CeleriacError):
+        return read_journal(app, task_id, with_texts=with_texts)
+    return None

@@ -1,0 +1,140 @@
+"""The check that a replay takes the path of the earlier runs, which changed code may not do.
+
+Calls match their entries by name, so a replay may skip entries. It may do new work only where the last run stopped.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from celeriac._features.durable import rules
+from celeriac._features.durable.branches import Branches
+from celeriac._features.durable.rules import GUARD_PREFIX, OpenStep, Place, RecordedStep
+from celeriac._features.durable.writer import JournalWriter
+
+_ADVICE = (
+    'deploy the code that last ran this task, or put the new path under `if durable.changed("NAME"):` and the old one '
+    "under `else:`, and retry the task. If the code has not changed, it depends on a value that has to come from a step"
+)
+_CLEANUP_ADVICE = (
+    "if it has undone earlier steps, send a task with a new id, which has new idempotency keys; if not, retry this one "
+    "--from that clean-up. If the clean-up was removed from the code, guard that with durable.changed"
+)
+
+
+class Replay:
+    """The entries of earlier runs that this run has yet to reach."""
+
+    def __init__(self, writer: JournalWriter, branches: Branches) -> None:
+        self._writer = writer
+        self._branches = branches
+        records = writer.stored.steps
+        open_steps = writer.journal.open_steps
+        self._positions = {key: position for position, key in enumerate(records)}
+        self._wait_position = -1
+        """The position of the last wait that the body has passed."""
+        calls = {key: step for key, step in records.items() if step.kind != "done" and step.outcome != "abandoned"}
+        self._last_keys: dict[Place, str] = {}
+        """The key of the record that has to be reached before a new call, by the place of that call."""
+        for key, step in calls.items():
+            if step.place != "overlap":
+                self._last_keys["body"] = key
+            if step.place == "body":  # another branch may reach its records at any time
+                self._last_keys["branch"] = key
+        self._open_keys = [key for key, step in open_steps.items() if step.place == "body" and not _is_void(step)]
+        self.last_branch_key = self._last_keys.get("body")
+        """The record that branches wait for, until one of them does work."""
+        self.waiting_callers: set[object] = set()
+        """The threads and asyncio tasks that have begun to wait for it."""
+        entries: dict[str, RecordedStep | OpenStep] = {**calls, **open_steps}
+        self._cleanups = {key: step for key, step in entries.items() if step.is_cleanup and step.place != "overlap"}
+        self._last_uses = {rules.name_of(key): key for key, step in calls.items() if step.place == "body"}
+        self._void_steps = {key: step for key, step in open_steps.items() if _is_void(step)}
+        self._last_guards = _last_guards(records)
+        self.is_concurrent = any(step.place != "body" for step in calls.values())
+        """Whether the earlier runs had branches, which may reach their entries later in this run."""
+
+    def key_ahead(self, place: Place = "body") -> str | None:
+        """Return the key of an entry that a new call would come before, if there is one."""
+        keys = (*self._open_keys, self._last_keys.get(place))
+        return next((key for key in keys if key and not self._branches.has_used(key)), None)
+
+    def skipped_cleanup(self, place: Place = "body") -> str | None:
+        """Describe the recorded clean-up that has not been reached, if there is any."""
+        for key, step in self._cleanups.items():
+            is_in_sequence = "body" in (step.place, place)
+            if is_in_sequence and not self._branches.has_used(key):
+                return f"the replay has passed over the recorded clean-up {key!r}; {_CLEANUP_ADVICE}"
+        return None
+
+    def problem_of_work(self, place: Place = "body") -> str | None:
+        """Return why no new work may be done here, or None."""
+        problem = self.skipped_cleanup(place) or _problem_of_new_call(self.key_ahead(place))
+        return problem or self._missing_use()
+
+    def problem_among_branches(self) -> str | None:
+        """Return the problem of a new call while `last_branch_key` lies ahead, or None."""
+        key = self.last_branch_key
+        return None if key is None or self._branches.has_used(key) else _problem_of_new_call(key)
+
+    def _missing_use(self) -> str | None:
+        for name, key in self._last_uses.items():
+            if self._branches.occurrences(name) and not self._branches.has_used(key):
+                return f"a use of the name {name!r} was removed, so the others may have got wrong records; {_ADVICE}"
+        self._last_uses = {}
+        return None
+
+    def problem_of_record(self, key: str, *, is_in_handler: bool) -> str | None:
+        """Return why a call of the body must not take the record with its key, or None."""
+        step = self._writer.step(key)
+        if step is not None and step.is_in_handler and not is_in_handler:
+            return (
+                self.skipped_cleanup() or f"it was recorded as clean-up after an error that is gone; {_CLEANUP_ADVICE}"
+            )
+        if self._positions.get(key, self._wait_position) < self._wait_position:
+            return f"its record precedes the last wait, because a use of this name was removed or moved; {_ADVICE}"
+        return None
+
+    def note_call(self, key: str, *, is_wait: bool) -> None:
+        """Note that the body has reached a call. If an earlier run stopped in it, no record lies ahead."""
+        if is_wait:
+            self._wait_position = self._positions.get(key, len(self._positions))
+        if self._writer.open_step(key) is not None:
+            self._last_keys = {}
+
+    def end(self) -> None:
+        """Note that the body does new work. What it has passed over must not run later, when that code is back."""
+        writer = self._writer
+        for key, step in self._void_steps.items():
+            if not self._branches.has_used(key):
+                writer.add(partial(rules.without_open_step, key=key, begun=step))
+        for key, guard in self._last_guards.items():
+            if not self._branches.has_used(key):
+                writer.record(key, replace(guard, payload=writer.encode(key, False)))
+        self._last_keys = {}
+        self.last_branch_key = None
+        self._void_steps = {}
+        self._last_guards = {}
+        self._cleanups = {}
+
+
+def _problem_of_new_call(key_ahead: str | None) -> str | None:
+    return key_ahead and f"it is new, but this task had already got to {key_ahead!r}, so it has not run; {_ADVICE}"
+
+
+def _is_void(step: OpenStep) -> bool:
+    """Return whether a step has failed without any progress, so that a repair may take another path."""
+    return step.is_reopened and step.raised is None and step.cursor is None and step.sent is None
+
+
+def _last_guards(records: dict[str, RecordedStep]) -> dict[str, RecordedStep]:
+    """Return the answers of `durable.changed` after which no call has ended."""
+    guards = {}
+    for key, step in reversed(records.items()):
+        if step.kind != "done":
+            break
+        if key.startswith(GUARD_PREFIX):
+            guards[key] = step
+    return guards

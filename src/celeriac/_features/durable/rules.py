@@ -1,0 +1,547 @@
+"""The journal of a durable task, and its transitions.
+
+A transition may be applied twice, because the reply to a write may be lost. Four rules keep exactly one message of
+a task alive, without a transaction between the broker and the journal:
+
+- Of the calls with one name and id, the first to claim the journal becomes its owner. The others are duplicates.
+- A message that has written a wait never runs the body again. If it is delivered again, it only repeats its follow-ups.
+- Of the continuations of a wait, the first to claim the journal becomes its owner. The others are discarded.
+- Of the runs of the owner, the last to claim the journal may write. The others stop at their next write.
+
+An entry's *key* is its name, and from the second use of that name on ``NAME#2``, ``NAME#3`` and so on.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from enum import Enum, auto
+from typing import Literal, TypeVar
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._core.model.durable import TIMER_S_MAX
+from celeriac._core.model.message import Message
+from celeriac._core.model.states import IGNORED, REVOKED, SUCCESS
+
+T = TypeVar("T")
+
+NAME_CHARS_MAX = 200
+STEPS_MAX = 10_000
+EVENTS_MAX = 1000
+JOURNAL_S = 30 * 86400.0
+"""The lifetime of a journal from its last write."""
+CHECK_PREFIX = "\t"
+"""Starts the key of a recorded answer of `durable.done`. No name can contain it."""
+GUARD_PREFIX = 2 * CHECK_PREFIX
+"""Starts that of an answer of `durable.changed`."""
+_PAGE_BYTES = 4096
+_PAGE_STEPS_MIN = 8
+_NAMES_PER_STEP = 16
+"""About this many names of pages take the space of one small step."""
+_STEP_BYTES = 32
+"""The approximate size of a step without its name and value."""
+_EARLY_S = 0.001
+"""A deadline this close counts as reached, because brokers round the times of messages."""
+_OCCURRENCE = re.compile(r"#\d+\Z")
+
+StepKind = Literal["step", "loop", "sleep", "wait_for", "call", "done"]
+StepOutcome = Literal["value", "error", "timeout", "cancelled", "abandoned"]
+"""`cancelled` stands for `durable.Cancelled`, and `abandoned` for a coroutine that the body has cancelled itself."""
+WaitKind = Literal["sleep", "wait_for", "call", "retry", "limit", "pause"]
+Place = Literal["body", "branch", "overlap"]
+"""Who has made a call: the body, or another thread or asyncio task. It is `overlap` if both were in a call."""
+Revocation = Literal["", "cancel", "terminate"]
+
+
+class Payload(Struct, frozen=True, gc=False, array_like=True):
+    """A value as the result serializer has encoded it."""
+
+    content_type: str
+    data: bytes
+    is_handle: bool = False
+    """Whether it is the tuple form of an `AsyncResult` or a `GroupResult`."""
+
+
+class RecordedStep(Struct, frozen=True, gc=False, array_like=True):
+    """A durable call that has ended. Times are POSIX seconds."""
+
+    kind: StepKind
+    started_at: float
+    ended_at: float
+    outcome: StepOutcome = "value"
+    payload: Payload | None = None
+    after: str = ""
+    """The key of the concurrent step that has ended just before this one. A replay keeps that order."""
+    event: str = ""
+    """The name of the event that has ended a wait."""
+    failed_members: tuple[int, ...] = ()
+    """The members of a call with ``propagate=False`` whose values are error records."""
+    place: Place = "body"
+    is_cleanup: bool = False
+    """Whether it may have undone other steps: it has done work in the handler of an error, or under `shielded`."""
+    is_in_handler: bool = False
+    """Whether it is clean-up for the first of those reasons."""
+    checksum: int = 0
+    """Of a step's function and arguments, or 0."""
+
+
+class SentCall(Struct, frozen=True, gc=False, array_like=True):
+    """The workflows that a call has sent, one for each member."""
+
+    id: str
+    task_ids: tuple[tuple[str, ...], ...]
+    """The tasks of each member's latest attempt."""
+    attempts: dict[int, int] = {}
+    """The latest attempt, from 0, of each member that was sent more than once."""
+
+
+class OpenStep(Struct, frozen=True, omit_defaults=True):
+    """A durable call that has begun, and is not finally recorded."""
+
+    kind: StepKind
+    started_at: float
+    until_at: float | None = None
+    cursor: Payload | None = None
+    item_count: int = 0
+    """How often the cursor of a loop has moved."""
+    sent: SentCall | None = None
+    retries: int = 0
+    retry_at: float | None = None
+    """When its next attempt is due."""
+    raised: RecordedStep | None = None
+    """Its error. That is recorded for good once the body goes on, and forgotten if it ends the run."""
+    is_reopened: bool = False
+    """Whether its error has ended a run, so that the retry of the task tries it again at once."""
+    place: Place = "body"
+    is_cleanup: bool = False
+    """See `RecordedStep`. A refund that has failed, as with a timeout, may have had its effect."""
+    checksum: int = 0
+    """That of the attempt whose error has ended a run; see `RecordedStep`."""
+
+
+class Event(Struct, frozen=True, gc=False, array_like=True):
+    """An event that the task has not read."""
+
+    id: int
+    """A digest of its name and its idempotency key."""
+    name: str
+    at: float
+    payload: Payload
+    refusal: str = ""
+    """Why a wait has passed over its value. It stays, because later code may be able to read it."""
+
+
+class Wait(Struct, frozen=True, omit_defaults=True):
+    """The suspension of a task."""
+
+    ticket: str
+    since_at: float
+    signals: int
+    """`Journal.signals` when the run last looked. The wait is over when that changes."""
+    kind: WaitKind = "pause"
+    key: str = ""
+    """The entry that waits. Empty for a retry of the whole task, and for a pause, which ends at once."""
+    until_at: float | None = None
+    events: tuple[str, ...] = ()
+    """The names of the events that end it."""
+    messages: tuple[Message, ...] = ()
+    """The continuation, followed by the first tasks of a call."""
+
+
+class Journal(Struct, frozen=True, omit_defaults=True):
+    """All that is stored about one durable task, except for its pages and the outcomes of its calls."""
+
+    task: str = ""
+    """The task's name, or empty if only a sender of events that does not know it has written."""
+    others: tuple[str, ...] = ()
+    """The names of other tasks with the same id. Each has a journal of its own."""
+    queue: str = ""
+    started_at: float = 0.0
+    claimed_at: float = 0.0
+    sent: str = ""
+    """`Claimant.sent` of the call that has started or last resumed the task."""
+    workflow: str = ""
+    """`Claimant.workflow` of that call."""
+    owner: str | None = None
+    """The copy id of the message that may run: empty for the sender's, and None before the first run."""
+    token: str = ""
+    """Identifies the run that may write."""
+    nesting: int = 0
+    """The number of tasks with this id that have replaced themselves."""
+    steps: dict[str, RecordedStep] = {}
+    pages: tuple[str, ...] = ()
+    """The names of the immutable values that hold the earlier steps."""
+    pages_at: float = 0.0
+    """When the lifetime of the oldest page began."""
+    open_steps: dict[str, OpenStep] = {}
+    events: tuple[Event, ...] = ()
+    """The mailbox, oldest first."""
+    event_ids: tuple[int, ...] = ()
+    """The ids of the latest events, read or not."""
+    signals: int = 0
+    """Counts the revocations and the ends of calls."""
+    revocation: Revocation = ""
+    may_be_in_step: bool = False
+    """Set when a run is revoked or taken over, until its step has ended. That step may have had its effect, so the next
+    run repeats it before it raises `Cancelled`."""
+    class_replays: int = 0
+    """The runs since the last end of a step that were repeated, because the body loaded the class of an error late."""
+    slow_call_entries: int = 0
+    """The number of entries when a call last stayed in its run in vain, or 0."""
+    wait: Wait | None = None
+    has_timers: bool = False
+    has_stream: bool = False
+    """Whether the task has an output stream, whose lifetime it has to look after."""
+    end: str = ""
+    """The state in which the task has ended, or empty."""
+    ended_at: float = 0.0
+    """By the real clock, like `Claimant.sent_at`: that of a sandbox stands still between a call and its failure."""
+    ended_by: str = ""
+    """The copy id of the message that has ended it. That of a timer which the broker has refused is not the owner's."""
+    displaced: str | None = None
+    """The copy id of a kept failure that the sender's message has resumed in its place, possibly without a lease."""
+    result: Payload | None = None
+    """The return value."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether a run has claimed it, and has neither suspended nor ended the task. That run may be lost."""
+        return self.owner is not None and self.wait is None and not self.end
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the body will never run again. After a failure it may."""
+        return self.end == SUCCESS or (self.end == REVOKED and bool(self.revocation))
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the task has ended as revoked, or is on its way there."""
+        return bool(self.revocation) and self.end in ("", REVOKED)
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the task has begun and not ended."""
+        return self.owner is not None and not self.end
+
+
+class Claimant(Struct, frozen=True, kw_only=True):
+    """A message that asks to run. The sender's message has neither a copy id nor a ticket."""
+
+    task: str
+    queue: str
+    nesting: int
+    copy: str = ""
+    ticket: str = ""
+    sent: str = ""
+    """Identifies a sender's message, if the sender knew that the task is durable. See `SENT_PROPERTY`."""
+    sent_at: float | None = None
+    is_redelivered: bool = False
+    workflow: str = ""
+    """Identifies the steps that follow, or empty if there are none."""
+    has_caller: bool = False
+    """Whether it belongs to the `call` of another durable task."""
+
+
+class Admission(Enum):
+    """What becomes of a message."""
+
+    RUN = auto()
+    DISCARD = auto()
+    """It is a continuation, and another message carries the task on or has ended it."""
+    DUPLICATE = auto()
+    """It is a second call with the task's name and id."""
+    RESEND = auto()
+    """It has suspended the task, but its follow-ups may not have been committed."""
+    WAIT = auto()
+    """It is a continuation of a wait that is not over."""
+    LOST = auto()
+    """It is a continuation without a journal."""
+
+
+# ---------------------------------------------------------------- who may run
+
+
+def is_journal_of(journal: Journal, message: Claimant) -> bool:
+    """Return whether the first journal of an id is that of the message's task, or of a task that it replaces."""
+    if journal.task in ("", message.task):
+        return True
+    was_replaced = journal.nesting > 0 or journal.end == IGNORED
+    return message.nesting > 0 and was_replaced and message.task not in journal.others
+
+
+def admit(journal: Journal, message: Claimant, now: float) -> Admission:
+    """Decide what becomes of a message."""
+    if journal.owner is None:
+        return Admission.LOST if message.copy else Admission.RUN
+    if message.nesting > journal.nesting:
+        return Admission.RUN
+    if message.nesting < journal.nesting:
+        return Admission.DISCARD
+    if _is_owner(journal, message, now):
+        return Admission.RUN if journal.wait is None or journal.is_over else Admission.RESEND
+    if not message.copy:
+        return Admission.RUN if _resumes(journal, message) else Admission.DUPLICATE
+    if journal.wait is not None and message.ticket == journal.wait.ticket and not journal.is_over:
+        return Admission.WAIT if delay_s(journal, journal.wait, now) else Admission.RUN
+    is_retried = journal.end not in ("", SUCCESS) and message.copy == journal.ended_by
+    return Admission.RUN if is_retried or message.copy == journal.displaced else Admission.DISCARD
+
+
+def _is_owner(journal: Journal, message: Claimant, now: float) -> bool:
+    if message.copy != journal.owner:
+        return False
+    if message.copy:
+        return True
+    if message.sent != journal.sent:
+        return False
+    is_abandoned = may_be_owner(journal, message) and now - journal.claimed_at > TIMER_S_MAX
+    return bool(message.sent) or message.is_redelivered or is_abandoned
+
+
+def may_be_owner(journal: Journal, message: Claimant) -> bool:
+    """Return whether a duplicate cannot be told from the running message, and so must not be dropped yet.
+
+    Without `Claimant.sent`, only the broker's count of deliveries tells them apart, which a failover may have lost.
+    """
+    is_in_first_run = journal.owner == "" and journal.wait is None and not journal.end
+    return is_in_first_run and not message.sent and not journal.sent
+
+
+def _resumes(journal: Journal, message: Claimant) -> bool:
+    """Return whether another call runs a task again that has failed. One that was made before the failure does not."""
+    if not journal.end or journal.is_over or (journal.end == IGNORED and not message.has_caller):
+        return False
+    return message.has_caller or message.sent_at is None or message.sent_at >= journal.ended_at
+
+
+def delay_s(journal: Journal, wait: Wait, now: float) -> float:
+    """Return the delay of the timer for a wait: 0 if that is over."""
+    if wait.kind == "pause" or journal.signals != wait.signals:
+        return 0.0
+    if any(event.name in wait.events and not event.refusal for event in journal.events):
+        return 0.0
+    if wait.until_at is None:
+        return TIMER_S_MAX
+    return 0.0 if is_due(wait.until_at, now) else min(wait.until_at - now, TIMER_S_MAX)
+
+
+def is_due(at: float | None, now: float) -> bool:
+    """Return whether a deadline has been reached. None stands for no deadline."""
+    return at is not None and at - now <= _EARLY_S
+
+
+def claimed(journal: Journal, message: Claimant, token: str, now: float) -> Journal:
+    """Make a run the only one that may write."""
+    is_new = journal.owner is None or message.nesting > journal.nesting
+    if message.nesting > journal.nesting:
+        journal = replace(
+            journal, nesting=message.nesting, steps={}, pages=(), pages_at=0.0, open_steps={}, result=None
+        )
+    elif message.copy == journal.displaced or (journal.end and not message.copy and journal.ended_by):
+        journal = replace(journal, displaced=None if message.copy else journal.ended_by)
+    if not is_new and journal.is_running and not journal.revocation:
+        journal = replace(journal, may_be_in_step=True)
+    is_call = is_new or not message.copy
+    return replace(
+        journal,
+        task=journal.task or message.task,
+        queue=message.queue,
+        started_at=journal.started_at or now,
+        claimed_at=now,
+        sent=message.sent if is_call else journal.sent,
+        workflow=message.workflow if is_call else journal.workflow,
+        owner=message.copy,
+        token=token,
+        wait=None,
+        end=journal.end if journal.result else "",
+    )
+
+
+def revoked(journal: Journal, revocation: Revocation) -> Journal | None:
+    """Record a revocation, which ends a wait. Return None if that changes nothing."""
+    if journal.is_over or journal.revocation in (revocation, "terminate"):
+        return None
+    return replace(journal, revocation=revocation, may_be_in_step=journal.is_running, signals=journal.signals + 1)
+
+
+def between_steps(journal: Journal) -> Journal:
+    """Record that no step is running."""
+    return replace(journal, may_be_in_step=False) if journal.may_be_in_step else journal
+
+
+def with_class_replays(journal: Journal, count: int) -> Journal:
+    """Set `Journal.class_replays`."""
+    return replace(journal, class_replays=count)
+
+
+def with_slow_call(journal: Journal, entry_count: int) -> Journal:
+    """Set `Journal.slow_call_entries`."""
+    return replace(journal, slow_call_entries=entry_count)
+
+
+# ---------------------------------------------------------------- entries
+
+
+def key_of(name: str, occurrence: int) -> str:
+    """Return the key of the entry for the use of a name with this number, from 1."""
+    return name if occurrence == 1 else f"{name}#{occurrence}"
+
+
+def name_of(key: str) -> str:
+    """Return the name in the key of an entry."""
+    return _OCCURRENCE.sub("", key)
+
+
+def check_name(name: object) -> None:
+    """Raise ValueError unless `name` is a valid name of a step or an event."""
+    if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARS_MAX or not name.isprintable():
+        raise ValueError(f"its name must be printable text of 1 to {NAME_CHARS_MAX} characters")
+    if "#" in name and _OCCURRENCE.search(name):
+        raise ValueError("its name must not end in # and a number, which stand for a repeated name; leave out the #")
+
+
+def with_step(journal: Journal, key: str, step: RecordedStep) -> Journal:
+    """Record a step for good."""
+    return replace(journal, steps={**journal.steps, key: step}, open_steps=_without(journal.open_steps, key))
+
+
+def with_open_step(journal: Journal, key: str, begun: OpenStep) -> Journal:
+    """Record the progress of a step: a deadline, a cursor, a retry or an error that may not be caught."""
+    return replace(journal, open_steps={**journal.open_steps, key: begun})
+
+
+def without_open_step(journal: Journal, key: str, begun: OpenStep) -> Journal:
+    """Forget a step that has not ended, unless it has made progress since `begun`."""
+    if journal.open_steps.get(key) != begun:
+        return journal
+    return replace(journal, open_steps=_without(journal.open_steps, key))
+
+
+def without_errors(journal: Journal) -> Journal:
+    """Forget the errors that have ended a run, so that a retry of the task repeats those steps."""
+    if not journal.open_steps:
+        return journal
+    reopened = {
+        key: replace(begun, raised=None, retries=0, retry_at=None, is_reopened=True, checksum=begun.raised.checksum)
+        for key, begun in journal.open_steps.items()
+        if begun.raised is not None
+    }
+    return replace(journal, open_steps=journal.open_steps | reopened)
+
+
+def without_steps(journal: Journal, steps: Mapping[str, RecordedStep], forgotten: Collection[str]) -> Journal:
+    """Forget these of a failed task's `steps`, which include those in pages, and every step that has not ended."""
+    kept = {key: step for key, step in steps.items() if key not in forgotten}
+    return replace(journal, steps=kept, pages=(), pages_at=0.0, open_steps={}, wait=None)
+
+
+def called_task_ids(journal: Journal) -> list[str]:
+    """Return the tasks of the calls that have not ended."""
+    running = (begun for begun in journal.open_steps.values() if begun.raised is None and not begun.is_reopened)
+    return [task_id for begun in running if begun.sent for member in begun.sent.task_ids for task_id in member]
+
+
+def with_call_ended(journal: Journal, key: str, call_id: str) -> Journal | None:
+    """Signal that each member of a call has an outcome. Return None if the task no longer waits for that call."""
+    begun = journal.open_steps.get(key)
+    if begun is None or begun.sent is None or begun.sent.id != call_id:
+        return None
+    return replace(journal, signals=journal.signals + 1)
+
+
+# ---------------------------------------------------------------- events
+
+
+def with_event(journal: Journal, event: Event) -> Journal | None:
+    """Add an event to the mailbox. Return None if it is a repetition, or if the task is over.
+
+    Raises:
+        ValueError: The task has too many unread events.
+    """
+    if journal.is_over or event.id in journal.event_ids:
+        return None
+    if len(journal.events) >= EVENTS_MAX and not _is_awaited(journal, event.name):
+        raise ValueError(f"it has {EVENTS_MAX:,} unread events already; send only events that it waits for")
+    return replace(journal, events=(*journal.events, event), event_ids=(*journal.event_ids[-EVENTS_MAX:], event.id))
+
+
+def _is_awaited(journal: Journal, name: str) -> bool:
+    """Return whether the task waits for an event, and has none of that name that it can read."""
+    if journal.wait is None or name not in journal.wait.events:
+        return False
+    return all(event.refusal for event in journal.events if event.name == name)
+
+
+def events_for(journal: Journal, names: Collection[str], until_at: float | None) -> list[Event]:
+    """Return the events with these names that were sent by the deadline, oldest first."""
+    return [event for event in journal.events if event.name in names and (until_at is None or event.at <= until_at)]
+
+
+def without_event(journal: Journal, event_id: int) -> Journal:
+    """Take an event out of the mailbox."""
+    return replace(journal, events=tuple(event for event in journal.events if event.id != event_id))
+
+
+def with_refusal(journal: Journal, event_id: int, refusal: str) -> Journal:
+    """Note that an event's value does not fit, so that it ends no wait."""
+    events = (replace(event, refusal=refusal) if event.id == event_id else event for event in journal.events)
+    return replace(journal, events=tuple(events))
+
+
+# ---------------------------------------------------------------- the end of a run
+
+
+def suspended(journal: Journal, wait: Wait) -> Journal:
+    """Record a suspension."""
+    return replace(between_steps(journal), wait=wait, has_timers=True)
+
+
+def ended(journal: Journal, state: str, copy: str, now: float, result: Payload | None = None) -> Journal:
+    """Record the end of the task.
+
+    A wait is kept: a retry goes on with it, and a worker that has lost its lease must not invalidate the timer.
+    """
+    if journal.result is not None:  # a failure after the body, such as a next step that cannot be sent
+        return journal
+    if result is None:
+        return replace(journal, end=state, ended_at=now, ended_by=copy)
+    journal = replace(journal, open_steps={}, event_ids=(), events=())
+    return replace(journal, end=state, ended_at=now, ended_by=copy, result=result)
+
+
+def needs_page(journal: Journal) -> bool:
+    """Return whether the steps in the journal itself are to move to a page.
+
+    Each write repeats those steps and the names of all pages, so pages get more steps as their number grows.
+    """
+    if len(journal.steps) >= _PAGE_STEPS_MIN + len(journal.pages) // _NAMES_PER_STEP:
+        return True
+    size = _STEP_BYTES * len(journal.steps)
+    for key, step in journal.steps.items():
+        size += len(key) + (0 if step.payload is None else len(step.payload.data))
+    return size > _PAGE_BYTES
+
+
+def next_page(journal: Journal) -> str:
+    """Return a short name for the next page."""
+    number = f"{len(journal.pages):x}"
+    return f"{journal.nesting:x}.{number}" if journal.nesting else number
+
+
+def with_page(journal: Journal, page: str, now: float) -> Journal:
+    """Replace the steps in the journal with the name of the page that holds them."""
+    return replace(journal, steps={}, pages=(*journal.pages, page), pages_at=journal.pages_at or now)
+
+
+def lifetime_s(journal: Journal, result_expires_s: float | None) -> float:
+    """Return the lifetime of a journal. It must outlast its timers, which would otherwise report it as lost."""
+    if journal.end != SUCCESS:
+        return JOURNAL_S
+    kept_s = result_expires_s or JOURNAL_S
+    return max(kept_s, JOURNAL_S) if journal.has_timers or journal.others else kept_s
+
+
+def _without(mapping: dict[str, T], key: str) -> dict[str, T]:
+    return {name: value for name, value in mapping.items() if name != key} if key in mapping else mapping

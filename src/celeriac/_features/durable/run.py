@@ -1,0 +1,607 @@
+"""One run of a durable task: calling its body and recording how it ended.
+
+A suspension is written after the body has unwound.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from functools import partial
+from types import CoroutineType
+from typing import Any, NamedTuple, NoReturn, cast
+
+from msgspec import Struct
+
+from celeriac._client.protocols import TaskLike
+from celeriac._client.retry import collect_retry
+from celeriac._core.execution.body import raised_outcome
+from celeriac._core.execution.coroutines import run_in_thread
+from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.model import states
+from celeriac._core.model.call import Call, RequestFields
+from celeriac._core.model.context import Run, amend_fields, await_body, environment_of, get_current_run
+from celeriac._core.model.durable import (
+    TICKET_HEADER,
+    Caller,
+    Cancelled,
+    OnRecord,
+    OutputPlace,
+    RecordPoint,
+    Replacing,
+    Revoked,
+    RunningStep,
+    Suspended,
+)
+from celeriac._core.model.errors import (
+    CeleriacError,
+    EncodeError,
+    JournalMismatch,
+    Reject,
+    Replaced,
+    Retry,
+    TaskPredicate,
+)
+from celeriac._core.model.exception_groups import members_of, ungrouped
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.result_handle import tuple_if_handle
+from celeriac._core.model.unfit import UNFIT_PROPERTY
+from celeriac._core.rules.unfit import as_unfit
+from celeriac._core.runtime.event_loop import running_loop
+from celeriac._features.durable import rules
+from celeriac._features.durable.branches import Branch, Branches, EndOrder, Use, is_under_asyncio_timeout, running_step
+from celeriac._features.durable.child_workflows import Children
+from celeriac._features.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
+from celeriac._features.durable.drivers import ON_LOOP, Driver
+from celeriac._features.durable.errors import RecordedErrors
+from celeriac._features.durable.journals.index import add_to_index, remove_from_index
+from celeriac._features.durable.journals.store import JournalCopy, StoredJournal, UnstoredJournal
+from celeriac._features.durable.keys import ADVICE, IdempotencyKeys
+from celeriac._features.durable.open_transactions import TransactionCheck
+from celeriac._features.durable.repeats import RepeatCheck
+from celeriac._features.durable.replay import Replay
+from celeriac._features.durable.rules import CHECK_PREFIX, Payload, Wait, WaitKind
+from celeriac._features.durable.sessions import SessionCheck
+from celeriac._features.durable.stays import Stays
+from celeriac._features.durable.unawaited import UnawaitedCalls
+from celeriac._features.durable.writer import JournalWriter, describe
+from celeriac._features.output.lifetimes import custom_state_of, expire_with_result
+
+_FRESH_S = 0.05
+"""A call that begins this soon after the last write does not read the journal for a revocation."""
+_STEPS_POLL_S = 0.01
+_STEPS_GRACE_S = 2.0
+"""How long the steps in subtasks get to end after a soft time limit, which must also stop a step that hangs."""
+_TIME_LIMIT_SHARE = 0.5
+"""The share of the worker's time limit after which the next step begins in a new run."""
+
+
+class StepRetry(NamedTuple):
+    """The cause of a step's retry, and the options of its message."""
+
+    error: BaseException | None
+    options: Mapping[str, Any]
+
+
+class Suspension(Struct, frozen=True):
+    """The reason for suspending a run. See `Wait` for the fields."""
+
+    kind: WaitKind = "pause"
+    key: str = ""
+    until_at: float | None = None
+    events: tuple[str, ...] = ()
+    children: Children | None = None
+    retry: StepRetry | None = None
+    """Set if a step has just failed. The run then ends in RETRY."""
+
+
+class DurableRun:
+    """The state that the durable calls of one run share.
+
+    Args:
+        task: The task.
+        run: Its run.
+        stored: The journal, which this run has claimed.
+        on_record: See `OnRecord`.
+    """
+
+    def __init__(self, task: TaskLike, run: Run, stored: StoredJournal, on_record: OnRecord | None = None) -> None:
+        self.task = task
+        self.run = run
+        self.is_eager = isinstance(stored, UnstoredJournal)
+        """Whether it runs in its sender's process, where it cannot be suspended."""
+        self.follows_retry = False
+        self.has_lost_state = False
+        self.eager_caller: Caller | None = None
+        self.is_dry = isinstance(stored, JournalCopy)
+        self.writer = JournalWriter(stored, task.name, self._fresh_s(), run)
+        self.errors = RecordedErrors(self.writer)
+        self.branches = Branches()
+        self.replay = Replay(self.writer, self.branches)
+        self.repeat_check: RepeatCheck | None = None
+        """Set if this run resumes a task that has failed."""
+        self.keys = IdempotencyKeys(task.name, stored)
+        self.stays = Stays(run, self.writer)
+        self.limits_lock = threading.Lock()
+        """Lets one branch at a time ask for a turn. A conflict between the writes of two buckets can lose one."""
+        self.order = EndOrder()
+        self.unawaited = UnawaitedCalls()
+        self.new_steps: list[tuple[str, float]] = []
+        self.running_keys: set[str] = set()
+        """The keys of the steps whose functions are running."""
+        self.uncaught_calls: dict[str, Use] = {}
+        """The calls whose errors are not yet known to have been caught, by key."""
+        self.cancelled_calls: list[Use] = []
+        """The calls that have raised `Cancelled`."""
+        self.has_deferred_cancellation = False
+        self.signals = stored.journal.signals
+        """The value of `Journal.signals` at the last check for a revocation."""
+        self.repeats_lost_steps = stored.journal.may_be_in_step and not self._was_only_unfit()
+        """Whether an earlier run was lost, and this one has yet to finish the steps that may have been interrupted."""
+        self.transactions: TransactionCheck | None = None
+        """None outside the body."""
+        self.sessions = SessionCheck(counts_earlier=not self.is_eager and not self._is_in_sandbox())
+        self._on_record = on_record
+        self._raised_errors: dict[int, tuple[BaseException, BaseException]] = {}
+        """Maps the `id` of each error that a call raised to that error and the original that it was rebuilt from."""
+        self._suspension: Suspension | None = None
+        self._predicate: TaskPredicate | None = None
+        self._pause_at = task.app._celeriac.times.monotonic() + _TIME_LIMIT_SHARE * self._default_time_limit_s()
+        self._has_progress = False
+        self._has_returned = False
+
+    def _fresh_s(self) -> float:
+        if self.is_eager:
+            return math.inf
+        return 0.0 if self._is_in_sandbox() else _FRESH_S
+
+    def _default_time_limit_s(self) -> float:
+        """Return the shorter of the worker's time limits, or infinity if the task or its call has chosen its own."""
+        if self.is_eager:
+            return math.inf
+        if any(source.soft_time_limit_s or source.time_limit_s for source in (self.fields, self.task._celeriac.policy)):
+            return math.inf
+        environment = environment_of(self.run.context)
+        return min(environment.soft_time_limit_s or math.inf, environment.time_limit_s or math.inf)
+
+    def _was_only_unfit(self) -> bool:
+        """Return whether the earlier runs of this message have all ended before the body, for its arguments."""
+        return UNFIT_PROPERTY in self.fields.properties and self.run.context.attempt == 1
+
+    def _is_in_sandbox(self) -> bool:
+        return environment_of(self.run.context).virtual_clock is not None
+
+    @property
+    def release_after_s(self) -> float:
+        """See `DurableControl`."""
+        return self.writer.release_after_s
+
+    @property
+    def is_in_body(self) -> bool:
+        """See `DurableControl`."""
+        return self.transactions is not None
+
+    @property
+    def is_replaying(self) -> bool:
+        """See `DurableControl`."""
+        return self.replay.key_ahead() is not None
+
+    @property
+    def fields(self) -> RequestFields:
+        """The fields of the run's message. Not available if the task was called directly."""
+        fields = self.run.context.fields
+        assert fields is not None
+        return fields
+
+    def now(self) -> float:
+        """Return the POSIX time."""
+        return self.task.app._celeriac.times.wall()
+
+    def warn(self, text: str) -> None:
+        """Log a warning that follows the task's name and id. A plain call has no id, and logs nothing."""
+        if self.run.context.fields is not None:
+            log_tasks.durable_note(self.fields, text)
+
+    def has_custom_state(self) -> bool:
+        """See `DurableControl`."""
+        return self.is_replaying and custom_state_of(self.task, self.fields.id) is not None
+
+    def output_place(self) -> OutputPlace | None:
+        """See `DurableControl`."""
+        step: Any = running_step.get()
+        if step is not None and step.run is self:
+            progress = self.writer.open_step(step.key)
+            item = 0 if progress is None else progress.item_count
+            return OutputPlace(step.key, step.attempt_count, item, is_abandoned=step.requested_retry is not None)
+        if not self.is_in_body:
+            return None
+        return OutputPlace(
+            self.branches.last_key(),
+            is_replayed=self.replay.key_ahead() is not None,
+            is_stored=self.replay.key_ahead("branch") is not None,
+            is_abandoned=not self.writer.may_write
+            or isinstance(self.writer.ending or self._predicate, (Suspended, Retry)),
+        )
+
+    def restore_states(self) -> None:
+        """Show the custom state again, because the task is about to work or wait."""
+        if self.run.output is not None:
+            self.run.output.restore_states()
+
+    # The body
+
+    def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run the body like `Runnable.perform`, and record how it has ended."""
+        copied_args = [_copied(argument) for argument in args]
+        copied_kwargs = {name: _copied(argument) for name, argument in kwargs.items()}
+        return self.enclose(partial(self.task._celeriac.perform, copied_args, copied_kwargs))
+
+    def enclose(self, body: Callable[[], Any]) -> Any:
+        """Call the body, or return a coroutine that awaits it, and record how it has ended."""
+        writer = self.writer
+        self._begin_body()
+        value = None
+        try:
+            if writer.journal.result is not None:
+                value = writer.stored.decode(writer.journal.result)
+            elif writer.ending is None:
+                value = body()
+        except self.run.propagates:
+            raise
+        except BaseException as error:  # noqa: BLE001 - raised again
+            _close_generators(error)
+            ending = self._finish(None, error)
+        else:
+            is_awaited = self.task._celeriac.runs_on_loop and running_loop() is not None
+            if type(value) is CoroutineType or is_awaited:
+                return self._enclose_async(value)
+            ending = self._finish(value, None)
+        if ending is not None:
+            raise ending
+        return value
+
+    async def _enclose_async(self, value: Coroutine[Any, Any, Any] | Any) -> Any:
+        body_error = None
+        try:
+            if type(value) is CoroutineType:
+                value = await await_body(self.run, self._await_with_steps(value))
+        except self.run.propagates:
+            raise
+        except BaseException as error:  # noqa: BLE001 - raised again
+            body_error = error
+        self.run.in_body = False
+        ending = await run_in_thread(partial(self._finish, value), body_error)
+        if ending is not None:
+            raise ending
+        return value
+
+    async def _await_with_steps(self, body: Coroutine[Any, Any, Any]) -> Any:
+        self._begin_body()
+        self.writer.discount_loop_delay()
+        try:
+            return await body
+        except Suspended as error:
+            _close_generators(error)
+            await ON_LOOP.settle()  # asyncio closes each in a task of its own
+            raise
+        finally:
+            # `gather` leaves its other steps running when one fails. Wait for their records, or they would repeat.
+            self._has_returned = True
+            await self._wait_for_steps(ON_LOOP)
+
+    async def finish_steps(self) -> None:
+        """See `DurableControl`."""
+        await self._wait_for_steps(ON_LOOP)
+        deadline = time.monotonic() + (_STEPS_GRACE_S if self.run.ended_by is None else 0.0)
+        while self.running_keys and self.writer.may_write and time.monotonic() < deadline:
+            await ON_LOOP.sleep(_STEPS_POLL_S)
+
+    def _begin_body(self) -> None:
+        self.transactions = TransactionCheck(cast("Any", self.task.app)._celeriac.integration)
+        if self.task._celeriac.custom_call is None:
+            self.branches.begin_body()
+
+    async def _wait_for_steps(self, driver: Driver) -> None:
+        while self.running_keys and self.writer.may_write and self.run.interrupted_by is None:
+            await driver.sleep(_STEPS_POLL_S)
+
+    # Used by durable calls
+
+    def running_step(self) -> RunningStep | None:
+        """See `DurableControl`."""
+        step: Any = running_step.get()
+        is_running = step is not None and step.run is self and step.key in self.running_keys
+        return step if is_running else None
+
+    def end_with(self, predicate: TaskPredicate) -> None:
+        """See `DurableControl`."""
+        if self._predicate is None and self.writer.may_write:
+            self._predicate = predicate
+
+    @property
+    def has_ending(self) -> bool:
+        """Whether the outcome of the run is decided, whatever the body does next."""
+        return self.writer.ending is not None or self._predicate is not None
+
+    @property
+    def is_ending(self) -> bool:
+        """Whether no further call may begin."""
+        return self.has_ending or self._has_returned or self.run.ended_by is not None
+
+    async def stop(self, driver: Driver) -> NoReturn:
+        """Raise `Suspended` once no step is running. Raising earlier would make a task group cancel those steps."""
+        self.order.give_up()
+        if self.run.ended_by is None:
+            await self._wait_for_steps(driver)
+        is_closing = isinstance(sys.exc_info()[1], GeneratorExit) and self.has_ending
+        raise GeneratorExit if is_closing else Suspended  # Python logs any other error of a generator that it closes
+
+    async def suspend(self, driver: Driver, suspension: Suspension) -> NoReturn:
+        """Suspend the run, unless it is already ending for another reason."""
+        if self.writer.ending is None:
+            self._suspension = suspension
+            reason = f"at {suspension.kind} {suspension.key!r}" if suspension.key else "to continue in another run"
+            self.writer.ending = Suspended(reason)
+            if suspension.key and is_under_asyncio_timeout():
+                self.warn(
+                    f"is suspended {reason} inside an asyncio timeout, which does not count the time until it goes on; "
+                    "for a deadline, give the wait timeout="
+                )
+        await self.stop(driver)
+
+    @property
+    def should_pause(self) -> bool:
+        """Whether to continue in a new message: the worker is stopping, or to reset the crash count or the time limits."""
+        context = self.run.context
+        if self.is_eager or self.running_keys or self.repeats_lost_steps:
+            return False
+        return context.is_stopping or (self._has_progress and (context.attempt > 1 or self._is_short_of_time()))
+
+    def _is_short_of_time(self) -> bool:
+        if self.run.interrupted_by is not None:  # a replay might not get to the handler of the soft limit
+            return False
+        return self.task.app._celeriac.times.monotonic() >= self._pause_at
+
+    def note_progress(self) -> None:
+        """Reset the retry count, and allow `should_pause` to reset the crash count."""
+        self._has_progress = True
+        self.run.context.retries = 0
+
+    def note_step_end(self, key: str) -> None:
+        """Note the end of a call or a loop item. If no other step is running, clear `Journal.may_be_in_step`."""
+        if self.running_keys <= {key}:
+            self.repeats_lost_steps = False
+            self.writer.add(rules.between_steps)
+        if self.writer.journal.class_replays:
+            self.writer.add(partial(rules.with_class_replays, count=0))
+
+    def note_recorded(self, key: str, duration_s: float) -> None:
+        """Add a call with a final outcome to `new_steps`, and count it as progress."""
+        self.new_steps.append((key, duration_s))
+        self.note_progress()
+
+    def record_caught_errors(self, branch: Branch) -> None:
+        """Make earlier errors final. `branch` is making another call after them, so they must have been caught."""
+        for key, use in [*self.uncaught_calls.items()]:
+            progress = self.writer.open_step(key)
+            is_caught = self.branches.precedes(use, branch) and self.uncaught_calls.pop(key, None) is not None
+            if is_caught and progress is not None and progress.raised is not None:
+                self.writer.record(key, progress.raised)
+                self.note_recorded(key, progress.raised.ended_at - progress.started_at)
+
+    def note_raised(self, error: BaseException, original_error: BaseException | None) -> None:
+        """Remember an error that a call raises. If the body does not catch it, the task fails with `original_error`."""
+        self._raised_errors[id(error)] = (error, error if original_error is None else original_error)
+
+    def check_error_classes(self, branch: Branch | None = None) -> None:
+        """End the run if an ``except`` clause may have missed an error, before `branch` makes a call or the body ends."""
+        if (
+            not self.errors.is_watching
+            or (self.is_eager and not self.is_dry)
+            or self.writer.ending is not None
+            or self.run.ended_by is not None
+        ):
+            return
+        with suppress(Suspended):  # the task has failed, and `writer.ending` says so
+            if self.errors.needs_replay():
+                self.writer.add(partial(rules.with_class_replays, count=self.writer.journal.class_replays + 1))
+                self._suspension = Suspension()
+                self.writer.ending = Suspended("to replay with the class of an error loaded")
+            elif branch is self.branches.body and not self.branches.is_handling_error():
+                self.errors.forget()
+
+    def has_raised(self, error: BaseException) -> bool:
+        """See `DurableControl`."""
+        members = members_of(error)
+        return id(error) in self._raised_errors or (bool(members) and all(map(self.has_raised, members)))
+
+    def reach_point(self, point: RecordPoint, key: str) -> None:
+        """Call the `on_record` hook, with which the sandbox simulates a crash."""
+        if self._on_record is not None:
+            try:
+                self._on_record(point, key)
+            except BaseException as error:
+                self.writer.abort(error)
+                raise
+
+    # Ending the run
+
+    def _finish(self, value: Any, body_error: BaseException | None) -> BaseException | None:
+        """Write the suspension or the end of the task. Return the exception that ends the run, if any."""
+        run = self.run
+        writer = self.writer
+        run.in_body = False  # a time limit must not separate this write from the outcome
+        self._has_returned = True
+        self.check_error_classes()
+        if writer.ending is not None or not isinstance(self._predicate, Retry):
+            run.retry_calls.clear()
+        if isinstance(writer.ending, Exception) and isinstance(body_error, Suspended):
+            writer.ending.__traceback__ = body_error.__traceback__  # shows the line of the refused call
+        ending = writer.ending or self._predicate or as_unfit(run, body_error) or self._ending_of_body(body_error)
+        try:
+            if run.ended_by is not None and ending is not None:  # the node decides how the task ends
+                ending = ending if isinstance(ending, type(run.ended_by)) else run.ended_by
+                writer.save()
+            elif writer.may_write:
+                ending = self._write_end(value, ending)
+        except Suspended:
+            run.retry_calls.clear()
+            ending = run.ended_by or writer.ending
+        finally:
+            writer.ending = None
+            writer.may_write = False
+            self._predicate = None
+            self.transactions = None
+            self._raised_errors.clear()
+            self.errors.forget()
+            self.sessions.steps_that_raised.clear()
+        return ending
+
+    def _ending_of_body(self, error: BaseException | None) -> BaseException | None:
+        error = None if error is None else ungrouped(error)
+        if isinstance(error, Replacing):
+            # A replacement would be cancelled too, and would clean up and replace itself again.
+            error = Cancelled() if self.cancelled_calls else error.__cause__
+        if error is None and (unawaited_calls := self.unawaited.waiting()):
+            call = unawaited_calls[0]
+            call.coroutine.close()  # avoids Python's "never awaited" warning
+            return RuntimeError(describe(self.task.name, call.name, call.problem))
+        if (mismatch := self._mismatch_at_end(error)) is not None:
+            return JournalMismatch(f"task {self.task.name}, {mismatch}")
+        if error is None:
+            return Revoked() if self.cancelled_calls else None
+        if _is_cancellation(error):
+            return Revoked()
+        _, original_error = self._raised_errors.get(id(error), (None, error))
+        return BaseException.with_traceback(original_error, error.__traceback__)  # includes the body's frames
+
+    def _mismatch_at_end(self, error: BaseException | None) -> str | None:
+        """Return why the body must not return or be replaced here, which would start the tasks that follow it."""
+        if isinstance(error, Replaced) and (problem := self.replay.problem_of_work()):
+            return f"replace(): {problem}"
+        is_success = error is None and self.writer.journal.result is None
+        if is_success and (problem := self.replay.skipped_cleanup()):
+            return f"at its end: {problem}"
+        return None
+
+    def _write_end(self, value: Any, ending: BaseException | None) -> BaseException | None:
+        suspension = self._suspension
+        if suspension is not None and isinstance(ending, Suspended):
+            try:
+                return self._write_suspension(suspension, ending)
+            except (CeleriacError, Reject, TypeError, ValueError) as error:  # its messages cannot be sent
+                self.run.retry_calls.clear()
+                ending = error
+        if self.keys.pending and (ending is None or isinstance(ending, Replaced)):
+            self.warn(f"has asked for the keys of {[*self.keys.pending]!r:.1000}, but ran no such step; {ADVICE}")
+        self.writer.add(rules.without_errors)
+        if self.is_eager or (isinstance(ending, Reject) and ending.requeue):
+            self.writer.save()
+        elif self.run.retry_calls:
+            eta = self.run.retry_calls[-1].eta
+            self._write_retry(Suspension("retry", until_at=self.now() if eta is None else eta.timestamp()))
+        else:
+            self._write_final(value, ending)
+        return ending
+
+    def _write_final(self, value: Any, ending: BaseException | None) -> None:
+        writer = self.writer
+        result: Payload | None = None
+        if ending is None and writer.journal.result is None:
+            with suppress(EncodeError):  # the task then fails, and its retry replays the steps
+                result = writer.stored.encode_result(tuple_if_handle(value), self.run.dump_result)
+            self._warn_of_missed_steps()
+        state = states.SUCCESS if ending is None else raised_outcome(ending).state
+        writer.add(partial(rules.ended, state=state, copy=writer.journal.owner or "", now=time.time(), result=result))
+        writer.save()
+        remove_from_index(writer.stored)
+        expire_with_result(self.task, writer.stored)
+
+    def _warn_of_missed_steps(self) -> None:
+        keys = (key for key in self.writer.stored.steps if not key.startswith(CHECK_PREFIX))
+        if missed_keys := [key for key in keys if not self.branches.has_used(key)]:
+            text = f"has not reached the recorded steps {missed_keys!r:.1000}"
+            self.warn(text)
+
+    def _write_suspension(self, suspension: Suspension, ending: Suspended) -> BaseException:
+        task = self.task
+        if suspension.retry is not None:
+            error, options = suspension.retry
+            collect_retry(task, None, None, options, error)
+            retry = Retry(exc=error, when=round(self._write_retry(suspension), 3))
+            retry.__cause__ = error
+            return retry
+        self.restore_states()
+        children = suspension.children or Children()
+        self.writer.use_store(partial(children.register_chords, task.app))
+        call = as_continuation(next_run_of(task, amend_fields(self.fields, self.run.context)), new_id())
+        delay_s = self._write_wait(suspension, call, children)
+        timer = encode_continuation(task, delayed(call, self.now(), delay_s))
+        ending.messages = (timer, *children.messages)
+        return ending
+
+    def _write_retry(self, suspension: Suspension) -> float:
+        """Turn the run's retry into the continuation of a wait, and return its delay."""
+        calls = self.run.retry_calls
+        call = as_continuation(calls[-1], new_id())
+        try:
+            delay_s = self._write_wait(suspension, call, Children())
+        except EncodeError:  # the worker reports that when it encodes the retry
+            self._write_final(None, Reject())
+            return 0.0
+        calls[:] = [delayed(call, self.now(), delay_s)]
+        return delay_s
+
+    def _write_wait(self, suspension: Suspension, continuation: Call, children: Children) -> float:
+        """Write a wait, and return the delay of its timer."""
+        writer = self.writer
+        wait = Wait(
+            ticket=continuation.headers[TICKET_HEADER],
+            since_at=self.now(),
+            signals=self.signals,
+            kind=suspension.kind,
+            key=suspension.key,
+            until_at=suspension.until_at,
+            events=suspension.events,
+            messages=(encode_continuation(self.task, continuation), *children.messages),
+        )
+        writer.use_store(partial(add_to_index, writer.stored))
+        writer.add(partial(rules.suspended, wait=wait))
+        writer.save()
+        return rules.delay_s(writer.journal, wait, self.now())
+
+
+def refuse(error: Exception) -> NoReturn:
+    """Fail the caller's durable task for a wrong call, in a way that its body cannot catch. Elsewhere, raise `error`."""
+    run = get_current_run()
+    while run is not None and run.durable is None and run.context.called_directly:
+        run = run.parent
+    if run is None or not isinstance(run.durable, DurableRun) or not run.durable.is_in_body:
+        raise error from None
+    if not run.durable.has_ending:  # a body that has caught its suspension goes on with wrong values
+        run.durable.writer.ending = error
+    raise Suspended from None
+
+
+def _close_generators(error: BaseException) -> None:
+    """Release the variables of a suspended body. Later, a generator's ``finally`` could make calls in another task's run."""
+    if isinstance(error, Suspended):
+        traceback.clear_frames(error.__traceback__)
+
+
+def _is_cancellation(error: BaseException) -> bool:
+    members = members_of(error)
+    return isinstance(error, Cancelled) or (bool(members) and all(map(_is_cancellation, members)))
+
+
+def _copied(argument: Any) -> Any:
+    """Copy an argument for the body, whose changes would otherwise reach the next run through the message."""
+    with suppress(Exception):  # a hook or a custom serializer may produce objects that cannot be copied
+        return deepcopy(argument)
+    return argument

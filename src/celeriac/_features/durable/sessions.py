@@ -1,0 +1,164 @@
+"""Detection of the SQLAlchemy transactions that stay open across durable calls.
+
+SQLAlchemy has no current transaction, so its events tell which sessions and connections a run uses. It also begins a
+transaction for any query. One that has only read loses nothing in a rollback, and counts only as a ``begin()`` block.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+from msgspec import Struct, field
+
+from celeriac._core.model.context import get_current_run
+from celeriac._core.runtime.alchemy import has_unflushed_changes, is_autocommit, is_in_begin_block
+from celeriac._features.durable.branches import current_caller, running_step
+
+_READS = re.compile(r"[\s(]*(?:select|with|show|pragma|set|begin|savepoint|release|rollback)\b", re.IGNORECASE)
+_WRITES = re.compile(r"[()]\s*(?:insert|update|delete|merge)\s", re.IGNORECASE)
+"""Finds the writes of a statement that begins with ``WITH``."""
+
+
+class _Transaction(Struct):
+    """The latest transaction of a session or a connection."""
+
+    users: set[object] = field(default_factory=set[object])
+    """The steps that have used it, and the threads and asyncio tasks that have done so outside a step."""
+    has_written: bool = False
+
+
+class SessionCheck:
+    """The sessions and connections of one run, both called *holders*. It keeps none of them alive.
+
+    Args:
+        counts_earlier: Whether changes count in a transaction that was not seen to begin. In a test, it is the test's.
+    """
+
+    def __init__(self, *, counts_earlier: bool) -> None:
+        self._counts_earlier = counts_earlier
+        self._transactions: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictionary()
+        self.steps_that_raised: set[object] = set()
+        """The steps whose functions have raised. `uncommitted_by` has not checked them, so the next wait does."""
+        self.sessions: WeakKeyDictionary[Any, ref[Any]] = WeakKeyDictionary()
+        """The latest session of each connection."""
+        _listen()
+
+    def around_caller(self, *, is_wait: bool) -> str | None:
+        """Describe a transaction of the caller that must not enclose a durable call, if there is one."""
+        _listen()  # the body may have imported SQLAlchemy
+        # A refund may follow a failed step at once, but a wait would drop the changes that the step has left.
+        users = [current_caller(), *(self.steps_that_raised if is_wait else ())]
+        for holder, transaction in self._open_for(*users):
+            if is_in_begin_block(holder) or _has_changes(holder, transaction):
+                return _describe(holder)
+        return None
+
+    def uncommitted_by(self, step: object) -> str | None:
+        """Describe a transaction in which a step has left changes. Those without any pass to the step's caller."""
+        caller = current_caller()
+        for holder, transaction in self._open_for(step, caller):
+            if _has_changes(holder, transaction):
+                return _describe(holder)
+            transaction.users.add(caller)
+        return None
+
+    def note_begin(self, holder: Any) -> None:
+        """Record that the caller has begun a transaction."""
+        self._transactions[holder] = _Transaction()
+        self.note_use(holder, is_write=False)
+
+    def note_use(self, holder: Any, *, is_write: bool) -> None:
+        """Record that the caller has used a transaction."""
+        if self._counts_earlier or holder in self._transactions:
+            transaction = self._transactions.setdefault(holder, _Transaction())
+            transaction.users.add(running_step.get() or current_caller())
+            transaction.has_written |= is_write
+
+    def note_statement(self, connection: Any, statement: str) -> None:
+        """Record that the caller has executed a statement."""
+        is_read = _READS.match(statement) and not _WRITES.search(statement)
+        is_write = not is_read and not is_autocommit(connection)
+        session = self.sessions[connection]() if connection in self.sessions else None
+        if session is not None:
+            self.note_use(session, is_write=is_write)
+        # A test may bind sessions to a connection that never commits. Only the session's commit counts then.
+        if session is None or connection in self._transactions:
+            self.note_use(connection, is_write=is_write)
+
+    def _open_for(self, *users: object) -> Iterator[tuple[Any, _Transaction]]:
+        for reference in self._transactions.keyrefs():  # a copy, because other threads may add to it
+            if (holder := reference()) is not None:
+                transaction = self._transactions[holder]
+                if not transaction.users.isdisjoint(users) and holder.in_transaction():
+                    yield holder, transaction
+
+
+def _is_session(holder: Any) -> bool:
+    return hasattr(holder, "identity_map")
+
+
+def _describe(holder: Any) -> str:
+    return f"the transaction of a SQLAlchemy {'session' if _is_session(holder) else 'connection'}"
+
+
+def _has_changes(holder: Any, transaction: _Transaction) -> bool:
+    if transaction.has_written:
+        return True
+    return _is_session(holder) and has_unflushed_changes(holder)
+
+
+def _current_check() -> SessionCheck | None:
+    run: Any = get_current_run()
+    while run is not None and run.durable is None:
+        run = run.parent
+    return None if run is None else run.durable.sessions
+
+
+def _listen() -> None:
+    """Receive the events of the parts of SQLAlchemy that are in use."""
+    if "sqlalchemy" in sys.modules:
+        _listen_to_connections()
+    if "sqlalchemy.orm" in sys.modules:
+        _listen_to_sessions()
+
+
+@cache
+def _listen_to_connections() -> None:
+    from sqlalchemy import engine, event
+
+    def on_begin(connection: Any) -> None:
+        if check := _current_check():
+            check.note_begin(connection)
+
+    def on_statement(connection: Any, _cursor: object, statement: str, *_: object) -> None:
+        if check := _current_check():
+            check.note_statement(connection, statement)
+
+    event.listen(engine.Engine, "begin", on_begin)
+    event.listen(engine.Engine, "after_cursor_execute", on_statement)
+
+
+@cache
+def _listen_to_sessions() -> None:
+    from sqlalchemy import event, orm
+
+    def on_begin(session: Any, transaction: Any) -> None:
+        if transaction.parent is None and (check := _current_check()):
+            check.note_begin(session)
+
+    def on_connection(session: Any, _transaction: object, connection: Any) -> None:
+        if check := _current_check():
+            check.sessions[connection] = ref(session)
+
+    def on_add(session: Any, _instance: object) -> None:
+        if check := _current_check():
+            check.note_use(session, is_write=False)
+
+    event.listen(orm.Session, "after_transaction_create", on_begin)
+    event.listen(orm.Session, "after_begin", on_connection)
+    event.listen(orm.Session, "after_attach", on_add)

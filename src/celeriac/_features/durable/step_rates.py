@@ -1,0 +1,161 @@
+"""The rate limits of a step: `durable.Step(name, limits=[...])`."""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, cast
+
+from msgspec.structs import replace
+
+from celeriac._client.lanes import as_served
+from celeriac._client.limits import make_step_limits
+from celeriac._client.named_limits import Limit, LimitedCall
+from celeriac._client.own_message import celery_options
+from celeriac._client.protocols import TaskLike
+from celeriac._core.limits.buckets import POLL_MIN_S, Asker
+from celeriac._core.limits.keys import may_be_shifted
+from celeriac._core.limits.table import shown_key
+from celeriac._core.model.introspection import passes_arguments_on, signature_of, wrapper_parameters
+from celeriac._core.model.policy import TaskLimits
+from celeriac._core.rules.prepare import ArgumentCheck
+from celeriac._features.durable.drivers import Driver
+from celeriac._features.durable.run import DurableRun
+from celeriac._features.durable.step_turns import decide_step, without_step
+from celeriac.app.task_internals import TaskInternals
+
+_SWAPS_MAX = 16
+_AHEAD_S = 0.02
+_CATCH_UP_S = 0.05
+_STAY_S = 0.5
+"""A step waits this long in its run. A suspension for each turn could not keep up with a high rate."""
+
+
+def limited_call_of(
+    run: DurableRun,
+    declared: Sequence[Limit],
+    function: Callable[..., Any],
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+) -> LimitedCall | None:
+    """Return an attempt under a step's limits, if it has any. Raises TypeError or ValueError if they do not fit."""
+    if isinstance(function, partial):
+        return limited_call_of(run, declared, function.func, (*function.args, *args), {**function.keywords, **kwargs})
+    if args and function is getattr(sys.modules.get("asyncio"), "to_thread", None):  # without the cost of importing it
+        return limited_call_of(run, declared, args[0], args[1:], kwargs)
+    task = run.task
+    internals = getattr(function, "_celeriac", None)  # also finds the task behind the proxy of `shared_task`
+    if isinstance(internals, TaskInternals) and internals.is_bound:
+        _refuse_bypass(cast("TaskLike", internals.task), task, declared)
+        function = internals.task.run
+    if not declared:
+        return None
+    task_limits = _limit_names(task)
+    if repeated := [limit.name for limit in declared if limit.name in task_limits]:
+        raise ValueError(
+            f"the task has the limit {repeated[0]!r} too, so each run would take the step's turn; leave it out there"
+        )
+    limits = make_step_limits(task.name, declared, function, task._celeriac.option("serializer"), task.app.conf)
+    if args and (limits.key_groups or limits.cost_arguments):
+        _require_known_positions(limits, function, args, kwargs)
+    return LimitedCall(task.app, limits, args, kwargs, is_eager=run.is_eager)
+
+
+def _require_known_positions(
+    limits: TaskLimits, function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> None:
+    """Raise TypeError if a key or a cost may be among `*args`, or shifted by a decorator as in a task."""
+    check = ArgumentCheck(function, name="")
+    consumed = wrapper_parameters(function)
+    left_out = [*consumed, *check.left_out(args, kwargs)]
+    keys = [key for group in (*limits.key_groups, limits.cost_arguments) for key in group]
+    is_first_unclear = bool(consumed or check.missing(args, kwargs))
+    is_shifted = passes_arguments_on(function) and may_be_shifted(keys, kwargs, is_first_unclear=is_first_unclear)
+    unnamed = {key.parameter for key in keys} - {*signature_of(function).parameters, *kwargs}
+    if left_out and (is_shifted or unnamed):
+        raise TypeError(
+            f"a decorator may add or remove arguments (see {', '.join(left_out)}), so it is unclear which parameters "
+            "the positional ones are for; pass the keys and costs of the limits by keyword"
+        )
+
+
+def _limit_names(task: TaskLike) -> set[str]:
+    return {limit.name for limit in (task._celeriac.policy.limits or TaskLimits()).shared}
+
+
+def _refuse_bypass(called: TaskLike, caller: TaskLike, declared: Sequence[Limit]) -> None:
+    """Raise ValueError if a task that is a step's function has a limit that neither the step nor its task has."""
+    bypassed = _limit_names(called) - _limit_names(caller) - {limit.name for limit in declared}
+    if bypassed or "rate_limit" in celery_options(called):
+        raise ValueError(
+            f"a step calls {called.name} as a function, without its limits; send it with durable.call(name, task.s(...)), "
+            "give its Limit to durable.Step(name, limits=[...]), or pass task.run to do without"
+        )
+
+
+async def take_turn(run: DurableRun, driver: Driver, call: LimitedCall, since_at: float) -> float | None:
+    """Charge a step to its limits and return None, or return the POSIX time at which it should ask again."""
+    stays_until = time.monotonic() + (_STAY_S if run.stays.is_allowed else 0.0)
+
+    def request() -> float | None:
+        with run.limits_lock:
+            return _request(run, call, since_at)
+
+    while True:
+        retry_at: float | None = await driver.do_io(partial(run.writer.use_store, request))
+        if retry_at is None:
+            return None
+        wait_s = max(0.0, retry_at - run.now())
+        if time.monotonic() + wait_s >= stays_until:
+            return retry_at
+        await driver.sleep(wait_s)
+        if run.is_ending:
+            return retry_at
+
+
+def leave_queues(run: DurableRun, call: LimitedCall) -> None:
+    """Give up the position of a cancelled step, for which others would wait."""
+    for name in call.limits:
+        call.adjust(name, call.key(name).digest, lambda record, _: without_step(record, _short_digest(run.fields.id)))
+
+
+def _short_digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()[:12]
+
+
+def _request(run: DurableRun, call: LimitedCall, since_at: float) -> float | None:
+    table = call.table()
+    # The branches of a task share one position, because they have one timer.
+    waiter = _short_digest(run.fields.id)
+    line = _short_digest(as_served(run.task._celeriac.policy, run.fields).fair_lane)
+    wanted = [(limit, call.key(name).digest) for name, limit in call.limits.items()]
+    costs = {name: [cost] for name, cost in call.costs.items()}
+    for _ in range(_SWAPS_MAX):
+        buckets = table.read_buckets(wanted)
+        now = run.now()
+        waited_s = max(0.0, now - since_at)
+        asker = Asker(
+            node=waiter, line=line, now=now, ahead_s=_AHEAD_S, catch_up_s=min(_CATCH_UP_S, waited_s), costs=costs
+        )
+        # An operator may have added a concurrency. A step has no lease with which it could hold a place.
+        limits = [replace(bucket.limit, concurrency_max=0) for bucket in buckets]
+        before = [bucket.record for bucket in buckets]
+        turn = decide_step(limits, before, asker, waited_s)
+        for bucket, record in zip(buckets, turn.records, strict=True):
+            if record.minute != bucket.record.minute:
+                _show_to_operators(run, call, bucket.limit.name)
+        if table.write_buckets(buckets, before, turn.records):
+            return turn.retry_at
+    return run.now() + POLL_MIN_S
+
+
+def _show_to_operators(run: DurableRun, call: LimitedCall, name: str) -> None:
+    table = call.table()
+    limit = call.limits[name]
+    table.add_step_limit(run.task.name, limit)
+    if limit.by:
+        key = call.key(name)
+        table.add_recent_keys(name, {key.digest: shown_key(limit, key)})

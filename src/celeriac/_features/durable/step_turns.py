@@ -1,0 +1,109 @@
+"""The turns of durable steps in the buckets of `_core/limits/buckets.py`.
+
+A step is charged only when its turn is due, as a task is, so holds and corrections apply to those that wait. It queues up
+with the nodes, or they would always be faster. It does not yield to other steps, because a suspended step may come back
+late: among steps, the queue only spreads the times at which they ask again. The exception is a step whose fair lane has
+had the latest turn: it yields to the steps of other lanes that are ahead of it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from math import inf
+from typing import NamedTuple
+from zlib import crc32
+
+from msgspec.structs import replace
+
+from celeriac._core.limits import buckets as rules
+from celeriac._core.limits.buckets import Asker, BucketRecord, Waiter
+from celeriac._core.model.policy import SharedLimit
+
+_WAITERS_MAX = 256
+"""Bounds the size of a record. Further steps ask again at scattered times."""
+_ABSENT_S = 2.0
+_ABSENT_MAX_S = 60.0
+"""Bounds on how late a step may be without losing its position. Its timer passes through the broker and the queue."""
+_PATIENCE = 1 / 8
+"""That time, and the scatter, grow by this share of the time for which it has waited."""
+_RECHECK_SHARE = 1 / 3
+"""A step asks again after this share of its expected wait, which a refund or a higher rate may shorten."""
+_RECHECK_MIN_S = 60.0
+_RECHECK_WITH_COST_MIN_S = 2.0
+_WAIT_MAX_S = 3600.0
+"""A longer wait counts as this, so that a step notices when an operator ends a mistaken hold."""
+
+
+class StepTurn(NamedTuple):
+    """The outcome of a step's request, with one record for each bucket."""
+
+    records: Sequence[BucketRecord]
+    retry_at: float | None = None
+    """When to ask again, or None if the step may start."""
+
+
+def decide_step(
+    limits: Sequence[SharedLimit], records: Sequence[BucketRecord], asker: Asker, waited_s: float
+) -> StepTurn:
+    """Grant one start from all the buckets, or queue the step up in the one that it has to wait for longest."""
+    buckets = [
+        (limit, rules.at_interval(record, limit.interval_s)) for limit, record in zip(limits, records, strict=True)
+    ]
+    if all(_is_due(limit, record, asker) for limit, record in buckets):
+        return StepTurn([rules.granted(limit, record, asker, 1) for limit, record in buckets])
+    buckets = [(limit, _with_position(record, asker)) for limit, record in buckets]
+    waits_s = [_wait_s(limit, record, asker, rules.waiters_before(record, asker)) for limit, record in buckets]
+    index = waits_s.index(max(waits_s))
+    wait_s = min(waits_s[index], _WAIT_MAX_S)
+    changed = [rules.without_waiter(record, asker) for record in records]
+    limit, record = buckets[index]
+    if len(rules.waiters_before(record, asker)) >= _WAITERS_MAX:
+        scatter = crc32(asker.node.encode()) / 2**32
+        return StepTurn(changed, asker.now + wait_s * _RECHECK_SHARE + (wait_s + waited_s * _PATIENCE) * scatter)
+    recheck_s = _RECHECK_MIN_S if limit.cost is None else _RECHECK_WITH_COST_MIN_S
+    retry_at = asker.now + min(wait_s, max(recheck_s, wait_s * _RECHECK_SHARE))
+    until = retry_at + min(_ABSENT_MAX_S, _ABSENT_S + waited_s * _PATIENCE)
+    waiter = Waiter(asker.node, until, asker.cost(limit), is_step=True, line=asker.line)
+    changed[index] = rules.queued(record, waiter, asker.now)
+    return StepTurn(changed, retry_at)
+
+
+def without_step(record: BucketRecord, node: str) -> BucketRecord:
+    """Return the record in which the step with this `Asker.node` does not wait."""
+    return replace(record, waiters=tuple(waiter for waiter in record.waiters if waiter.node != node))
+
+
+def _with_position(record: BucketRecord, asker: Asker) -> BucketRecord:
+    """Return the record with a placeholder for a step that is new to its queue. The last step may have to make room."""
+    waiters = [waiter for waiter in record.waiters if waiter.until > asker.now]
+    if any(waiter.node == asker.node for waiter in waiters):
+        return record
+    waiters.insert(_fair_position(waiters, asker.line), Waiter(asker.node, until=inf, is_step=True))
+    nodes = [waiter for waiter in waiters[_WAITERS_MAX:] if not waiter.is_step]
+    return replace(record, waiters=(*waiters[:_WAITERS_MAX], *nodes))
+
+
+def _fair_position(waiters: Sequence[Waiter], line: str) -> int:
+    """Return where a new step queues up: the nth step of a lane goes before step n + 1 of any other."""
+    own_count = 1 + sum(waiter.line == line for waiter in waiters)
+    counts: Counter[str] = Counter()
+    for position, waiter in enumerate(waiters):
+        counts[waiter.line] += 1
+        if waiter.is_step and counts[waiter.line] > own_count:
+            return position
+    return len(waiters)
+
+
+def _is_due(limit: SharedLimit, record: BucketRecord, asker: Asker) -> bool:
+    had_latest_turn = record.line == asker.line
+    before = [
+        waiter
+        for waiter in rules.waiters_before(record, asker)
+        if not waiter.is_step or (had_latest_turn and waiter.line != asker.line)
+    ]
+    return _wait_s(limit, record, asker, before) <= asker.ahead_s
+
+
+def _wait_s(limit: SharedLimit, record: BucketRecord, asker: Asker, before: Sequence[Waiter]) -> float:
+    return rules.first_turn_at(limit, record, asker) + rules.cost_of(before) * limit.interval_s - asker.now

@@ -1,0 +1,281 @@
+"""The durable calls that run the user's code: steps and loops."""
+
+from __future__ import annotations
+
+import inspect
+from abc import abstractmethod
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import Any
+
+from celeriac._client.named_limits import LimitedCall
+from celeriac._core.execution.coroutine_interrupts import unwrap_interrupt
+from celeriac._core.execution.step_limits import limit_step
+from celeriac._core.model.context import under_limits
+from celeriac._core.model.durable import RetryTerms
+from celeriac._core.model.errors import Reject, Retry, TaskPredicate
+from celeriac._core.model.exception_groups import soft_limit_in, ungrouped
+from celeriac._core.rules.prepare import start_time_of
+from celeriac._core.wire.codec.codec import Codec
+from celeriac._features.durable import rules
+from celeriac._features.durable.branches import running_step
+from celeriac._features.durable.calls import DurableCall
+from celeriac._features.durable.drivers import END, ON_LOOP, Driver
+from celeriac._features.durable.options import warn_of_unused_retries
+from celeriac._features.durable.repeats import identity_of
+from celeriac._features.durable.rules import Payload, RecordedStep
+from celeriac._features.durable.run import DurableRun, StepRetry, Suspension, refuse
+from celeriac._features.durable.step_rates import leave_queues, limited_call_of, take_turn
+from celeriac._features.durable.step_values import codecs_of
+
+_CURSOR_EACH_S = 1.0
+
+
+def _require_function(name: str, function: object) -> None:
+    if callable(function):
+        return
+    if inspect.iscoroutine(function):
+        function.close()  # avoids Python's "never awaited" warning
+    text = (
+        f"the step {name!r} was given a {type(function).__name__} instead of a function, which was probably called "
+        f"outside the step; pass the function and its arguments, as in step({name!r}, charge, order)"
+    )
+    refuse(TypeError(text))
+
+
+class _Work(DurableCall):
+    """A call that runs a user's function, with retries."""
+
+    def __init__(
+        self,
+        run: DurableRun,
+        driver: Driver,
+        name: str,
+        options: Mapping[str, Any],
+        function: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+    ) -> None:
+        super().__init__(run, driver, name, options)
+        self._function = function
+        self._args = args
+        self._kwargs = kwargs
+        self._arguments = (args, kwargs)
+        _require_function(name, function)
+        self._codecs = codecs_of(function)
+        self.attempt_count = 0
+        self._limited_call: LimitedCall | None = None
+        self.requested_retry: tuple[float, StepRetry] | None = None
+        """The time and the details of the retry that the current attempt has asked for."""
+        if options:
+            warn_of_unused_retries(run.task, name, options, may_call_retry=inspect.ismethod(run.task.run))
+
+    def retry_terms(self, max_retries: int | None) -> RetryTerms:
+        """See `RunningStep`."""
+        task: Any = self.run.task
+        if max_retries is not None:  # `autoretry_for` must not retry the error with which `retry` gives up
+            self._options = {**self._options, "max_retries": max_retries}
+        return RetryTerms(
+            retries=self._progress().retries,
+            max_retries=self._options.get("max_retries", task.max_retries),
+            default_delay_s=self._options.get("default_retry_delay", task.default_retry_delay),
+        )
+
+    def request_retry(self, options: Mapping[str, Any], cause: BaseException | None) -> None:
+        """See `RunningStep`."""
+        try:
+            retry_at = start_time_of(self.run.task.app._celeriac.times.placed(options), self.run.now())
+        except (TypeError, ValueError) as error:
+            raise Reject(error, requeue=False) from cause
+        if self.requested_retry is None:
+            self.requested_retry = (retry_at, StepRetry(cause, options))
+
+    def _work_identity(self) -> object | None:
+        return identity_of(partial(self._function, *self._args, **self._kwargs))  # this merges with another partial
+
+    @abstractmethod
+    async def _attempt(self) -> None:
+        """Run the function and record its value. A loop may return earlier, when the run has to stop or pause."""
+
+    async def _advance(self) -> None:
+        run = self.run
+        if await self._is_cancelled():
+            if self.attempt_count or not run.repeats_lost_steps:
+                await self._leave_limits()
+                await self._record("cancelled")
+                return
+            run.signals -= 1  # treat the revocation as unseen, so that it ends any wait for a retry
+        retry_at = self._progress().retry_at
+        if retry_at is not None and not rules.is_due(retry_at, run.now()):
+            await self._wait_for_retry(retry_at)
+        if run.should_pause:
+            await run.suspend(self._driver, Suspension())
+        await self._wait_for_limits()
+        run.running_keys.add(self.key)
+        self.attempt_count += 1
+        run.restore_states()
+        self.requested_retry = None
+        try:
+            await self._attempt()
+        except run.run.propagates as error:
+            self._writer.abort(error)
+            raise
+        except Exception as error:
+            if run.run.ended_by is not None or self._outcome() is not None:  # the step itself did not fail
+                raise
+            failure = unwrap_interrupt(soft_limit_in(error) or error)
+            run.sessions.steps_that_raised.add(self)
+        else:
+            return
+        finally:
+            run.running_keys.discard(self.key)
+        await self._end_attempt(failure)
+
+    async def _end_attempt(self, error: BaseException) -> None:
+        """Handle what the function has raised. The body gets only errors that are recorded, since a replay needs them."""
+        if self.requested_retry is not None:
+            await self._retry_at(*self.requested_retry)
+        elif isinstance(predicate := ungrouped(error), TaskPredicate):
+            self.run.end_with(predicate)
+            await self.run.stop(self._driver)
+        else:
+            await self._retry_or_record(error)
+
+    async def _wait_for_limits(self) -> None:
+        """Take a turn of the step's limits for the next attempt, or suspend the run."""
+        run = self.run
+        try:
+            call = limited_call_of(run, self._options.get("limits", ()), self._function, self._args, self._kwargs)
+        except (TypeError, ValueError) as error:
+            self._writer.fail(type(error), self.key, error)
+        self._limited_call = call
+        if call is None or run.is_eager:
+            return
+        run.running_keys.add(self.key)  # another branch must not end the run between the charge and the attempt
+        try:
+            retry_at = await take_turn(run, self._driver, call, self._started_at)
+        finally:
+            run.running_keys.discard(self.key)
+        if retry_at is not None:
+            self._keep_open(retry_at=None)
+            await run.suspend(self._driver, Suspension("limit", self.key, retry_at))
+
+    async def _leave_limits(self) -> None:
+        run = self.run
+        with suppress(TypeError, ValueError):  # a step whose limits do not fit has never waited for them
+            call = limited_call_of(run, self._options.get("limits", ()), self._function, self._args, self._kwargs)
+            if call is not None and not run.is_eager:
+                await self._driver.do_io(partial(self._writer.use_store, partial(leave_queues, run, call)))
+
+    async def _perform(self, work: Callable[[], Any]) -> Any:
+        """Run the user's code, within the step's time limit."""
+        limit_s = self._options.get("soft_time_limit")
+        run = self.run.run
+        subtask_count = 0 if run.subtasks is None else run.subtasks.count
+        token = running_step.set(self)
+        try:
+            with nullcontext() if limit_s is None else limit_step(run, limit_s):
+                value = await self._driver.perform(self.run.task, work)
+            if self.requested_retry is not None:  # the function has caught it, or has given ``throw=False``
+                raise Retry
+        except Exception:
+            # Its subtasks would run beside the next attempt, or beside the refund.
+            if run.subtasks is not None and self._driver is ON_LOOP:
+                await run.subtasks.cancel_since(run, subtask_count)
+            raise
+        finally:
+            running_step.reset(token)
+        if (transaction := self.run.sessions.uncommitted_by(self)) is not None:
+            text = (
+                f"it has left changes in {transaction}, which a wait or a retry would roll back while the step stays "
+                "recorded; commit inside the step's function"
+            )
+            self._writer.fail(RuntimeError, self.key, text)
+        return value
+
+    def _encode(self, value: Any, codec: Codec | None) -> Payload:
+        return self._writer.encode(self.key, value, None if codec is None else codec.dump_if_fitting)
+
+    def _decode(self, payload: Payload | None, codec: Codec | None) -> Any:
+        return self._writer.decode(self.key, payload, None if codec is None else codec.load)
+
+    async def _record_value(self, value: Any) -> None:
+        payload = self._encode(value, self._codecs.value)
+        self.run.reach_point("before_record", self.key)
+        await self._record("value", payload)
+        self.run.reach_point("after_record", self.key)
+
+
+class StepCall(_Work):
+    """`durable.step`."""
+
+    kind = "step"
+
+    async def _attempt(self) -> None:
+        with nullcontext() if self._limited_call is None else under_limits([self._limited_call]):
+            value = await self._perform(partial(self._function, *self._args, **self._kwargs))
+        if inspect.iscoroutine(value):
+            value.close()
+            refuse(TypeError(self.describe("its function is a coroutine function; use durable.astep")))
+        await self._record_value(value)
+
+    def _value_of(self, step: RecordedStep) -> Any:
+        return self._decode(step.payload, self._codecs.value)
+
+
+class LoopCall(_Work):
+    """`durable.loop`."""
+
+    kind = "loop"
+    _iterator: Any = None
+    _is_in_item = False
+
+    async def _attempt(self) -> None:
+        run = self.run
+        clock = run.task.app._celeriac.times
+        saved_at = clock.monotonic()
+        self._iterator = None
+        try:
+            while (cursor := await self._perform(self._next_item)) is not END:
+                self._is_in_item = False
+                self._note_cursor(cursor)
+                if clock.monotonic() - saved_at >= _CURSOR_EACH_S:
+                    await self._driver.do_io(self._writer.save)
+                    saved_at = clock.monotonic()
+                if await self._must_stop():
+                    return
+        finally:
+            await self._driver.close(self._iterator)
+        await self._record_value(None)
+
+    def _check_unread_values(self) -> None:
+        self._decode(self._progress().cursor, self._codecs.cursor)
+
+    def _next_item(self) -> Any:
+        # The iterator starts again at the cursor if a framework rolls an item back and repeats it.
+        if self._iterator is None or self._is_in_item:
+            cursor = self._decode(self._progress().cursor, self._codecs.cursor)
+            self._iterator = self._driver.iterate(self._function(cursor, *self._args, **self._kwargs))
+        self._is_in_item = True
+        return self._driver.next_item(self._iterator)
+
+    def _note_cursor(self, cursor: Any) -> None:
+        payload = self._encode(cursor, self._codecs.cursor)
+        progress = self._progress()
+        if payload != progress.cursor:
+            self._keep_open(cursor=payload, item_count=progress.item_count + 1, retries=0, retry_at=None)
+            self.run.note_progress()
+
+    async def _must_stop(self) -> bool:
+        """Return whether to stop for a revocation or a pause. Between items, the loop does not count as running."""
+        running_keys = self.run.running_keys
+        running_keys.discard(self.key)
+        if self.run.repeats_lost_steps:
+            self.run.note_step_end(self.key)
+        must_stop = await self._is_cancelled() or self.run.should_pause
+        running_keys.add(self.key)
+        return must_stop
+
+    def _value_of(self, step: RecordedStep) -> None:
+        del step

@@ -1,0 +1,159 @@
+"""The durable calls that wait for a time or an event."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any
+
+from celeriac._core.model.errors import DecodeError, SecurityError
+from celeriac._core.rules.durations import seconds_of
+from celeriac._core.wire.codec.codec import Codec, codec_of
+from celeriac._core.wire.headers import aware
+from celeriac._core.wire.serialization.unset import without_marks
+from celeriac._features.durable import rules
+from celeriac._features.durable.calls import DurableCall
+from celeriac._features.durable.drivers import Driver
+from celeriac._features.durable.rules import Event, OpenStep, RecordedStep
+from celeriac._features.durable.run import DurableRun, Suspension, refuse
+
+When = float | timedelta | datetime
+"""Seconds or a timedelta from now, or a time. A naive datetime is in UTC."""
+
+_WAIT_S_MAX = 100 * 365 * 86400.0
+_REFUSAL_CHARS_MAX = 300
+
+
+class WaitCall(DurableCall):
+    """A call that may suspend the task until a deadline, which is fixed when the task first reaches it."""
+
+    is_wait = True
+
+    def __init__(
+        self, run: DurableRun, driver: Driver, name: str, options: Mapping[str, Any], until: When | None
+    ) -> None:
+        super().__init__(run, driver, name, options)
+        key = rules.key_of(name, run.branches.occurrences(name) + 1)
+        # A replay ignores `until`, because a duration such as `due - now` may have become negative.
+        has_begun = run.writer.step(key) or run.writer.open_step(key)
+        self._until_at = None if has_begun else self._deadline_of(until)
+
+    def _deadline_of(self, until: When | None) -> float | None:
+        if isinstance(until, datetime):
+            return aware(self.run.task.app._celeriac.times.placed({"eta": until})["eta"]).timestamp()
+        try:
+            wait_s = None if until is None else seconds_of(until)
+            if (wait_s is None and self.kind == "sleep") or (wait_s or 0) > _WAIT_S_MAX:
+                raise ValueError(f"give seconds, a timedelta or a datetime within 100 years, not {until!r}")
+        except (TypeError, ValueError, OverflowError) as error:
+            refuse(ValueError(self.describe(error)))
+        return None if wait_s is None else self._started_at + wait_s
+
+    def _progress(self) -> OpenStep:
+        return self._writer.open_step(self.key) or OpenStep(self.kind, self._started_at, self._until_at)
+
+    async def _cancel(self) -> None:
+        if self.run.branches.is_handling_error():
+            self.run.warn(
+                f"is cancelled at {self.kind} {self.key!r} while it handles an error; if that is clean-up which has to "
+                "end, put it under `with durable.shielded():`"
+            )
+        await self._record("cancelled")
+
+
+class SleepCall(WaitCall):
+    """`durable.sleep`."""
+
+    kind = "sleep"
+    has_effect = False
+
+    async def _advance(self) -> None:
+        if await self._is_cancelled():
+            await self._cancel()
+        elif self.run.is_eager or rules.is_due(self._progress().until_at, self.run.now()):
+            await self._record("value")
+        else:
+            await self._wait()
+
+    async def _wait(self) -> None:
+        run = self.run
+        until_at = self._keep_open().until_at
+        assert until_at is not None
+        if max(0.0, until_at - run.now()) >= run.stays.limit_s():
+            await run.suspend(self._driver, Suspension("sleep", self.key, until_at))
+        await self._driver.do_io(self._writer.save)  # the deadline has to survive a kill
+        await run.stays.wait(self._driver, until_at - run.now(), run.signals)
+
+    def _value_of(self, step: RecordedStep) -> None:
+        del step
+
+
+class EventCall(WaitCall):
+    """`durable.wait_for_any`, and so also `durable.wait_for`. It returns the name and the value of the event."""
+
+    kind = "wait_for"
+    has_effect = False
+
+    def __init__(self, run: DurableRun, driver: Driver, kinds: Mapping[str, Any], timeout: When | None) -> None:
+        super().__init__(run, driver, next(iter(kinds)), {}, timeout)
+        codecs = {name: codec_of(kind) for name, kind in kinds.items()}
+        self._converters = {name: partial(_load_event, codec) for name, codec in codecs.items()}
+
+    async def _advance(self) -> None:
+        run = self.run
+        if run.is_eager:
+            text = "no event can reach a task in eager mode or a plain call; use celeriac.testing.Sandbox"
+            self._writer.fail(RuntimeError, self.key, text)
+        if await self._is_cancelled():
+            await self._cancel()
+            return
+        until_at = self._progress().until_at
+        is_due = rules.is_due(until_at, run.now())
+        # Before the deadline every event counts, even if its sender's clock is ahead.
+        events = rules.events_for(self._writer.journal, self._converters, until_at if is_due else None)
+        event = next(filter(self._accepts, events), None)
+        if event is not None:
+            self._writer.add(partial(rules.without_event, event_id=event.id))
+            await self._record("value", event.payload, event=event.name)
+        elif is_due:
+            await self._record("timeout")
+        else:
+            self._keep_open()
+            await run.suspend(self._driver, Suspension("wait_for", self.key, until_at, tuple(self._converters)))
+
+    def _check_unread_values(self) -> None:
+        for event in rules.events_for(self._writer.journal, self._converters, self._progress().until_at):
+            try:
+                self._writer.try_decode(event.payload, self._converters[event.name])
+            except (DecodeError, SecurityError, ValueError) as error:
+                if not event.refusal:  # otherwise the deployed code has passed it over too
+                    text = f"it would pass over the unread event {event.name!r}: {self._refusal_of(error)}"
+                    self._writer.fail(DecodeError, self.key, text)
+
+    def _accepts(self, event: Event) -> bool:
+        """Return whether an event's value has the expected type. If not, record and log the reason once."""
+        try:
+            self._writer.try_decode(event.payload, self._converters[event.name])
+        except (DecodeError, SecurityError, ValueError) as error:
+            if not event.refusal:
+                refusal = self._refusal_of(error)
+                self._writer.add(partial(rules.with_refusal, event_id=event.id, refusal=refusal))
+                text = f"passes over an event {event.name!r} and waits for another one: {refusal}"
+                self.run.warn(text)
+            return False
+        return True
+
+    def _refusal_of(self, error: Exception) -> str:
+        if self._writer.stored.is_encrypted:  # a validator may quote the value
+            return "its value does not fit"
+        return str(error)[:_REFUSAL_CHARS_MAX] or type(error).__name__
+
+    def _value_of(self, step: RecordedStep) -> tuple[str, Any]:
+        return step.event, self._writer.decode(self.key, step.payload, self._converters.get(step.event))
+
+
+def _load_event(codec: Codec | None, data: Any) -> Any:
+    if codec is None or not codec.names_models:
+        data = without_marks(data)
+    return data if codec is None else codec.load(data)

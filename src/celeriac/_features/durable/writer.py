@@ -1,0 +1,255 @@
+"""One run's view of its journal: the stored state plus the changes that are not written yet."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, NoReturn
+
+from msgspec.structs import replace
+
+from celeriac._core.execution.chords import retry_backend_call
+from celeriac._core.model.context import Run
+from celeriac._core.model.durable import Suspended
+from celeriac._core.model.errors import (
+    BackendRejected,
+    BackendUnavailable,
+    BrokerUnavailable,
+    DecodeError,
+    EncodeError,
+    JournalLost,
+    Reject,
+)
+from celeriac._core.model.result_handle import ResultHandle
+from celeriac._core.wire.codec.codec import Dump
+from celeriac._core.wire.codec.libraries import Converter
+from celeriac._core.wire.serialization.serializers import by_content_type, is_pickle
+from celeriac._features.durable import rules
+from celeriac._features.durable.journals.store import StoredJournal
+from celeriac._features.durable.rules import Journal, OpenStep, Payload, RecordedStep
+from celeriac.result import result_from_tuple
+
+_RELEASE_S_MIN = 1.0
+_LOOP_DELAY_S_MAX = 0.5
+"""A longer wait for the event loop means that it was blocked or frozen, and not just busy."""
+
+
+class _TakenOver(Exception):
+    """Another run has claimed the journal."""
+
+
+def describe(task: str, name: object, problem: object) -> str:
+    """Return the text of an error that concerns a step."""
+    return f"task {task}, step {name!r:.220}: {problem}"
+
+
+class JournalWriter:
+    """Collects the changes of one run and writes them. Several threads may use it.
+
+    A method that fails sets `ending` and raises `Suspended`, so that the body cannot catch the error and continue.
+
+    Args:
+        stored: The journal, which this run has claimed.
+        task: The task's name.
+        fresh_s: How long the journal counts as current after a read or a write.
+        run: The run, whose output is stored before each write.
+    """
+
+    def __init__(self, stored: StoredJournal, task: str, fresh_s: float, run: Run) -> None:
+        self._run = run
+        self.stored = stored
+        self.ending: BaseException | None = None
+        """The exception that ends this run, whatever the body does next."""
+        self.may_write = True
+        self.release_after_s = 0.0
+        self._task = task
+        self._fresh_s = fresh_s
+        self._token = stored.journal.token
+        self._began_at = stored.app._celeriac.times.monotonic()
+        self._synced_at = time.monotonic()
+        self._seen_at = self._synced_at
+        self._lock = threading.Lock()
+        self._open_steps: dict[str, OpenStep] = {}
+        self._steps: dict[str, RecordedStep] = {}
+        self._transitions: list[Callable[[Journal], Journal]] = []
+
+    # Reading
+
+    @property
+    def journal(self) -> Journal:
+        """The journal as it was last read or written."""
+        return self.stored.journal
+
+    @property
+    def step_count(self) -> int:
+        """The number of recorded steps."""
+        return len(self.stored.steps) + len(self._steps)
+
+    def step(self, key: str) -> RecordedStep | None:
+        """Return a step's final record, or None."""
+        return self._steps.get(key) or self.stored.steps.get(key)
+
+    def steps(self) -> dict[str, RecordedStep]:
+        """Return all recorded steps, in order."""
+        unwritten_steps = dict(self._steps)  # copy first: a concurrent write moves them to `stored`
+        return self.stored.steps | unwritten_steps
+
+    def open_step(self, key: str) -> OpenStep | None:
+        """Return the progress of a step that has no final record, or None."""
+        return self._open_steps.get(key) or self.journal.open_steps.get(key)
+
+    # Changing
+
+    def record(self, key: str, step: RecordedStep) -> None:
+        """Queue a step's final record for the next write."""
+        self._open_steps.pop(key, None)
+        self._steps[key] = step
+
+    def keep_open(self, key: str, progress: OpenStep) -> None:
+        """Queue a step's progress for the next write."""
+        self._open_steps[key] = progress
+
+    def add(self, transition: Callable[[Journal], Journal]) -> None:
+        """Queue a transition for the next write, after the steps. It may be applied twice."""
+        self._transitions.append(transition)
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether a revocation or another run may have changed the journal unnoticed."""
+        return time.monotonic() - self._seen_at >= self._fresh_s
+
+    def discount_loop_delay(self) -> None:
+        """Exclude a short wait for the event loop from the journal's age. A new read would be delayed just as much."""
+        now = time.monotonic()
+        if now - self._synced_at < _LOOP_DELAY_S_MAX:
+            self._seen_at = now
+
+    def refresh(self) -> None:
+        """Read the journal again."""
+        with self._lock:
+            self._sync(self._read)
+
+    def save(self) -> None:
+        """Write the collected changes, if there are any."""
+        with self._lock:
+            open_steps = dict(self._open_steps)
+            steps = dict(self._steps)
+            transitions = [*self._transitions]
+            if self.may_write and not (open_steps or steps or transitions):
+                return
+            if self.may_write and self._run.output is not None:  # a replay does not repeat it
+                self.use_store(self._run.output.flush)
+
+            def apply(journal: Journal) -> Journal:
+                self._check_token()
+                self.stored.read_pages()  # a write whose reply was lost may have created a page
+                for key, progress in open_steps.items():
+                    journal = rules.with_open_step(journal, key, progress)
+                for key, step in steps.items():
+                    if self.stored.steps.get(key) != step:
+                        journal = rules.with_step(journal, key, step)
+                for transition in transitions:
+                    journal = transition(journal)
+                return journal
+
+            self._sync(partial(self.stored.change, apply), ", ".join(steps))
+            del self._transitions[: len(transitions)]
+            _forget_written(self._open_steps, open_steps)
+            _forget_written(self._steps, steps)
+
+    def use_store(self, call: Callable[[], Any]) -> Any:
+        """Call the state store or the broker. During an outage, retry, and eventually requeue the message."""
+        try:
+            return retry_backend_call(call)
+        except (BackendUnavailable, BrokerUnavailable) as error:
+            self.release(f"a store is unavailable: {error}")
+
+    def _read(self) -> None:
+        self.stored.read()
+        self._check_token()
+
+    def _check_token(self) -> None:
+        if self.journal.token == self._token:
+            return
+        if self.journal.owner is None:
+            raise JournalLost(f"the journal of task {self._task}[{self.stored.task_id}] has left the state store")
+        raise _TakenOver
+
+    def _sync(self, call: Callable[[], None], keys: str = "") -> None:
+        if not self.may_write:
+            raise Suspended
+        try:
+            self.use_store(call)
+        except _TakenOver:
+            self.release("another run has taken the task over")
+        except JournalLost as error:
+            self.abort(error)
+            raise Suspended from None
+        except BackendRejected as error:
+            self.may_write = False
+            self.fail(EncodeError, keys, f"the state store has refused the journal: {error}")
+        self._synced_at = time.monotonic()
+        self._seen_at = self._synced_at
+
+    # Ending the run
+
+    def abort(self, ending: BaseException) -> None:
+        """End the run with this exception, and write nothing more."""
+        self.ending = ending
+        self.may_write = False
+
+    def release(self, reason: str) -> NoReturn:
+        """End the run and requeue its message. Acknowledging is unsafe: a run that took over may have no lease."""
+        # The delay keeps two copies of a message from displacing each other for ever.
+        self.release_after_s = max(_RELEASE_S_MIN, 2 * (self.stored.app._celeriac.times.monotonic() - self._began_at))
+        self.abort(Reject(reason, requeue=True))
+        raise Suspended
+
+    def fail(self, kind: type[Exception], key: object, problem: object, cause: BaseException | None = None) -> NoReturn:
+        """Fail the task without an automatic retry."""
+        self.ending = kind(describe(self._task, key, problem))
+        self.ending.__cause__ = cause
+        raise Suspended
+
+    # Values
+
+    def encode(self, key: str, value: Any, dump: Dump | None = None) -> Payload:
+        """Encode the value of a step, or fail the task."""
+        try:
+            if isinstance(value, ResultHandle):
+                return replace(self.stored.encode(value.as_tuple()), is_handle=True)
+            return self.stored.encode(value, dump)
+        except EncodeError as error:
+            self.fail(EncodeError, key, f"its value cannot be recorded: {error}")
+
+    def encode_error(self, key: str, error: BaseException) -> Payload:
+        """Encode the error of a step, or fail the task."""
+        try:
+            return self.stored.encode_error(error)
+        except EncodeError as refusal:
+            self.fail(EncodeError, key, f"its error, a {type(error).__name__}, cannot be recorded: {refusal}")
+
+    def decode(self, key: str, payload: Payload | None, convert: Converter | None = None) -> Any:
+        """Decode a value and give it its annotated type, or fail the task."""
+        try:
+            return self.try_decode(payload, convert)
+        except (DecodeError, ValueError) as error:
+            text = f"its value cannot be read or does not fit its annotation; fix that and retry the task: {error}"
+            self.fail(DecodeError, key, text)
+
+    def try_decode(self, payload: Payload | None, convert: Converter | None) -> Any:
+        """Like `decode`, but raise DecodeError or ValueError."""
+        value = self.stored.decode(payload)
+        if payload is not None and payload.is_handle:
+            return result_from_tuple(value, self.stored.app)
+        is_exact = payload is None or is_pickle(by_content_type(payload.content_type))
+        return value if convert is None or is_exact else convert(value)
+
+
+def _forget_written(changes: dict[str, Any], written_changes: dict[str, Any]) -> None:
+    """Remove what a write has stored, unless another thread has changed it meanwhile."""
+    for key, value in written_changes.items():
+        if changes.get(key) is value:
+            changes.pop(key, None)

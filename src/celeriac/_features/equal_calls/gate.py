@@ -1,0 +1,558 @@
+"""The state with which workers let equal calls share one run (ADR 91). The rules are in `celeriac._features.equal_calls.rules`.
+
+``equal:<key>`` holds the `KeyHistory` of equal calls. ``equal-run:<id>`` holds how far an owner has got, and at last its
+outcome. An owner counts only while that record exists, so a lost, deleted or forgotten one leaves the work to the next call.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property, partial
+from typing import Any, Literal, NamedTuple, TypeVar
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.execution.chords import resolve_next_step, retry_backend_call
+from celeriac._core.limits.lanes import ORDER
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, parts_of
+from celeriac._core.model.durable import COPY_PROPERTY, caller_of
+from celeriac._core.model.equal_calls import (
+    WAITING_PROPERTY,
+    Decision,
+    Postponed,
+    SendStamp,
+    SharedOutcome,
+    Superseded,
+    read_stamp,
+)
+from celeriac._core.model.errors import (
+    BackendError,
+    BackendRejected,
+    BackendUnavailable,
+    BrokerUnavailable,
+    CeleriacError,
+    DecodeError,
+    EncodeError,
+    ImproperlyConfigured,
+    OperationalError,
+    SecurityError,
+    TaskError,
+)
+from celeriac._core.model.message import Record
+from celeriac._core.model.policy import Debounce, Uniqueness
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.run import ResultPolicy
+from celeriac._core.model.states import READY_STATES, REVOKED, SUCCESS
+from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.model.unfit import UNFIT_PROPERTY
+from celeriac._core.runtime.throttle import LogThrottle
+from celeriac._core.system.fork import after_fork
+from celeriac._core.wire.signatures import iter_task_ids, node_of, plain
+from celeriac._features.durable.rules import JOURNAL_S
+from celeriac._features.equal_calls import rules
+from celeriac._features.equal_calls.debounce import SENT_KEY, is_repeat_superseded
+from celeriac._features.equal_calls.rules import Burst, ComparedCall, KeyHistory
+from celeriac._features.equal_calls.unique import CALL_KEY, RUN_KEY, SKIPPED_KEY, call_key, last_purge, update_state
+from celeriac._features.output.pages import StoredPages
+from celeriac._features.output.rules import digest
+
+log = logging.getLogger("celeriac.client")
+
+T = TypeVar("T")
+
+LEASE_S = 300.0
+"""A running owner that is silent for this long counts as lost. So does the last call of a burst that is this late."""
+_BACKLOG_S = 86400.0
+"""The time that a message is expected to spend in its queue at most."""
+_WAIT_MAX_S = 7 * 86400.0
+_CHILD_WAIT_MAX_S = 10.0
+"""The longest wait of a call that its owner has sent, and so may be waiting for."""
+_EARLY_S = 0.001
+"""A time this close counts as reached, because brokers round the times of messages."""
+_HISTORY_KEY = "equal:"
+_TRIES_MAX = 100
+"""A try fails only because another worker has succeeded."""
+_STORE_ERRORS = (BackendError, OperationalError, ImproperlyConfigured)
+
+_encode = msgspec.msgpack.encode
+_warnings = LogThrottle(1, 60.0)
+
+RENEW_S = 30.0
+
+
+class Lease(NamedTuple):
+    """A key that is renewed while it has this value."""
+
+    store: AtomicKvStore
+    key: str
+    value: bytes
+    ttl_s: float
+
+
+class KeyRenewer:
+    """Renews the keys that must expire soon after this process has died. Thread-safe.
+
+    Its thread ends when it finds no lease.
+    """
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the leases and the thread, as a forked process must."""
+        self._lock = threading.Lock()
+        self._leases: dict[object, Lease] = {}
+        self._is_running = False
+
+    def add(self, holder: object, lease: Lease) -> None:
+        """Renew a lease every `RENEW_S` seconds."""
+        with self._lock:
+            self._leases[holder] = lease
+            if not self._is_running:
+                threading.Thread(target=self._run, name="celeriac-key-renewal", daemon=True).start()
+                self._is_running = True
+
+    def discard(self, holder: object) -> None:
+        """Stop renewing the lease of `holder`, if it has one."""
+        with self._lock:
+            self._leases.pop(holder, None)
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(RENEW_S)
+            with self._lock:
+                leases = list(self._leases.values())
+                if not leases:
+                    self._is_running = False
+                    return
+            for store, key, value, ttl_s in leases:
+                with suppress(CeleriacError):  # a lease outlasts several attempts
+                    store.compare_and_set(key, value, value, ttl_s)
+
+
+key_renewer = KeyRenewer()
+after_fork(key_renewer.reset)
+
+
+class _Run(Struct, frozen=True, omit_defaults=True):
+    """How far an owner has got."""
+
+    key: str
+    nesting: int
+    phase: Literal["running", "queued", "replaced", "ended"] = "running"
+    outcome: Record | None = None
+    queue: str = ""
+    purge: str = ""
+    """The last purge of `queue` before the owner was queued there."""
+    cleared_links: tuple[str, ...] = ()
+    has_succeeded: bool = False
+    """Without an `outcome`, it tells a value that cannot be stored from a replacement whose end is unknown."""
+
+
+class _ConflictError(Exception):
+    """Another worker has changed what a decision was based on."""
+
+
+class StoredGate:
+    """The `CallGate` of one delivery, in the app's state store. Not thread-safe."""
+
+    def __init__(self, task: TaskLike, fields: RequestFields) -> None:
+        rule = task._celeriac.policy.unique or task._celeriac.policy.debounce
+        assert rule is not None
+        self._task = task
+        self._policy = task._celeriac.policy
+        self._app = task.app
+        self._fields = fields
+        self._rule = rule
+        self._option = "unique_for" if isinstance(rule, Uniqueness) else "debounce"
+        self._keep_s = (rule.for_s if isinstance(rule, Uniqueness) else rule.max_s) + _BACKLOG_S
+        self._now = self._app._celeriac.times.wall()
+        self._sent_stamp = read_stamp(fields.properties)
+        self._call = _compared_call(fields, self._sent_stamp, self._now)
+        self._is_continued = bool(fields.retries) or COPY_PROPERTY in fields.properties
+        self._run_key = RUN_KEY + fields.id
+
+    @cached_property
+    def _store(self) -> AtomicKvStore:
+        return self._app._celeriac.state_store.open(f"option {self._option} of task {self._task.name}")
+
+    @cached_property
+    def _key(self) -> str:
+        """The key of the `KeyHistory`, or "" if the arguments cannot be compared."""
+        return call_key(self._option, self._rule.by, self._task, self._fields.args, self._fields.kwargs) or ""
+
+    @cached_property
+    def _own_run(self) -> _Run | None:
+        """The record of this call, if it is an owner. Another call may have the same id."""
+        history_data, run_data = self._store.get_many([_HISTORY_KEY + self._key, self._run_key])
+        history = _decode(history_data, KeyHistory) or KeyHistory()
+        is_owner = self._is_continued or history.has_started(self._call)
+        return _decode(run_data, _Run) if is_owner else None
+
+    # Deciding.
+
+    def decide(self, *, is_redelivered: bool) -> Decision:
+        """See `CallGate`."""
+        try:
+            return self._decide(is_redelivered=is_redelivered)
+        except _STORE_ERRORS as error:
+            is_outage = isinstance(error, (BackendUnavailable, BrokerUnavailable))
+            if is_outage and isinstance(self._rule, Uniqueness):
+                raise BackendUnavailable(str(error)) from error
+            self._warn(error)
+            self._own_run = None
+            return None
+
+    def _decide(self, *, is_redelivered: bool) -> Decision:
+        policy = self._policy
+        # A durable or atomic task has to go on from what it has recorded.
+        must_finish = policy.unique is not None or policy.is_durable or (policy.is_atomic and is_redelivered)
+        is_repeat = self._is_continued or is_redelivered or UNFIT_PROPERTY in self._fields.properties
+        if (must_finish and self._is_continued) or not self._key:
+            return None
+        if is_repeat and not must_finish and self._is_superseded_by_sender():
+            return Superseded()
+        for _ in range(_TRIES_MAX):
+            with suppress(_ConflictError):
+                return self._try_to_decide(must_finish=must_finish)
+        return self._postponed(rules.poll_delay_s(0.0))
+
+    def _is_superseded_by_sender(self) -> bool:
+        fields = self._fields
+        may_be_marked = self._sent_stamp is None or self._sent_stamp.is_debounced_by_sender
+        return may_be_marked and is_repeat_superseded(self._task, fields.id, fields.args, fields.kwargs)
+
+    def _try_to_decide(self, *, must_finish: bool) -> Decision:
+        """Follow an owner, wait for a burst, or else become an owner. Raises _ConflictError."""
+        history_key = _HISTORY_KEY + self._key
+        history_data, run_data, sent_data = self._store.get_many([history_key, self._run_key, SENT_KEY + self._key])
+        history = _decode(history_data, KeyHistory) or KeyHistory()
+        has_started = history.has_started(self._call)
+        if has_started and must_finish and run_data is not None:
+            return None
+
+        owners = rules.owners_for(history, self._call, self._rule)
+        for owner in owners:
+            run = self._run_of(owner)
+            if run is not None and not _is_retry_after(run, self._fields):
+                if has_started and owner.id != self._call.id:  # those that wait for this call must follow too
+                    self._store.compare_and_set(self._run_key, run_data, None, None)
+                if run.phase != "ended":  # the owner may take longer than the history is kept
+                    self._store.compare_and_set(history_key, history_data, history_data, self._keep_s)
+                return self._follow(owner, run)
+
+        if isinstance(self._rule, Debounce) and not (has_started or self._is_continued):
+            history, burst = self._join_burst(history, _decode(sent_data, ComparedCall), self._rule)
+            if decision := self._await_burst(history, burst, self._rule):
+                if _encode(history) != history_data:
+                    self._swap(history_key, history_data, history, self._keep_s)
+                return decision
+
+        if WAITING_PROPERTY in self._fields.properties:  # it needs its turn first
+            return None
+
+        # The record comes first, because an owner without one counts as lost.
+        run = _Run(self._key, self._call.nesting)
+        self._swap(self._run_key, run_data, run, LEASE_S)
+        self._swap(history_key, history_data, rules.with_owner(history, self._call, owners, self._now), self._keep_s)
+        self._own_run = run
+        return None
+
+    def _swap(self, key: str, old_data: bytes | None, value: Struct, ttl_s: float) -> None:
+        if not self._store.compare_and_set(key, old_data, _encode(value), ttl_s):
+            raise _ConflictError
+
+    def _run_of(self, owner: ComparedCall) -> _Run | None:
+        """Return the record of an owner or of its replacement, or None if it no longer counts."""
+        (data,) = self._store.get_many([RUN_KEY + owner.id])
+        run = _decode(data, _Run)
+        if run is None:
+            return None
+        if run.key != self._key and run.nesting <= owner.nesting:  # another call has used the id since
+            return None
+        if run.phase == "queued":
+            purge, *survivors = last_purge(self._store, run.queue)
+            if purge != run.purge and owner.id not in survivors:
+                return None
+        return run
+
+    def _follow(self, owner: ComparedCall, run: _Run) -> Decision:
+        """Return the outcome of an owner, or wait for it."""
+        if self._call.stamp.is_debounced_by_sender:
+            return Superseded()
+        if owner.id != self._call.id:
+            self._mark_skipped()
+        if run.phase == "ended":
+            return self._outcome_of(run, owner)._replace(cleared_links=run.cleared_links)
+        # Neither a replacement nor a node that discards a revoked retry updates the owner's record.
+        record = None if run.phase == "running" else self._final_record(owner.id)
+        if record is not None and (run.phase == "replaced" or record.state == REVOKED):
+            return self._outcome_in(record, owner)
+        waited_s = self._now - max(owner.started_at, self._call.stamp.sent_at)
+        if self._fields.parent_id == owner.id and waited_s > _CHILD_WAIT_MAX_S:
+            return self._failure(owner, TaskError, "has sent it and may be waiting for it; use retry() to run again")
+        if run.phase == "replaced" and self._fields.lane.startswith(ORDER) and waited_s > LEASE_S:
+            return self._failure(owner, TaskError, "was replaced by tasks that may be behind it in its ordered lane")
+        if waited_s > _WAIT_MAX_S:
+            return self._failure(owner, TaskError, "has not ended within a week")
+        return self._postponed(rules.poll_delay_s(waited_s))
+
+    def _mark_skipped(self) -> None:
+        """Keep senders from dropping equal calls in favor of this one, which does not run."""
+        if isinstance(self._rule, Uniqueness):
+            self._store.set(SKIPPED_KEY + self._call.id, b"1", self._rule.for_s + LEASE_S)
+
+    def _outcome_of(self, run: _Run, owner: ComparedCall) -> SharedOutcome:
+        if run.outcome is not None:
+            return self._outcome_in(run.outcome, owner)
+        fields = replace(self._fields, **dict.fromkeys(run.cleared_links))
+        has_successors = fields.callbacks or fields.chain or fields.chord
+        needs_outcome = _passes_value_on(fields) if run.has_succeeded else has_successors
+        if self._ignores_result() and not needs_outcome:
+            return SharedOutcome(owner.id)
+        return self._failure(owner, EncodeError, "has left no result that could be stored")
+
+    def _outcome_in(self, record: Record, owner: ComparedCall) -> SharedOutcome:
+        if owner.id != self._call.id and not self._ignores_result():
+            with suppress(BackendRejected):  # no reason to run the task again
+                self._copy_stream(owner)
+        try:
+            meta = self._app._celeriac.decode_result(record)
+        except (DecodeError, SecurityError) as error:
+            return SharedOutcome(owner.id, error=error)
+        if meta.status == SUCCESS:
+            return SharedOutcome(owner.id, meta.marked_result or meta.result)
+        return SharedOutcome(owner.id, error=meta.result, is_revoked=meta.status == REVOKED)
+
+    def _copy_stream(self, owner: ComparedCall) -> None:
+        """Give this call the output of its owner. A copy can expire and be forgotten with its own result."""
+        bytes_max = self._app.conf["result_stream_bytes_max"]
+        ttl_s = ResultPolicy(expires_s=self._app.conf.seconds("result_expires")).lifetime_s(self._policy)
+        pages = StoredPages(self._app, self._call.id)
+        if self._is_continued:
+            pages.discard(digest(self._call.id, self._call.nesting), bytes_max, ttl_s)
+        for page in StoredPages(self._app, owner.id).read():
+            pages.append(page, bytes_max, ttl_s)
+
+    def _failure(self, owner: ComparedCall, error_class: type[Exception], problem: str) -> SharedOutcome:
+        text = f"{self._option}: {self._task.name}[{self._call.id}] shares the run of {owner.id}, which {problem}"
+        return SharedOutcome(owner.id, error=error_class(text))
+
+    def _join_burst(
+        self, history: KeyHistory, last_of_senders: ComparedCall | None, debounce: Debounce
+    ) -> tuple[KeyHistory, Burst]:
+        """Enter this call, and the last one that a sender has debounced, which no worker sees before it is due."""
+        if last_of_senders is not None:
+            history, _ = rules.with_debounced(history, self._call, debounce)
+            history, _ = rules.with_debounced(history, last_of_senders, debounce)
+        return rules.with_debounced(history, self._call, debounce)
+
+    def _await_burst(self, history: KeyHistory, burst: Burst, debounce: Debounce) -> Decision:
+        """Wait until the burst is due, and then until its last call has started."""
+        late_s = self._now - burst.due_at(debounce)
+        gives_way = self._expects_later_call(history, burst, late_s, debounce)
+        if self._call.stamp.is_debounced_by_sender:
+            return Superseded() if gives_way else None
+        if late_s < -_EARLY_S:
+            return self._postponed(min(-late_s, debounce.wait_s))
+        return self._postponed(rules.poll_delay_s(late_s)) if gives_way else None
+
+    def _expects_later_call(self, history: KeyHistory, burst: Burst, late_s: float, debounce: Debounce) -> bool:
+        """Return whether a call of the burst that supersedes this one may still start."""
+        lost_after_s = debounce.wait_s + LEASE_S
+        for call in (burst.last, *burst.fallbacks):
+            if history.has_started(call):
+                return False
+            if rules.supersedes(call, self._call) and late_s < lost_after_s and not self._is_revoked(call.id):
+                return True
+            lost_after_s += 2 * rules.poll_delay_s(lost_after_s)  # the next in line needs time to notice
+        return False
+
+    def _postponed(self, delay_s: float) -> Postponed:
+        stamp = self._call.stamp
+        needs_arrival = self._sent_stamp is None or isinstance(self._rule, Debounce)
+        if needs_arrival and stamp != self._sent_stamp:
+            return Postponed(delay_s, stamp)
+        return Postponed(delay_s, None)
+
+    def _is_revoked(self, task_id: str) -> bool:
+        record = self._final_record(task_id)
+        return record is not None and record.state == REVOKED
+
+    def _final_record(self, task_id: str) -> Record | None:
+        if not self._can_read_results():
+            return None
+        (record,) = self._app._celeriac.result_consumer.backend().read([task_id])
+        return record if record is not None and record.state in READY_STATES else None
+
+    def _can_read_results(self) -> bool:
+        facts = self._app._celeriac.result_consumer.facts()
+        return facts is not None and not facts.addressed
+
+    def _ignores_result(self) -> bool:
+        ignore_result = self._fields.ignore_result
+        is_ignored = self._policy.ignore_result if ignore_result is None else ignore_result
+        return is_ignored or self._app._celeriac.result_consumer.facts() is None
+
+    # Recording the run of an owner.
+
+    def start(self) -> None:
+        """See `CallGate`."""
+        # Another call would repeat what such a task has committed, so its redelivery gets more time.
+        has_commits = self._policy.is_durable or self._policy.is_atomic
+        lease_s = _BACKLOG_S if has_commits else LEASE_S
+        with self._logging_errors():
+            self._update(lease_s, phase="running", outcome=None)
+            if self._own_run is not None:
+                key_renewer.add(self, Lease(self._store, self._run_key, _encode(self._own_run), lease_s))
+
+    def stop(self) -> None:
+        """See `CallGate`."""
+        key_renewer.discard(self)
+
+    def record_queued(self, queue: str, due_at: float) -> None:
+        """See `CallGate`."""
+        delay_s = JOURNAL_S if self._policy.is_durable else max(0.0, due_at - self._now)
+        with self._logging_errors():
+            self._update(delay_s + _BACKLOG_S, phase="queued", queue=queue, purge=last_purge(self._store, queue)[0])
+
+    def record_replaced(self) -> None:
+        """See `CallGate`."""
+        has_result = self._can_read_results() and not self._ignores_result()
+        with self._logging_errors():
+            self._update(self._keep_s, phase="replaced" if has_result else "ended")
+
+    def record_end(self, outcome: Record | None, cleared_links: tuple[str, ...]) -> None:
+        """See `CallGate`."""
+        has_succeeded = outcome is None or outcome.state == SUCCESS
+        end = partial(
+            self._update, self._keep_s, phase="ended", has_succeeded=has_succeeded, cleared_links=cleared_links
+        )
+        with self._logging_errors():
+            if self._own_run is None:
+                if not has_succeeded:
+                    self._mark_skipped()
+                return
+            try:
+                end(outcome=outcome)
+            except BackendRejected:
+                if outcome is None or outcome.state != SUCCESS:
+                    raise
+                end()  # the value may be too large for this store
+
+    def withdraw(self) -> None:
+        """See `CallGate`."""
+        with self._logging_errors():
+            if self._own_run is not None:
+                self._store.delete_many([self._run_key])
+        self._own_run = None
+
+    def _update(self, ttl_s: float, **changes: Any) -> None:
+        """Change the record of this call, unless it is no owner or has been forgotten."""
+        if self._own_run is None:
+            return
+        run = replace(self._own_run, **changes)
+        write = partial(self._write_run, self._own_run, run, ttl_s)
+        # An extra run does no harm to a debounced task, which therefore does not wait for the store.
+        if isinstance(self._rule, Uniqueness):
+            retry_backend_call(write)
+        else:
+            write()
+        self._own_run = run
+
+    def _write_run(self, old_run: _Run, run: _Run, ttl_s: float) -> None:
+        if self._store.compare_and_set(self._run_key, _encode(old_run), _encode(run), ttl_s) or run.phase != "ended":
+            return
+        # An earlier delivery may have written meanwhile, as when a durable task is woken while it suspends.
+        (data,) = self._store.get_many([self._run_key])
+        stored = _decode(data, _Run)
+        if stored is not None and (stored.key, stored.nesting) == (run.key, run.nesting):
+            self._store.compare_and_set(self._run_key, data, _encode(run), ttl_s)
+
+    @contextmanager
+    def _logging_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except _STORE_ERRORS as error:
+            self._warn(error)
+
+    def _warn(self, error: Exception) -> None:
+        if _warnings.allow(self._app._celeriac.times.monotonic()):
+            text = "Task %s may run more often than its %s allows: %s"
+            log.warning(text, self._task.name, self._option, error, extra={"action": "run_not_shared"})
+
+
+def _compared_call(fields: RequestFields, stamp: SendStamp | None, now: float) -> ComparedCall:
+    """Describe a delivery. A call without a time of sending, or with one in the future, counts as sent now."""
+    stamp = stamp or SendStamp(fields.id, now)
+    if stamp.arrived_at is None and not stamp.is_debounced_by_sender:
+        stamp = replace(stamp, sent_at=min(stamp.sent_at, now), arrived_at=now)
+    tick = fields.headers.get(TICK_HEADER)
+    is_tick = isinstance(tick, dict) and fields.id in (tick.get("id"), tick.get("task_id"))
+    return ComparedCall(
+        fields.id,
+        stamp,
+        periodic_entry=str(fields.headers.get("periodic_task_name", "")) if is_tick else "",
+        root_id=fields.root_id or fields.id,
+        nesting=fields.replaced_task_nesting,
+    )
+
+
+def _passes_value_on(fields: RequestFields) -> bool:
+    """Return whether a callback, the next step or a chord may receive the value of a call."""
+    try:
+        successors = [*map(node_of, fields.callbacks or ())]
+        if fields.chain:
+            successors.append(resolve_next_step(fields.chain).node)
+    except DecodeError:
+        return True
+    return bool(fields.chord) or any(map(_takes_value, successors))
+
+
+def _takes_value(node: Node) -> bool:
+    if isinstance(node, Leaf):
+        return not node.immutable
+    if isinstance(node, Chord):
+        return _takes_value(node.header)
+    first_parts = parts_of(node)[:1] if isinstance(node, Chain) else parts_of(node)
+    return not first_parts or any(map(_takes_value, first_parts))
+
+
+def _is_retry_after(run: _Run, fields: RequestFields) -> bool:
+    """Return whether a run has failed, and this call is a durable task's retry, which comes with a new id."""
+    if run.outcome is None or run.outcome.state == SUCCESS:
+        return False
+    steps = (options for signature in fields.chain or () for _, options in iter_task_ids(plain(signature)))
+    return any(caller is not None and caller.attempt for caller in map(caller_of, steps))
+
+
+def _decode(data: bytes | None, kind: type[T]) -> T | None:
+    with suppress(msgspec.DecodeError):  # a record in another format is replaced
+        return None if data is None else msgspec.msgpack.decode(data, type=kind)
+    return None
+
+
+def forget_waiting_calls(app: AppLike, task_ids: Sequence[str]) -> None:
+    """Free the keys of those calls that wait for a run. A missing result does not show that, because it may be ignored."""
+
+    def forget(store: AtomicKvStore) -> None:
+        records = store.get_many([RUN_KEY + task_id for task_id in task_ids])
+        freed_keys = []
+        for task_id, data in zip(task_ids, records, strict=True):
+            run = _decode(data, _Run)
+            # A call that starts meanwhile keeps its record, so workers still find its duplicates.
+            if run is None or (run.phase == "queued" and store.compare_and_set(RUN_KEY + task_id, data, None, None)):
+                freed_keys.append(CALL_KEY + task_id)
+        if freed_keys:
+            store.delete_many(freed_keys)
+
+    if task_ids:
+        update_state(app, forget)

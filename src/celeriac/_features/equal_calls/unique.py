@@ -1,0 +1,225 @@
+"""The sender's shortcut for unique tasks: equal calls that nothing depends on give one message.
+
+Workers decide about all other calls (`celeriac._features.equal_calls.gate`).
+
+The first sender claims a key in the state store, publishes, and then marks the key as sent. Other senders wait for that
+mark, so none of them gets the id of a message that was never published. The claim of a sender that dies expires.
+
+Four more keys show when the first call no longer counts. ``unique-call:<id>`` has its queue and that queue's last purge,
+and `forget_calls` deletes it. ``unique-purge:<queue>`` has a random name of the last purge, and the ids that survived it.
+A worker sets ``unique-skipped:<id>`` for a call that does not run, which it may do before the sender has set its marks.
+``unique-expiry:<id>`` has the POSIX time at which the call expires, which in a backlog is long before a worker sees it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from inspect import Parameter
+from typing import Any
+
+from celeriac._client.calls import EncodedCall
+from celeriac._client.key_secret import key_secret
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.limits.keys import argument_key, digest_of
+from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
+from celeriac._core.model.ids import random_id
+from celeriac._core.model.introspection import signature_of
+from celeriac._core.model.policy import KeyArgument
+from celeriac._core.model.ports import AtomicKvStore, BrokerAdmin
+from celeriac._core.model.shield import shield
+from celeriac._core.model.states import PENDING, RETRY
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.wire.headers import aware
+
+log = logging.getLogger("celeriac.client")
+
+_CLAIM_S = 10.0
+"""The lifetime of a claim, which exceeds the time that a publish takes with the default retries."""
+_WAIT_MAX_S = 3 * _CLAIM_S
+_POLL_FIRST_S = 0.002
+_POLL_MAX_S = 0.1
+_CLAIMED = b"claimed:"
+_SENT = b"sent:"
+CALL_KEY = "unique-call:"
+_EXPIRY_KEY = "unique-expiry:"
+SKIPPED_KEY = "unique-skipped:"
+RUN_KEY = "equal-run:"
+_PURGE_KEY = "unique-purge:"
+_NOT_FREED = "unique_for may still refer to the deleted tasks"
+_PURGE_KEEP_S = 366 * 86400.0
+"""Longer than the periods of tasks, which the process that purges may not know."""
+_SURVIVORS_MAX = 1000
+
+
+def call_key(
+    option: str, by: Sequence[KeyArgument] | None, task: TaskLike, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> str | None:
+    """Return the key that equal calls of `task` share, or None if the arguments cannot be compared.
+
+    `option` is ``unique_for`` or ``debounce``, and `by` has the arguments to compare, or is None for all. Those are
+    compared exactly, because a call with "7" may do something other than one with 7.
+    """
+    kind = option.partition("_")[0]
+    secret = key_secret(task.app.conf)
+    try:
+        if by is not None:
+            task._celeriac.require_known_keys(args, kwargs)
+            return f"{kind}:{task.name}:{argument_key(by, args, kwargs, secret)}"
+        arguments = _compared_arguments(task, args, kwargs)
+        return f"{kind}:{task.name}:{digest_of(arguments, secret)}"
+    except Exception as exc:  # noqa: BLE001 - reading an object's state runs its code
+        text = "Task %s runs despite %s: its arguments cannot be compared (%r); name others in %s_by"
+        log.warning(text, task.name, option, exc, kind, extra={"action": f"{kind}_not_compared"})
+        return None
+
+
+def _compared_arguments(task: TaskLike, args: Sequence[Any], kwargs: Mapping[str, Any]) -> object:
+    """Return the arguments by name. Defaults are left out, so that a new optional parameter changes no key."""
+    try:
+        bound = signature_of(task.run).bind(*args, **kwargs)
+    except TypeError:
+        return args, kwargs
+    parameters = bound.signature.parameters
+    return {name: value for name, value in bound.arguments.items() if not _is_default(value, parameters[name])}
+
+
+def _is_default(value: object, parameter: Parameter) -> bool:
+    with suppress(Exception):  # a default that cannot be compared, such as a lambda, equals no argument
+        return parameter.default is not parameter.empty and digest_of(value) == digest_of(parameter.default)
+    return False
+
+
+def send_once(app: AppLike, key: str, for_s: float, encoded: EncodedCall, publish: Callable[[], object]) -> str:
+    """Call `publish` unless a task with this key was sent in the last `for_s` seconds, and neither purged nor forgotten.
+
+    Args:
+        app: The app.
+        key: The result of `call_key`.
+        for_s: Seconds in which equal calls give one task.
+        encoded: The call that `publish` sends.
+        publish: Publishes the message. Its errors propagate.
+
+    Returns:
+        The id of the one task: that of `encoded`, or that of the earlier call.
+
+    Raises:
+        ImproperlyConfigured: There is no state store.
+        BackendUnavailable: The state store cannot be reached. Nothing was sent.
+    """
+    message = encoded.message
+    claim = _CLAIMED + message.id.encode()
+    backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
+    deadline = time.monotonic() + _WAIT_MAX_S
+    while time.monotonic() < deadline:
+        # A time limit must not interrupt the store's connection, or leave the claim behind.
+        shield.mine.enter()
+        try:
+            store = app._celeriac.state_store.open(
+                f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}"
+            )
+            if store.add_if_absent(key, claim, _CLAIM_S):
+                _publish_claimed(store, key, for_s, encoded, publish)
+                return message.id
+            (value,) = store.get_many([key])
+            if value is not None and value.startswith(_SENT):
+                if _still_counts(app, store, first_id := value[len(_SENT) :].decode()):
+                    return first_id
+                store.compare_and_set(key, value, None, None)
+        finally:
+            shield.mine.leave()
+        time.sleep(backoff.next_delay())
+    raise BackendUnavailable(f"other senders of the same call ({key}) have not finished in {_WAIT_MAX_S:.0f} s")
+
+
+def _publish_claimed(
+    store: AtomicKvStore, key: str, for_s: float, encoded: EncodedCall, publish: Callable[[], object]
+) -> None:
+    message = encoded.message
+    task_id = message.id
+    # If the store fails from here on, the claim expires, and an equal call is sent once more.
+    try:
+        purge = last_purge(store, message.queue)
+        publish()
+    except BaseException:
+        with suppress(BackendError):
+            store.compare_and_set(key, _CLAIMED + task_id.encode(), None, None)
+        raise
+    with suppress(BackendError):
+        call = json.dumps([message.queue, purge[0]]).encode()
+        marks = [(CALL_KEY + task_id, call)]
+        if encoded.expires is not None:
+            marks.append((_EXPIRY_KEY + task_id, repr(aware(encoded.expires).timestamp()).encode()))
+        store.set_many([*marks, (key, _SENT + task_id.encode())], for_s)
+
+
+def last_purge(store: AtomicKvStore, queue: str) -> list[str]:
+    """Return the name of a queue's last purge, or "", followed by the ids that workers held then."""
+    (value,) = store.get_many([_PURGE_KEY + queue])
+    purge: list[str] = json.loads(value or b'[""]')
+    return purge
+
+
+def _still_counts(app: AppLike, store: AtomicKvStore, task_id: str) -> bool:
+    """Return False if a call that was sent has since been forgotten or skipped, has expired, or may have been purged."""
+    call, skipped, expires_at = store.get_many([CALL_KEY + task_id, SKIPPED_KEY + task_id, _EXPIRY_KEY + task_id])
+    if call is None or skipped is not None:
+        return False
+    if expires_at is not None and float(expires_at) <= app._celeriac.times.wall():
+        (run,) = store.get_many([RUN_KEY + task_id])
+        if run is None:
+            return False
+    queue, purge_before = json.loads(call)
+    purge, *survivors = last_purge(store, queue)
+    if purge in {"", purge_before} or task_id in survivors:
+        return True
+    if app._celeriac.result_consumer.facts() is None:
+        return False
+    (record,) = app._celeriac.result_consumer.backend().read([task_id])
+    return record is not None and record.state not in {PENDING, RETRY}
+
+
+def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:
+    """Let the calls be sent again that equal those of a queue which has just been emptied."""
+
+    def record(store: AtomicKvStore) -> None:
+        survivors = [claim.message.id for claim in broker.peek(queue, _SURVIVORS_MAX, "claimed")]
+        store.set(_PURGE_KEY + queue, json.dumps([random_id(), *survivors]).encode(), _PURGE_KEEP_S)
+
+    update_state(app, record)
+
+
+def forget_calls(app: AppLike, task_ids: Sequence[str]) -> None:
+    """Let calls that equal these tasks be sent, and run, again."""
+    keys = [prefix + task_id for task_id in task_ids for prefix in (CALL_KEY, RUN_KEY)]
+    update_state(app, lambda store: store.delete_many(keys))
+
+
+def move_calls(app: AppLike, task_ids: Sequence[str], queue: str) -> None:
+    """Record that tasks are now in `queue`, so that only a purge of that queue lets equal calls be sent again."""
+
+    def record(store: AtomicKvStore) -> None:
+        keys = [CALL_KEY + task_id for task_id in task_ids]
+        call = json.dumps([queue, last_purge(store, queue)[0]])
+        for key, before in zip(keys, store.get_many(keys), strict=True):
+            if before is not None:
+                store.compare_and_set(key, before, call.encode(), _PURGE_KEEP_S)
+
+    update_state(app, record)
+
+
+def update_state(app: AppLike, change: Callable[[AtomicKvStore], object], consequence: str = _NOT_FREED) -> None:
+    """Change the state store, if there is one. A failure is only logged, because the app may have no unique task."""
+    shield.mine.enter()
+    try:
+        change(app._celeriac.state_store.open("unique tasks"))
+    except (OperationalError, BackendError) as exc:
+        text = "The state store was not updated, so %s: %s"
+        log.warning(text, consequence, exc, extra={"action": "unique_not_freed"})
+    except ImproperlyConfigured:
+        pass  # without a state store no call was unique
+    finally:
+        shield.mine.leave()

@@ -1,0 +1,163 @@
+"""The pages of output streams in the state store.
+
+``stream:<task id>`` holds a random name, under which the pages are numbered from 0. A writer takes the first free
+number, so there are no holes. The name expires first, so the remains of an old stream never join a new one.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.runtime.batches import batched
+from celeriac._features.output.rules import Page, ScopeAttempt, Section, ValueOrigin
+
+NEEDED_BY = "an output stream"
+_PAGE_OVERHEAD_BYTES = 100
+"""About what a store needs for a key."""
+_KEYS_PER_REQUEST = 256
+_NAME_BYTES = 10
+
+
+class Pages:
+    """The pages of one stream, as one reader or writer sees them. This base class keeps them in a list, for eager runs."""
+
+    def __init__(self, memory: list[bytes]) -> None:
+        self._memory = memory
+        self._count = 0
+        """The number of pages that this object has passed."""
+        self._last: Page | None = None
+
+    def read(self) -> Iterator[Page]:
+        """Yield the pages that were added since the last call."""
+        batch_size = 4
+        while True:
+            for data in self._get(range(self._count, self._count + batch_size)):
+                if data is None:
+                    return
+                self._count += 1
+                yield _decode(data)
+            batch_size = min(4 * batch_size, _KEYS_PER_REQUEST)
+
+    def append(self, page: Page, bytes_max: int, ttl_s: float | None) -> None:
+        """Add a page unless the stream is full. After an error, a call with the same page does not add it twice."""
+        page_bytes = len(msgspec.msgpack.encode(page)) + _PAGE_OVERHEAD_BYTES
+        while self._last is None or self._last.gap != "limit":
+            stream_bytes = page_bytes + (0 if self._last is None else self._last.stream_bytes)
+            placed_page = replace(
+                page, stream_bytes=stream_bytes, gap="limit" if stream_bytes > bytes_max else page.gap
+            )
+            data = msgspec.msgpack.encode(placed_page)
+            if self._add(data, ttl_s) or self._get([self._count])[0] == data:
+                self._count += 1
+                self._last = placed_page
+                return
+            self._seek_end()
+
+    def renew(self, ttl_s: float | None) -> None:
+        """Give all pages a new lifetime."""
+
+    def is_empty(self) -> bool:
+        """Return whether the stream has no page."""
+        return self._get([0])[0] is None
+
+    def discard(self, scope: bytes, bytes_max: int, ttl_s: float | None) -> None:
+        """Withdraw the values that a scope has emitted so far."""
+        if not self.is_empty():
+            origin = ValueOrigin("", (ScopeAttempt(scope, os.urandom(_NAME_BYTES)),))
+            self.append(Page(sections=[Section(origin, [])]), bytes_max, ttl_s)
+
+    def _seek_end(self) -> None:
+        stride = 1
+        while stride:
+            (data,) = self._get([self._count + stride - 1])
+            if data is None:
+                stride //= 2
+            else:
+                self._count += stride
+                self._last = _decode(data)
+                stride *= 2
+
+    def _get(self, numbers: Sequence[int]) -> Sequence[bytes | None]:
+        page_count = len(self._memory)
+        return [self._memory[number] if number < page_count else None for number in numbers]
+
+    def _add(self, data: bytes, ttl_s: float | None) -> bool:
+        del ttl_s
+        is_free = len(self._memory) == self._count
+        if is_free:
+            self._memory.append(data)
+        return is_free
+
+
+class StoredPages(Pages):
+    """The pages in the state store. All methods raise the store's errors."""
+
+    def __init__(self, app: AppLike, task_id: str) -> None:
+        super().__init__([])
+        self._app = app
+        self._key = _name_key(task_id)
+        self._name: bytes | None = None
+
+    @property
+    def _store(self) -> AtomicKvStore:
+        return self._app._celeriac.state_store.open(NEEDED_BY)
+
+    def renew(self, ttl_s: float | None) -> None:
+        """Give all pages a new lifetime."""
+        if ttl_s is not None:
+            for keys in self._all_keys():
+                self._store.renew_many(keys, ttl_s)
+
+    def delete(self) -> None:
+        """Delete the stream."""
+        for keys in self._all_keys():
+            self._store.delete_many(keys)
+
+    def _all_keys(self) -> Iterator[Sequence[str]]:
+        self._seek_end()
+        if self._name is not None:
+            yield from batched([self._key, *map(self._page_key, range(self._count))], _KEYS_PER_REQUEST)
+
+    def _get(self, numbers: Sequence[int]) -> Sequence[bytes | None]:
+        if self._read_name() is None:
+            return [None] * len(numbers)
+        return self._store.get_many([self._page_key(number) for number in numbers])
+
+    def _add(self, data: bytes, ttl_s: float | None) -> bool:
+        while self._read_name() is None:
+            self._store.add_if_absent(self._key, os.urandom(_NAME_BYTES), ttl_s)
+        return self._store.add_if_absent(self._page_key(self._count), data, ttl_s)
+
+    def _read_name(self) -> bytes | None:
+        if self._name is None:
+            (self._name,) = self._store.get_many([self._key])
+        return self._name
+
+    def _page_key(self, number: int) -> str:
+        assert self._name is not None
+        return f"stream-page:{self._name.hex()}:{number}"
+
+
+def forget_streams(app: AppLike, task_ids: Sequence[str], store: AtomicKvStore) -> None:
+    """Delete the streams of these tasks, with one request if they have none."""
+    names = store.get_many([_name_key(task_id) for task_id in task_ids])
+    for task_id, name in zip(task_ids, names, strict=True):
+        if name is not None:
+            StoredPages(app, task_id).delete()
+
+
+def _name_key(task_id: str) -> str:
+    return f"stream:{task_id}"
+
+
+def _decode(data: bytes) -> Page:
+    try:
+        return msgspec.msgpack.decode(data, type=Page)
+    except msgspec.MsgspecError:
+        return Page(gap="unreadable")

@@ -1,0 +1,111 @@
+"""Reading the output stream of a task."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+from celeriac._client.results import ResultConsumer
+from celeriac._core.model import states
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.hidden import ENCRYPTED_TEXT
+from celeriac._core.model.streams import StreamEvent
+from celeriac._core.wire.encrypted_results import check_clear_result
+from celeriac._core.wire.serialization.encryption import ENCRYPTED
+from celeriac._core.wire.serialization.serializers import load_body
+from celeriac._features.output.pages import Pages
+from celeriac._features.output.rules import EventBuilder
+from celeriac.result.in_tasks import waiting
+
+
+class StreamReader:
+    """Follows one stream. Its methods raise the errors of the result store and the state store. Not thread-safe.
+
+    Args:
+        pages: The stream.
+        results: The consumer through which it waits.
+        read_state: Returns the task's current state.
+        accept: The formats that may be decoded.
+        after: The offset of the last event to leave out.
+        decrypts: If false, a placeholder stands for each encrypted value.
+
+    Attributes:
+        state: The state of the task at the last read.
+
+    Raises:
+        ValueError: `after` is not an offset.
+    """
+
+    def __init__(
+        self,
+        pages: Pages,
+        results: ResultConsumer,
+        read_state: Callable[[], str],
+        *,
+        accept: Collection[str],
+        after: int,
+        decrypts: bool = True,
+    ) -> None:
+        if type(after) is not int or after < 0:
+            raise ValueError(f"after: expected the offset of an event, or 0 for the whole stream, not {after!r}")
+        self.state: str = states.PENDING
+        self._pages = pages
+        self._results = results
+        self._read_state = read_state
+        self._accept = frozenset({*accept, ENCRYPTED})
+        self._after = after
+        self._decrypts = decrypts
+        self._builder = EventBuilder(self._decode)
+        self._events: list[StreamEvent] = []
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the task has ended, and all events have been returned."""
+        return self.state in states.READY_STATES and not self._events
+
+    def read(self) -> list[StreamEvent]:
+        """Return the events since the last call, without waiting."""
+        self._fetch()
+        return self._take()
+
+    def wait(self, timeout_s: float = math.inf) -> list[StreamEvent]:
+        """Wait for events and return them. Return none after `timeout_s`, or at the end of the stream."""
+        if not self._fetch():
+            with waiting():
+                self._results.poll(self._fetch, timeout_s)
+        return self._take()
+
+    async def await_events(self, timeout_s: float = math.inf) -> list[StreamEvent]:
+        """Like `wait`, without blocking the event loop."""
+        with waiting():
+            await self._results.apoll(self._fetch, timeout_s)
+        return self._take()
+
+    def _fetch(self) -> bool:
+        """Read what is new, and return whether a wait is over."""
+        if self.state in states.READY_STATES:
+            return True
+        state = self._read_state()  # first, because a final state is stored after the last page
+        for page in self._pages.read():
+            self._events += [event for event in self._builder.events_of(page) if event.offset > self._after]
+        self.state = state
+        if state not in states.READY_STATES:
+            return bool(self._events)
+        self._events += self._builder.final_events()
+        return True
+
+    def _take(self) -> list[StreamEvent]:
+        events = self._events
+        self._events = []
+        return events
+
+    def _decode(self, data: bytes, content_type: str) -> tuple[Any, object]:
+        if content_type != ENCRYPTED:
+            check_clear_result(self._accept)
+        elif not self._decrypts:
+            return ENCRYPTED_TEXT, ENCRYPTED_TEXT
+        values = load_body(data, content_type, accept=self._accept)
+        if not isinstance(values, Sequence) or len(values) != 1:
+            raise DecodeError("the emitted value is malformed")
+        return values[0], repr(values) if content_type == ENCRYPTED else data  # no two tokens are equal

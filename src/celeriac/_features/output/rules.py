@@ -1,0 +1,154 @@
+"""The pages of an output stream, and the events that follow from them.
+
+Writers only append, and name the attempt that each value belongs to. Every reader derives the same offsets and discards
+from that, so a writer need not know whether it repeats anything.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from msgspec import Struct
+
+from celeriac._core.model.errors import DecodeError, SecurityError
+from celeriac._core.model.streams import StreamEvent
+
+
+class ScopeAttempt(Struct, frozen=True, array_like=True):
+    """One execution of a *scope*: a task, a step, a member of a call, or a durable body after one of its calls."""
+
+    scope: bytes
+    token: bytes
+    """Differs between attempts. Empty in a durable body, whose values are compared with those of earlier runs."""
+    position: int = 0
+    """The number of a loop's item, or of a durable body's value. A new attempt keeps what lies before its position."""
+
+
+class ValueOrigin(Struct, frozen=True, array_like=True):
+    """Where a value was emitted."""
+
+    source: str
+    attempts: tuple[ScopeAttempt, ...]
+
+
+class Section(Struct, frozen=True, array_like=True):
+    """Consecutive values of one origin, each encoded by itself. Without values, it only replaces earlier attempts."""
+
+    origin: ValueOrigin
+    values: list[bytes]
+
+
+class Page(Struct, frozen=True, array_like=True):
+    """What a run has written with one request."""
+
+    writer: bytes = b""
+    content_type: str = ""
+    sections: list[Section] = []
+    is_open: bool = False
+    """Whether another page of this writer has to follow."""
+    gap: str = ""
+    """The reason why values are missing after this page, if any are."""
+    stream_bytes: int = 0
+    """The size of the stream up to and including this page."""
+
+
+def digest(*parts: object) -> bytes:
+    """Return a scope or a token. The parts of a task's scope are its id and its nesting."""
+    return hashlib.blake2b(ascii(parts).encode(), digest_size=8).digest()
+
+
+Decode = Callable[[bytes, str], tuple[Any, object]]
+"""Returns a value and its fingerprint, given its data and content type. Equal values have equal fingerprints."""
+
+
+class _Scope(Struct):
+    token: bytes = b""
+    old_tokens: set[bytes] = set()
+    offsets: dict[int, list[int]] = {}
+    """The offsets of its values, by position."""
+    fingerprints: dict[int, object] = {}
+
+    def ignores(self, attempt: ScopeAttempt, fingerprint: object) -> bool:
+        """Return whether a value comes from an attempt that was replaced, or from a replay."""
+        if attempt.token:
+            return attempt.token in self.old_tokens
+        return attempt.position in self.offsets and self.fingerprints[attempt.position] == fingerprint
+
+    def enter(self, attempt: ScopeAttempt, fingerprint: object) -> list[int]:
+        """Make `attempt` the current one, and return the offsets of the values that it replaces."""
+        is_repeated = attempt.token != self.token if attempt.token else attempt.position in self.offsets
+        self.fingerprints[attempt.position] = fingerprint
+        if not is_repeated:
+            return []
+        self.old_tokens.add(self.token)
+        self.token = attempt.token
+        positions = [position for position in self.offsets if position >= attempt.position]
+        return [offset for position in positions for offset in self.offsets.pop(position)]
+
+
+class EventBuilder:
+    """Turns the pages of one stream, from the first on, into events."""
+
+    def __init__(self, decode: Decode) -> None:
+        self._decode = decode
+        self._offset = 0
+        self._scopes: defaultdict[bytes, _Scope] = defaultdict(_Scope)
+        self._discarded: set[int] = set()
+        self._open_writers: dict[bytes, int] = {}
+        """The offset of the last event of each writer that has yet to end."""
+
+    def events_of(self, page: Page) -> list[StreamEvent]:
+        """Return the events of the next page."""
+        events: list[StreamEvent] = []
+        for section in page.sections:
+            if not section.values:
+                events += self._enter(section.origin, None)
+            for data in section.values:
+                events += self._events_of_value(section.origin, data, page.content_type)
+        if not page.is_open:
+            self._open_writers.pop(page.writer, None)
+        elif events:
+            self._open_writers[page.writer] = self._offset
+        if page.gap == "limit":  # no writer can add its last page
+            self._open_writers.clear()
+        if page.gap:
+            events.append(StreamEvent(self._next_offset(), "gap", page.gap))
+        return events
+
+    def final_events(self) -> list[StreamEvent]:
+        """Return a gap if a writer has neither ended nor been repeated. Call it once the task has ended."""
+        if self._discarded.issuperset(self._open_writers.values()):
+            return []
+        return [StreamEvent(self._offset, "gap", "unfinished")]  # after a retry, the next offset is another event's
+
+    def _events_of_value(self, origin: ValueOrigin, data: bytes, content_type: str) -> Iterator[StreamEvent]:
+        is_readable = True
+        try:
+            value, fingerprint = self._decode(data, content_type)
+        except (DecodeError, SecurityError):
+            is_readable = False
+            value = "unreadable"
+            fingerprint = data
+        scopes = [(self._scopes[attempt.scope], attempt) for attempt in origin.attempts]
+        if any(scope.ignores(attempt, fingerprint) for scope, attempt in scopes):
+            return
+        yield from self._enter(origin, fingerprint)
+        offset = self._next_offset()
+        for scope, attempt in scopes:
+            scope.offsets.setdefault(attempt.position, []).append(offset)
+        yield StreamEvent(offset, "value" if is_readable else "gap", value, origin.source)
+
+    def _enter(self, origin: ValueOrigin, fingerprint: object) -> Iterator[StreamEvent]:
+        replaced: set[int] = set()
+        for attempt in origin.attempts:
+            replaced.update(self._scopes[attempt.scope].enter(attempt, fingerprint))
+        if discarded := tuple(sorted(replaced - self._discarded)):
+            self._discarded.update(discarded)
+            yield StreamEvent(self._next_offset(), "discard", source=origin.source, discarded=discarded)
+
+    def _next_offset(self) -> int:
+        self._offset += 1
+        return self._offset

@@ -1,0 +1,125 @@
+"""The writer of custom states, behind `Task.update_state`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, cast
+
+from msgspec.structs import replace
+
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.model.context import Context, Run, get_worker_run
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.message import Record
+from celeriac._core.model.states import READY_STATES
+from celeriac._core.model.tolerance import follows_celery
+from celeriac._core.runtime.event_loop import running_loop
+from celeriac._core.runtime.off_loop import call_with_queries
+from celeriac._features.output.lifetimes import open_lifetime_s, unfinished_journal
+from celeriac._features.output.run import output_of, run_with_id
+from celeriac._features.output.writers import log_loss
+from celeriac.result.backend import encode_custom_state, write_record, write_state
+
+
+class CustomState(NamedTuple):
+    """The arguments of `Task.update_state`."""
+
+    task_id: str
+    name: str
+    meta: Any
+    traceback: str | None
+
+
+def update_state(task: TaskLike, state: CustomState) -> None:
+    """Implement `Task.update_state`."""
+    run = get_worker_run()
+    request = task.request
+    own_request = request if state.task_id == request.id else None
+    try:
+        if run is None or run.is_copy or _keeps_celerys_rules(run):
+            _store_result(task, state, own_request)
+        else:
+            _write_in_run(task, run, state, own_request)
+    except BackendUnavailable as error:
+        if run is None or own_request is None or request.is_eager or state.name in READY_STATES:
+            raise
+        log_loss(run, "state", error)
+
+
+def _keeps_celerys_rules(run: Run) -> bool:
+    """Return whether this is a task of the compatibility package that Celery could run too."""
+    if not follows_celery() or run.durable is not None or run.task._celeriac.runs_on_loop:
+        return False
+    return output_of(run).caller is None
+
+
+def _store_result(task: TaskLike, state: CustomState, own_request: Context | None) -> None:
+    """Store a state at once and unconditionally, through the method that a backend class may replace."""
+    app = task._celeriac.result_app()
+    store: Callable[[], object]
+    if hides_all(task.request):  # a backend that is written for Celery would store it in the clear
+        store = partial(write_state, app, state.task_id, state.name, state.meta, own_request, state.traceback)
+    else:
+        backend = cast("Any", app).backend
+        store = partial(backend.store_result, state.task_id, state.meta, state.name, state.traceback, own_request)
+    if app._celeriac.result_consumer.user_backend() is None:
+        store()
+    else:
+        call_with_queries(store)
+
+
+def _write_in_run(task: TaskLike, run: Run, state: CustomState, own_request: Context | None) -> None:
+    app = task._celeriac.result_app()
+    results = app._celeriac.result_consumer
+    if not results.keeps_results():
+        return
+    output = output_of(run)
+    is_own = state.task_id == run.context.id
+    # The task has to learn if a final state is lost, and a backend class may depend on the thread that calls it.
+    must_wait = state.name in READY_STATES or results.user_backend() is not None
+    if state.name in READY_STATES or (must_wait and is_own):
+        write = partial(_store_result, task, state, own_request)
+    else:
+        record = encode_custom_state(app, state.task_id, state.name, state.meta, own_request, state.traceback)
+        write = partial(_write_progress, app, run, record)
+    place = None if run.durable is None else run.durable.output_place()
+    if place is not None and place.is_abandoned and state.name in READY_STATES:
+        return
+    is_replayed = place is not None and place.is_replayed
+    if is_own and run.durable is not None and run.durable.has_lost_state:
+        output.skipped_state = write if is_replayed else None
+    if is_replayed:
+        return
+    if output.may_buffer and not must_wait and running_loop() is not None:
+        output.states.add(state.task_id, write)
+        output.schedule(output.states)
+        return
+    output.states.finish()
+    if must_wait:
+        call_with_queries(write)
+    else:
+        write()
+
+
+def _write_progress(app: AppLike, run: Run, record: Record) -> None:
+    owner = run_with_id(run, record.id)
+    if _is_durable(run, owner, record.id):
+        record = replace(record, expires_s=open_lifetime_s(app, is_durable=True))
+    if owner is None:
+        app._celeriac.result_consumer.backend().write_unless_ready(record)
+    else:  # a final state is that of an earlier call with this id
+        write_record(app, record, owner)
+
+
+def _is_durable(run: Run, owner: Run | None, task_id: str) -> bool:
+    """Return whether a task may wait for longer than a result is kept."""
+    if owner is not None:
+        return owner.durable is not None and not owner.context.is_eager
+    targets = output_of(run).durable_targets
+    if task_id not in targets:
+        with suppress(BackendUnavailable):  # the state store may be down on its own
+            targets[task_id] = unfinished_journal(cast("TaskLike", run.task).app, task_id) is not None
+    return targets.get(task_id, False)

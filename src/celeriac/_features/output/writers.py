@@ -1,0 +1,240 @@
+"""The buffers through which a run stores its custom states and its streams, in order and without waiting."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from typing import cast
+
+from msgspec.structs import replace
+
+from celeriac._client.protocols import TaskLike
+from celeriac._core.model.context import Run
+from celeriac._core.model.errors import BackendRejected, BackendUnavailable, CeleriacError
+from celeriac._core.model.shield import shielded
+from celeriac._features.output.lifetimes import RUN_S, final_lifetime_s, open_lifetime_s, unfinished_journal
+from celeriac._features.output.pages import Pages, StoredPages
+from celeriac._features.output.rules import Page, Section, ValueOrigin
+
+TOKEN_BYTES = 6
+_FLUSH_S = 0.08
+_RETRY_S = 0.5
+_LAST_TRIES_S = 2.0
+"""How long the outcome of a run waits for a store that is down."""
+_LATE_GAP_S = 300.0
+"""How long after its run a writer tries to mark what it has lost."""
+_PAGE_BYTES = 64 * 1024
+_STATES_MAX = 100
+"""With more waiting states, only the latest of each task is kept."""
+
+
+def log_loss(run: Run, what: str, error: Exception) -> None:
+    """Log that the ``state`` or the ``output`` of a run was not stored."""
+    text = f"Task %s[%s] goes on without storing its {what}: %s"
+    logger = logging.getLogger("celeriac.worker")
+    logger.warning(text, run.task.name, run.context.id, error, extra={"action": f"{what}_lost"})
+
+
+class BufferedWriter(ABC):
+    """A buffer with a thread that lives while there is something to write. Thread-safe."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._buffer_lock = threading.Lock()
+        self._write_lock = threading.RLock()
+        self._has_thread = False
+        self._gives_up_at = math.inf
+
+    @abstractmethod
+    def _backlog(self) -> int:
+        """Return the number of writes that are due."""
+
+    @abstractmethod
+    def _write_next(self) -> None:
+        """Make the oldest write. If that raises, it stays due."""
+
+    @shielded
+    def flush(self) -> None:
+        """Write what has been added so far. Raises the errors of the store."""
+        with self._write_lock:
+            for _ in range(self._backlog()):
+                self._write_next()
+
+    @shielded
+    def flush_soon(self) -> None:
+        """Have the thread write the buffer."""
+        with self._buffer_lock, suppress(RuntimeError):  # without a thread, the end of the run writes it
+            if not self._has_thread:
+                context = copy_context()
+                threading.Thread(target=context.run, args=(self._work,), name="celeriac-output", daemon=True).start()
+                self._has_thread = True
+
+    def _work(self) -> None:
+        while True:
+            try:
+                self.flush()
+            except CeleriacError:
+                time.sleep(_RETRY_S)
+            time.sleep(_FLUSH_S)
+            with self._buffer_lock:
+                if not self._backlog() or time.monotonic() > self._gives_up_at:
+                    self._has_thread = False
+                    return
+
+    def _flush_at_end(self) -> None:
+        deadline = time.monotonic() + _LAST_TRIES_S
+        while True:
+            try:
+                return self.flush()
+            except BackendUnavailable:
+                if time.monotonic() > deadline:
+                    raise
+            time.sleep(_RETRY_S)
+
+
+class StateWriter(BufferedWriter):
+    """The custom states that a run has reported on an event loop."""
+
+    def __init__(self, run: Run) -> None:
+        super().__init__(run)
+        self._writes: deque[tuple[str, Callable[[], None]]] = deque()
+
+    @shielded
+    def add(self, task_id: str, write: Callable[[], None]) -> None:
+        """Queue the write of a task's state."""
+        with self._buffer_lock:
+            self._writes.append((task_id, write))
+            if len(self._writes) > _STATES_MAX:
+                oldest, *others = self._writes  # the oldest may be in progress
+                self._writes = deque([oldest, *dict(others).items()])
+
+    @shielded
+    def finish(self) -> None:
+        """Write the states or drop them, so that none can follow a later write."""
+        with self._write_lock:
+            try:
+                self.flush()
+            except CeleriacError as error:
+                log_loss(self._run, "state", error)
+                with self._buffer_lock:
+                    self._writes.clear()
+
+    def _backlog(self) -> int:
+        return len(self._writes)
+
+    def _write_next(self) -> None:
+        if not self._writes:  # they were merged during this flush
+            return
+        _, write = self._writes[0]
+        try:
+            write()
+        except BackendUnavailable:
+            raise
+        except Exception as error:  # noqa: BLE001 - a backend class of the user may raise anything
+            log_loss(self._run, "state", error)
+        with self._buffer_lock:
+            self._writes.popleft()
+
+
+class StreamWriter(BufferedWriter):
+    """The values that a run has emitted to the stream of one task."""
+
+    def __init__(self, run: Run, task_id: str, pages: Pages, content_type: str) -> None:
+        super().__init__(run)
+        self._task = cast("TaskLike", run.task)
+        self._task_id = task_id
+        self._pages = pages
+        self._empty_page = Page(os.urandom(TOKEN_BYTES), content_type, sections=[])
+        self._is_plain = run.durable is None
+        """A durable run needs no last page, because what it has not stored is repeated."""
+        self._is_own = task_id == run.context.id
+        self._bytes_max: int = self._task.app.conf["result_stream_bytes_max"]
+        self._emitted_bytes = 0
+        self._unwritten: deque[Page] = deque()
+        self._room_bytes = 0
+        """What the last of the unwritten pages can still take."""
+        self._has_journal = False
+        self._renews_at = -math.inf
+
+    @shielded
+    def add(self, origin: ValueOrigin, data: bytes) -> None:
+        """Queue an encoded value, unless this run alone has filled the stream."""
+        with self._buffer_lock:
+            if self._emitted_bytes > self._bytes_max:
+                return
+            if len(data) > self._room_bytes:
+                self._unwritten.append(replace(self._empty_page, sections=[], is_open=self._is_plain))
+                self._room_bytes = _PAGE_BYTES
+            sections = self._unwritten[-1].sections
+            if not sections or sections[-1].origin != origin:
+                sections.append(Section(origin, []))
+            sections[-1].values.append(data)
+            self._room_bytes -= len(data)
+            self._emitted_bytes += len(data)
+
+    def finish(self, *, is_final: bool) -> None:
+        """Write the rest. `is_final` tells whether the run has ended its task."""
+        if self._is_plain:
+            self._add_last_page()
+        try:
+            self._flush_at_end()
+        except CeleriacError as error:
+            log_loss(self._run, "output", error)
+            with self._write_lock:  # written later, the values could displace those of the next attempt
+                self._add_last_page(gap="outage")
+            self._gives_up_at = time.monotonic() + _LATE_GAP_S
+            self.flush_soon()
+            return
+        if is_final and self._is_own and not self._has_journal:
+            with self._write_lock, suppress(CeleriacError):  # it then expires later
+                self._pages.renew(final_lifetime_s(self._task))
+
+    def _add_last_page(self, gap: str = "") -> None:
+        with self._buffer_lock:
+            if gap:
+                self._unwritten.clear()
+            self._unwritten.append(replace(self._empty_page, gap=gap))
+            self._room_bytes = 0
+
+    def _backlog(self) -> int:
+        return len(self._unwritten)
+
+    def _write_next(self) -> None:
+        with self._buffer_lock:
+            page = self._unwritten[0]
+            if len(self._unwritten) == 1:
+                self._room_bytes = 0  # a repeated write must have the same content
+        try:
+            self._keep_stream()
+            self._append(page)
+        except BackendRejected as error:
+            log_loss(self._run, "output", error)
+            with suppress(BackendRejected):
+                self._append(replace(page, sections=[], gap="refused"))
+        with self._buffer_lock:
+            self._unwritten.popleft()
+
+    def _append(self, page: Page) -> None:
+        self._pages.append(page, self._bytes_max, open_lifetime_s(self._task.app, is_durable=self._has_journal))
+
+    def _keep_stream(self) -> None:
+        """Keep the earlier pages. A durable task does that itself, once its journal says that it has a stream."""
+        if time.monotonic() < self._renews_at or not isinstance(self._pages, StoredPages):
+            return
+        app = self._task.app
+        stored = None if self._is_own and self._is_plain else unfinished_journal(app, self._task_id)
+        self._has_journal = stored is not None
+        if stored is not None and not stored.journal.has_stream:
+            self._pages.renew(open_lifetime_s(app, is_durable=True))
+            stored.change(lambda journal: replace(journal, has_stream=True))
+        elif stored is None and self._is_own:
+            self._pages.renew(open_lifetime_s(app, is_durable=False))
+        self._renews_at = time.monotonic() + RUN_S / 2

@@ -1,0 +1,329 @@
+"""The settings of an app (`app.conf`), in layers: runtime changes, the configuration source, and defaults."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from datetime import timedelta
+from typing import Any, TypeVar
+
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._settings.default_broker import is_used_part
+from celeriac._settings.defaults import ENVIRONMENT, OLD_NAMES, SETTINGS
+from celeriac._settings.harmless import is_harmless
+from celeriac._settings.near_misses import describe_ineffective, find_near_misses
+from celeriac._settings.validate import censor, check_name, checked_value
+
+_LOAD_S_MAX = 30.0
+"""The longest wait for another thread to load the configuration. Threads that import each other's modules would
+otherwise deadlock.
+"""
+
+
+T = TypeVar("T")
+
+
+class Settings(MutableMapping[str, Any]):
+    """An app's settings, accessible as attributes and as items.
+
+    The first read loads the configuration. An assignment validates the name and the value immediately, and raises
+    ImproperlyConfigured if either is invalid.
+
+    Args:
+        changes: Settings that override the configuration.
+        load: Called once, on the first read. Returns the configured settings by their lowercase names.
+        on_loaded: Called each time that the configuration has been loaded.
+    """
+
+    _load: Callable[[], Mapping[str, Any]]
+    owner: object
+    """The app that has these settings, if any."""
+
+    def __init__(
+        self,
+        changes: Mapping[str, Any],
+        load: Callable[[], Mapping[str, Any]],
+        on_loaded: Callable[[], object] | None = None,
+        owner: object = None,
+    ) -> None:
+        own = self.__dict__
+        own["owner"] = owner
+        own["_on_loaded"] = on_loaded
+        own["_load"] = load
+        own["_source"] = None
+        own["_read_again"] = None
+        own["_mutable_defaults"] = {}
+        own["_pending"] = {}
+        own["_lock"] = threading.RLock()
+        own["_is_loading"] = False
+        own["_added"] = []  # functions
+        own["changes"] = {}
+        own["version"] = 0
+        own["_derived"] = {}
+        own["_reported"] = set()
+        self.pin_directory()
+        self.update(changes)
+
+    # reading
+
+    @property
+    def defaults(self) -> Mapping[str, Any]:
+        """The default of every known setting, and those added with `add_defaults`."""
+        built_in = {name: row.default for name, row in SETTINGS.items()}
+        return {**built_in, **self._mutable_defaults, **self._added_defaults()}
+
+    @property
+    def is_loaded(self) -> bool:
+        """Whether the configuration has been read."""
+        return self._source is not None or self._read_again is not None
+
+    def __getitem__(self, key: str) -> Any:
+        name = OLD_NAMES.get(key, key)
+        for variable in ENVIRONMENT.get(name, ()):
+            value = os.environ.get(variable)
+            if value:
+                return value
+        if name in self.changes:
+            return self.changes[name]
+        source = self._configured()
+        if name in self.changes:  # set by `on_loaded` just now
+            return self.changes[name]
+        if name in source:
+            return source[name]
+        added = self._added_defaults()
+        if name in added:
+            return checked_value(name, added[name])
+        if name in SETTINGS:
+            default = SETTINGS[name].default
+            # Store a copy of a mutable default, so that changing it in place takes effect.
+            if isinstance(default, dict):
+                return self._mutable_defaults.setdefault(name, dict(default))
+            return default
+        namespace = getattr(self.owner, "namespace", None)
+        if namespace and key.startswith(prefix := f"{namespace.rstrip('_')}_"):
+            return self[key.removeprefix(prefix).lower()]
+        if namespace and (key.lower() in source or key.lower() in self.changes):
+            return self[key.lower()]
+        raise KeyError(key)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        try:
+            return self[name]
+        except KeyError:
+            raise AttributeError(f"no setting {name!r}") from None
+
+    def __contains__(self, key: object) -> bool:
+        try:
+            self[str(key)]
+        except KeyError:
+            return False
+        return True
+
+    def __iter__(self) -> Iterator[str]:
+        return iter({**self.defaults, **self._configured(), **self.changes})
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def seconds(self, name: str) -> float | None:
+        """Return a duration setting in seconds, or None if it is None or 0."""
+        value = self[name]
+        if isinstance(value, timedelta):
+            value = value.total_seconds()
+        return float(value) if value else None
+
+    def resolve_path(self, path: str = "") -> str:
+        """Return `path` resolved against the directory the app was created in, or that directory itself."""
+        base: str = self.__dict__["_base_dir"]
+        return os.path.join(base, path) if path else base  # noqa: PTH118 - pathlib is slow to import
+
+    def get_by_parts(self, *parts: str) -> Any:
+        """Return a setting by the parts of its name: ``get_by_parts("worker", "pool")`` reads ``worker_pool``."""
+        return self["_".join(part for part in parts if part)]
+
+    def find_option(self, name: str, namespace: str = "") -> tuple[str, str, Any]:
+        """Look up a setting as `name`, then as ``<namespace>_<name>``.
+
+        Returns:
+            A tuple ``(namespace, key, value)``.
+
+        Raises:
+            KeyError: Neither name is a setting.
+        """
+        for key in (name, f"{namespace}_{name}"):
+            if key in self:
+                return namespace, key, self[key]
+        raise KeyError(name)
+
+    def find_value_for_key(self, name: str, namespace: str = "celery") -> Any:
+        """Return the value of the setting that `find_option` finds."""
+        _, _, value = self.find_option(name, namespace)
+        return value
+
+    def first(self, *names: str) -> Any:
+        """Return the value of the first named setting that exists and is not None, otherwise None."""
+        return next((value for value in map(self.get, names) if value is not None), None)
+
+    def derived(self, make: Callable[[Settings], T]) -> T:
+        """Return ``make(self)``, cached until any setting changes."""
+        own = self.__dict__
+        version, found = own["_derived"].get(make, (-1, None))
+        if version != own["version"] or own["_source"] is None:
+            self._configured()
+            version = own["version"]
+            found = make(self)
+            own["_derived"][make] = (version, found)
+        made: T = found
+        return made
+
+    # writing
+
+    def __setitem__(self, key: str, value: Any) -> None:
+        name = OLD_NAMES.get(key, key)
+        check_name(name)
+        self.changes[name] = checked_value(name, value)
+        self._touch()
+        if self.__dict__["_source"] is not None:  # otherwise it is reported with the others when they are loaded
+            self._report([name])
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        self[name] = value
+
+    def __delitem__(self, key: str) -> None:
+        del self.changes[OLD_NAMES.get(key, key)]
+        self._touch()
+
+    def pin_directory(self) -> None:
+        """Resolve relative paths against the current working directory from now on, whatever `os.chdir` does later."""
+        try:
+            self.__dict__["_base_dir"] = os.getcwd()  # noqa: PTH109 - pathlib is slow to import
+        except FileNotFoundError:  # the directory was deleted; an app with absolute paths still works
+            self.__dict__["_base_dir"] = ""
+
+    def add_defaults(self, defaults: Mapping[str, Any] | Callable[[], Mapping[str, Any]]) -> None:
+        """Add defaults that take precedence over the built-in ones.
+
+        Args:
+            defaults: A mapping of settings, or a function that returns one and is called lazily.
+        """
+        self._added.append(defaults if callable(defaults) else lambda: defaults)
+        self._touch()
+        if self.is_loaded and not callable(defaults):
+            self._report(defaults)
+
+    def reload(self, load: Callable[[], Mapping[str, Any]]) -> None:
+        """Discard the loaded configuration and later changes, and use `load` as the new configuration source.
+
+        Settings passed to the app's constructor, or changed before the configuration was first read, are kept.
+        """
+        if self.is_loaded:
+            self.__dict__["changes"] = dict(self._pending)
+        self.__dict__.update(_load=load, _source=None, _read_again=None, _mutable_defaults={})
+        self._touch()
+
+    def expire(self, read_again: Callable[[], Mapping[str, Any]]) -> None:
+        """Take the configuration from `read_again` at the next read, because its source has changed.
+
+        Unlike `reload`, this keeps all changes and does not call `on_loaded`.
+        """
+        if self.is_loaded:
+            self.__dict__.update(_source=None, _read_again=read_again)
+            self._touch()
+
+    # display
+
+    def without_defaults(self) -> dict[str, Any]:
+        """Return the settings that were configured or changed explicitly."""
+        source = self._configured()
+        edited = {name: value for name, value in self._mutable_defaults.items() if value != SETTINGS[name].default}
+        return {**edited, **source, **self.changes}
+
+    def table(self, with_defaults: bool = False, censored: bool = True) -> dict[str, Any]:
+        """Return the settings as a dict.
+
+        Args:
+            with_defaults: Whether to include settings that were not set explicitly.
+            censored: Whether to mask secrets and the passwords in URLs.
+        """
+        own = self.without_defaults()
+        shown = {name: self[name] for name in (self if with_defaults else own)}
+        hides = bool(self["task_hidden_arguments"] or self["encryption_keys"])
+        return {name: censor(name, value, hides) for name, value in shown.items()} if censored else shown
+
+    def humanize(self, with_defaults: bool = False, censored: bool = True) -> str:
+        """Return the settings as text, one per line. The arguments are those of `table`."""
+        return "\n".join(f"{name}: {value!r}" for name, value in sorted(self.table(with_defaults, censored).items()))
+
+    def warn_once(self, findings: Iterable[tuple[str, str]]) -> None:
+        """Issue one NoEffectWarning for those pairs of a name and advice that are neither harmless nor reported yet."""
+        relevant = ((name, advice) for name, advice in findings if not is_harmless(name))
+        new = [finding for finding in dict.fromkeys(relevant) if finding not in self._reported]
+        self._reported.update(new)
+        if new:
+            warn_no_effect(describe_ineffective(new))
+
+    # internals
+
+    def _configured(self) -> Mapping[str, Any]:
+        source: Mapping[str, Any] | None = self.__dict__["_source"]
+        return self._load_once() if source is None else source
+
+    def _load_once(self) -> Mapping[str, Any]:
+        """Load the configuration. Other threads wait; reads from the configuration's own code see an empty one."""
+        own = self.__dict__
+        if not own["_lock"].acquire(timeout=_LOAD_S_MAX):
+            raise ImproperlyConfigured(
+                f"another thread has been loading the configuration for {_LOAD_S_MAX:g} s; "
+                "check whether the configuration module blocks on import"
+            )
+        try:
+            source: Mapping[str, Any] | None = own["_source"]
+            if source is None:
+                if own["_is_loading"]:
+                    return {}
+                is_first = not self.is_loaded
+                if is_first:
+                    own["_pending"] = dict(self.changes)
+                own["_is_loading"] = True
+                try:
+                    source = own["_load"]() if is_first else own["_read_again"]()
+                finally:
+                    own["_is_loading"] = False
+                own["_source"] = source
+                self._touch()
+                self._report({**self._added_defaults(), **self.without_defaults()})
+                if is_first and own["_on_loaded"] is not None:
+                    own["_on_loaded"]()
+        finally:
+            own["_lock"].release()
+        assert source is not None
+        return source
+
+    def _added_defaults(self) -> dict[str, Any]:
+        merged: dict[str, Any] = {}
+        for layer in self.__dict__["_added"]:
+            given: Mapping[str, Any] = layer()
+            merged.update({OLD_NAMES.get(key, key): value for key, value in given.items()})
+        return merged
+
+    def _touch(self) -> None:
+        self.__dict__["version"] += 1
+
+    def _report(self, names: Iterable[str]) -> None:
+        names = sorted(names)
+        # A setting at its default asks for nothing, as when a program copies all settings of another app.
+        changed = (name for name in names if _no_effect_reason(name) and self[name] != SETTINGS[name].default)
+        findings = [(name, _no_effect_reason(name)) for name in changed if not is_used_part(self, name)]
+        self.warn_once([*findings, *find_near_misses(names, self.without_defaults())])
+
+
+def _no_effect_reason(name: str) -> str:
+    """Return why a setting has no effect, or an empty string if it has one."""
+    row = SETTINGS.get(name)
+    if row is None or row.status == "used":
+        return ""
+    return row.meaning if row.status == "moot" else "has no effect in this version yet"

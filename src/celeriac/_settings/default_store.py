@@ -1,0 +1,107 @@
+"""Whether an app that uses the default SQLite file was meant to use another broker.
+
+Tasks in that file are read only by a worker that is started in the same directory, so a slip would lose them in silence.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from celeriac._core.model.urls import mask_url
+from celeriac._core.rules.options import nearest
+from celeriac._settings import Settings
+from celeriac._settings.default_broker import URL_PARTS, default_broker_url, has_broker_url, is_used_part
+
+_VARIABLES = ("CELERY_BROKER_URL", "CELERIAC_BROKER_URL")
+_PREFIX = re.compile(r"^celer[a-z]*_+")
+_BROKER_NAMES = ("broker", "broker_url", "broker_host", "url_broker")
+
+MISSING_IMPORT = (
+    "Django's settings have {name}, but this process has not created its app, so it has no broker. Import the app in the "
+    "project's __init__.py: `from .celery import app as celery_app`"
+)
+
+
+class Doubt(NamedTuple):
+    """A reason to think that the default file was not intended."""
+
+    text: str
+    """The likely cause and its fix."""
+    is_certain: bool = False
+
+
+def uses_default_store(conf: Settings) -> bool:
+    """Return whether no setting names a broker."""
+    return not (has_broker_url(conf) or any(is_used_part(conf, name) for name in URL_PARTS))
+
+
+def describe_doubt(conf: Settings, doubt: Doubt) -> str:
+    """Return the warning for a sender that uses the default broker."""
+    url = mask_url(default_broker_url(conf))
+    if not conf["broker_in_file"]:
+        return f"tasks go to {url}: {doubt.text}. If that is intended, set broker_url to amqp://"
+    path = conf.resolve_path("celeriac.db")
+    return f"tasks go to the file {path}: {doubt.text}. If the file is intended, set broker_url to {url}"
+
+
+def django_broker_setting() -> str | None:
+    """Return the name of a Django setting that looks like a broker's URL, if Django is configured in this process."""
+    settings = django_settings()
+    return None if settings is None else next(_broker_names(settings, dir(settings)), None)
+
+
+def django_settings() -> object | None:
+    """Return Django's settings if this process has configured them."""
+    settings: Any = getattr(sys.modules.get("django.conf"), "settings", None)
+    return settings if settings is not None and settings.configured else None
+
+
+def doubt_default_store(conf: Settings, source: object, *, is_fallback: bool) -> Doubt | None:
+    """Return why the default file is probably a mistake, or None if it is not in use or was left so on purpose.
+
+    Args:
+        conf: The app's settings.
+        source: Its configuration source, or None.
+        is_fallback: Whether the program has not created this app.
+    """
+    if not uses_default_store(conf):
+        return None
+    in_django = django_broker_setting()
+    if is_fallback and in_django:
+        return Doubt(MISSING_IMPORT.format(name=in_django), is_certain=True)
+    given = conf.without_defaults()
+    if "broker_url" in given:
+        return Doubt(
+            f"the broker's URL was given as {given['broker_url']!r}, perhaps from a missing environment variable"
+        )
+    for variable in _VARIABLES:
+        if variable in os.environ:
+            return Doubt(f"the environment variable {variable} is empty")
+    names = source if isinstance(source, Mapping) else dir(source)
+    for name in (*_broker_names(source, names), *_broker_names(given, given), *filter(None, [in_django])):
+        return Doubt(
+            f"the setting {name} is not read; the name is broker_url, or CELERY_BROKER_URL with "
+            "config_from_object(..., namespace='CELERY')"
+        )
+    if "://" in str(given.get("url")):
+        return Doubt("the setting url is not read; the name is broker_url, or broker= as an argument of the app")
+    for name in _broker_names(os.environ, os.environ):
+        return Doubt(f"the environment variable {name} is not read; name it CELERY_BROKER_URL")
+    if is_fallback:
+        return Doubt("this process has created no app; import the module that creates it before sending")
+    return None
+
+
+def _broker_names(source: Any, names: Iterable[Any]) -> Iterator[str]:
+    """Yield the names that resemble that of the broker's URL, and whose values are URLs."""
+    for name in names:
+        if nearest(_PREFIX.sub("", str(name).lower()), _BROKER_NAMES) is not None:
+            with suppress(Exception):  # reading a setting may run any code
+                value = source[name] if isinstance(source, Mapping) else getattr(source, name)
+                if "://" in str(value):
+                    yield str(name)

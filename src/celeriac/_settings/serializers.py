@@ -1,0 +1,80 @@
+"""An app's serializers and accept list, with the keys of `encryption_keys` bound to them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.hidden import ALL_HIDDEN, HiddenArguments
+from celeriac._core.model.ports import Serializer
+from celeriac._core.wire.encrypted_results import ENCRYPTED_RESULTS_ONLY
+from celeriac._core.wire.serialization.encryption import KEY_RINGS, NO_KEYS, WITHOUT_KEYS, EncryptedSerializer
+from celeriac._core.wire.serialization.serializers import serializer_named
+from celeriac._settings import Settings
+
+RESULT_SERIALIZER_HOOKS: list[Callable[[Settings, str], str]] = []
+"""Each may name a serializer that wraps the given one. The ``celery`` package does if ``Backend.encode`` is replaced."""
+
+
+def _make_key_ring(conf: Settings) -> EncryptedSerializer:
+    keys = conf["encryption_keys"]
+    if conf["result_require_encryption"] and not (keys and conf["result_serializer"] == WITHOUT_KEYS.name):
+        raise ImproperlyConfigured(
+            "setting result_require_encryption: it needs encryption_keys and result_serializer='encrypted'"
+        )
+    if not keys:
+        return WITHOUT_KEYS
+    if not isinstance(keys, (list, tuple)):
+        raise ImproperlyConfigured("setting encryption_keys: expected a list of keys, of which the first encrypts")
+    if conf["result_serializer"] not in {"json", WITHOUT_KEYS.name}:
+        raise ImproperlyConfigured("setting result_serializer: with encryption_keys, use 'encrypted' or 'json'")
+    made = EncryptedSerializer(keys)
+    return KEY_RINGS.setdefault(made.ring, made)
+
+
+def key_ring_names(conf: Settings) -> frozenset[str]:
+    """Return what an accept list needs in order to decrypt with the app's keys. Raises ImproperlyConfigured."""
+    names = {conf.derived(_make_key_ring).ring} - {""}
+    if conf["result_require_encryption"]:
+        names.add(ENCRYPTED_RESULTS_ONLY)
+    return frozenset(names)
+
+
+def accepted_content(conf: Settings) -> frozenset[str]:
+    """Return the accept list for messages. Raises ImproperlyConfigured."""
+    return key_ring_names(conf).union(conf["accept_content"])
+
+
+def app_serializer(conf: Settings, name: str) -> Serializer:
+    """Return the serializer with this name. Raises EncodeError, or ImproperlyConfigured if it lacks valid keys."""
+    found = serializer_named(name)
+    if found is WITHOUT_KEYS:
+        found = conf.derived(_make_key_ring)
+    if found is WITHOUT_KEYS:
+        raise ImproperlyConfigured(f"the serializer 'encrypted' needs a key, but {NO_KEYS}")
+    return found
+
+
+def result_serializer_name(conf: Settings) -> str:
+    """Return the name of the serializer that results are written with."""
+    name: str = conf["result_serializer"]
+    for hook in RESULT_SERIALIZER_HOOKS:
+        name = hook(conf, name)
+    return name
+
+
+def result_serializer(conf: Settings, is_encrypted: bool = False) -> Serializer:
+    """Return the serializer for a result. That of an encrypted task is encrypted whatever `result_serializer` says."""
+    return app_serializer(
+        conf, WITHOUT_KEYS.name if is_encrypted and key_ring_names(conf) else result_serializer_name(conf)
+    )
+
+
+def hidden_by_settings(
+    conf: Settings, function: Callable[..., Any] | None = None, serializer: str | None = None
+) -> HiddenArguments | None:
+    """Return what to hide of a task with this function and serializer: everything if its calls or results are encrypted."""
+    if WITHOUT_KEYS.name in {serializer or conf["task_serializer"], conf["result_serializer"]}:
+        return ALL_HIDDEN
+    return HiddenArguments.of(conf["task_hidden_arguments"], function)

@@ -1,0 +1,208 @@
+"""Validation of setting names and values, and masking of secrets."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from collections.abc import Callable, Mapping
+from datetime import timedelta, tzinfo
+from typing import Any
+
+from celeriac._core.limits.definitions import rate_interval_s
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.message import PRIORITY_MAX
+from celeriac._core.model.tolerance import get_converter, refuse_or_warn
+from celeriac._core.model.urls import mask_url, may_hold_password
+from celeriac._core.rules.options import nearest, with_reprs
+from celeriac._settings.defaults import OLD_NAMES, SETTINGS
+
+_SECRET = re.compile(
+    r"API|TOKEN|KEY|SECRET|PASS|PWD|AUTHORIZATION|CREDENTIALS|PROFANITIES_LIST|SIGNATURE|DATABASE|BEAT_DBURI",
+    re.IGNORECASE,
+)
+_PASSWORD = re.compile(r"PASSWORD|SECRET|ENCRYPTION_(?:DIGEST_)?KEY|WEBHOOK_URL", re.IGNORECASE)
+_CONNECTION = re.compile(r"(URL|URI|DSN|BACKEND|STORE|OPTIONS|SSL)$", re.IGNORECASE)
+_STARS = "********"
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, (int, float)) and not isinstance(value, bool) and not math.isnan(value)
+
+
+def _is_whole(value: Any, least: int) -> bool:
+    return isinstance(value, int) and not isinstance(value, bool) and value >= least
+
+
+def is_auto(value: object) -> bool:
+    """Return whether a concurrency is the word ``auto``. As in Celery, case and spaces do not matter."""
+    return isinstance(value, str) and value.strip().lower() == "auto"
+
+
+def _is_priority(value: Any) -> bool:
+    return (
+        value in {"low", "normal", "high"} if isinstance(value, str) else _is_whole(value, 0) and value <= PRIORITY_MAX
+    )
+
+
+def _is_seconds(value: Any) -> bool:
+    return (_is_number(value) and value >= 0) or (isinstance(value, timedelta) and value >= timedelta(0))
+
+
+def _is_finite_seconds(value: Any) -> bool:
+    return _is_seconds(value) and value != math.inf
+
+
+def _is_positive_seconds(value: Any) -> bool:
+    return _is_finite_seconds(value) and bool(value)
+
+
+def _is_seconds_by_name(value: Any) -> bool:
+    by_name = value if isinstance(value, Mapping) else {"*": value}
+    return all(isinstance(name, str) and (each is None or _is_positive_seconds(each)) for name, each in by_name.items())
+
+
+def _is_rate(value: Any) -> bool:
+    try:
+        rate_interval_s(value)
+    except ValueError:
+        return False
+    return True
+
+
+def _is_texts(value: Any) -> bool:
+    return isinstance(value, (list, tuple, set, frozenset)) and all(isinstance(item, str) for item in value)
+
+
+KINDS: dict[str, tuple[Callable[[Any], bool], str]] = {
+    "any": (lambda _: True, "anything"),
+    "flag": (lambda value: isinstance(value, bool) or (isinstance(value, int) and value in {0, 1}), "True or False"),
+    "number": (_is_number, "a number"),
+    "count": (lambda value: _is_whole(value, 0), "a whole number from 0"),
+    "concurrency": (lambda value: _is_whole(value, 0) or is_auto(value), "'auto' or a whole number from 0"),
+    "positive": (lambda value: _is_whole(value, 1), "a whole number from 1"),
+    "secs": (_is_seconds, "a number of seconds from 0, or a timedelta"),
+    "finite secs": (_is_finite_seconds, "a finite number of seconds from 0, or a timedelta"),
+    "positive secs": (_is_positive_seconds, "a finite number of seconds above 0, or a timedelta"),
+    "secs by name": (_is_seconds_by_name, "seconds above 0, a timedelta, None, or a mapping of names to such values"),
+    "factor": (lambda value: _is_number(value) and value >= 1, "a number from 1"),
+    "priority": (_is_priority, "a whole number from 0 to 9, or low, normal or high; on RabbitMQ numbers go up to 255"),
+    "rate": (_is_rate, "a number per second, or text such as 10/s, 10/m or 10/h"),
+    "mode": (lambda value: value in (1, 2, "persistent", "transient"), "2 (persistent) or 1 (transient)"),
+    "protocol": (lambda value: value in (1, 2), "2 or 1"),
+    "text": (lambda value: isinstance(value, str) or callable(value), "a string"),
+    "zone": (lambda value: isinstance(value, (str, tzinfo)), "the name of a time zone, or a tzinfo"),
+    "texts": (_is_texts, "a list or tuple of strings"),
+    "map": (lambda value: isinstance(value, Mapping), "a mapping"),
+}
+"""Kind of value to its validator and its description in error messages."""
+
+
+_DURATIONS = frozenset({"secs", "finite secs", "positive secs", "secs by name"})
+_NUMERIC = frozenset({"number", "factor", "count", "concurrency", "positive", *_DURATIONS})
+_QUOTED_LITERAL = re.compile(r"\s*(-?[\d_.]+(e-?\d+)?|None)\s*")
+_ZERO_IS_DEFAULT = frozenset({"task_body_bytes_max", "worker_async_slots"})
+"""Limits for which 0 selects the default. Settings shared with Celery keep their 0, which is interpreted on use."""
+
+
+def checked_value(name: str, value: Any) -> Any:
+    """Return the value to store for a setting: its default if a number is empty. Raises ImproperlyConfigured."""
+    setting = SETTINGS.get(name)
+    if setting is None:
+        return value  # user-defined
+    if isinstance(value, os.PathLike):
+        value = os.fspath(value)
+    elif hasattr(type(value), "render_as_string"):  # a URL of SQLAlchemy
+        value = value.render_as_string(hide_password=False)
+    if (converter := get_converter()) is not None:
+        value = converter.convert_setting(name, value)
+    if isinstance(setting.kind, str) and setting.kind.rstrip("?") in _NUMERIC:
+        is_empty = isinstance(value, str) and not value.strip()
+        if is_empty or (name in _ZERO_IS_DEFAULT and value == 0):
+            return setting.default
+    _check_value(name, value)
+    return value
+
+
+def _check_value(name: str, value: Any) -> None:
+    """Raise ImproperlyConfigured, naming the setting and the expected type, if `value` is invalid."""
+    setting = SETTINGS[name]
+    if value is setting.default:
+        return
+    kind = setting.kind
+    if isinstance(kind, tuple):
+        if value not in kind:
+            raise ImproperlyConfigured(f"setting {name}: {value!r} is not one of {', '.join(kind)}")
+        return
+    optional = kind.endswith("?")
+    if value is None and optional:
+        return
+    accepts, expected = KINDS[kind.rstrip("?")]
+    if not accepts(value):
+        also = ", or None" if optional else ""
+        hint = _hint(kind.rstrip("?"), value)
+        raise ImproperlyConfigured(
+            f"setting {name}: {censor(name, value)!r} ({type(value).__name__}) is not {expected}{also}{hint}"
+        )
+
+
+def censor(name: str, value: Any, hides_arguments: bool = False) -> Any:
+    """Return the value of a setting for display, with secrets and the passwords in URLs replaced by asterisks."""
+    if hides_arguments and name in {"args", "kwargs"}:  # of a schedule, whose task's parameters are not known here
+        return _STARS
+    if isinstance(value, Mapping):
+        return _censor_mapping(name, value, hides_arguments)
+    if isinstance(value, (list, tuple, set, frozenset)):
+        return [censor(name, item) for item in value]
+    if not value or isinstance(value, (bool, type)):
+        return value
+    if _PASSWORD.search(name) or (isinstance(value, (str, bytes)) and _SECRET.search(name)):
+        return _STARS
+    return _censor_url(value, is_connection=bool(_CONNECTION.search(name)))
+
+
+def _censor_mapping(name: str, mapping: Mapping[Any, Any], hides_arguments: bool) -> dict[Any, Any]:
+    within = f"{name} " if _PASSWORD.search(name) else ""  # all that a mapping of secrets holds is secret
+    censored = {}
+    for key, item in with_reprs(mapping).items():
+        shown_key = censor("", key) if isinstance(key, str) else key
+        censored[shown_key] = censor(f"{within}{key}", item, hides_arguments)
+    return censored
+
+
+def _censor_url(value: Any, *, is_connection: bool) -> Any:
+    """Mask the password in a URL, also in a malformed one, an object that stands for one, and options given as text."""
+    text = str(value)
+    if is_connection and "://" not in text and _PASSWORD.search(text):
+        return _STARS
+    forms = (text,) if isinstance(value, str) else (text, repr(value))
+    for shown in forms:
+        if is_connection or may_hold_password(shown):
+            masked = mask_url(shown)
+            if masked != shown:
+                return masked
+    return value
+
+
+def _hint(kind: str, value: Any) -> str:
+    if not isinstance(value, str):
+        return ""
+    if kind == "texts":
+        return f"; write [{value!r}]"
+    if kind == "flag" or (kind in _NUMERIC and _QUOTED_LITERAL.fullmatch(value)):
+        return "; write it without quotes"
+    if kind in _DURATIONS:
+        return "; units are not read from text, so write an hour as 3600 or timedelta(hours=1)"
+    return ""
+
+
+def check_name(name: str) -> None:
+    """Raise ImproperlyConfigured if `name` is unknown but so close to a known setting that it must be a typo."""
+    if name in SETTINGS or name in OLD_NAMES:
+        return
+    meant = nearest(name, OLD_NAMES if name.isupper() else SETTINGS)
+    if meant is not None:
+        hint = "(If this is a custom setting, choose a less similar name.)"
+        if name.startswith("CELERY_") and (plain := name.removeprefix("CELERY_").lower()) in SETTINGS:
+            meant, hint = plain, "This spelling needs config_from_object(..., namespace='CELERY')."
+        refuse_or_warn(ImproperlyConfigured(f"unknown setting {name}: did you mean {meant}? {hint}"), "it is kept")

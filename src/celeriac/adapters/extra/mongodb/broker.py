@@ -1,0 +1,170 @@
+"""The MongoDB broker: ``mongodb://host/database``.
+
+A waiting message is a document with ``payload``, ``queue`` and ``priority``, as in Celery. A delayed one also has
+``due_at``. Celery takes any document with its ``queue``, so a claim removes that field, and ``due_at`` is then the end
+of the lease. ``home`` keeps the name of the queue.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+import pymongo  # pyright: ignore[reportMissingImports]
+from bson import ObjectId  # pyright: ignore[reportMissingImports]
+
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.message import Depth
+from celeriac._core.model.urls import parse_url
+from celeriac._core.runtime.batches import batched
+from celeriac.adapters.extra.mongodb.backend import MongoBackend
+from celeriac.adapters.extra.mongodb.client import (
+    BULK_S,
+    VALUE_BYTES_MAX,
+    classify,
+    connect,
+    disconnect,
+    ensure_index,
+    hosts_of,
+    journaled,
+    open_collection,
+    tls_arguments,
+)
+from celeriac.adapters.simple.broker import SimpleBroker
+from celeriac.adapters.simple.documents import document_traits
+from celeriac.adapters.simple.queues import QueueItem, Received
+
+_TRAITS = document_traits("mongodb", "power", message_bytes_max=VALUE_BYTES_MAX)
+_ORDER = [("priority", 1), ("_id", 1)]
+_BATCH = 1000
+"""Each request has a time limit, so a large group is sent in parts."""
+
+
+class MongoBroker(SimpleBroker):
+    """Queues in one collection. Without a ``state_backend``, the state is kept in the same database."""
+
+    handles_tls_options = True
+
+    def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        self._database = parse_url(url).path or options.get("default_database", "kombu_default")
+        self._collection = options.get("messages_collection", "messages")
+        self._arguments = tls_arguments(url, options)
+        self._client: Any = None
+        self._messages: Any = None
+        namespace = ""
+        if options.get("state") is None:
+            settings = {"database": self._database}
+            state = MongoBackend(url, {**options, "mongodb_backend_settings": settings})
+            options = {**options, "state": state}
+            namespace = self._collection
+        store_id = f"mongodb://{hosts_of(url)}/{self._database}/{self._collection}"
+        super().__init__(url, options, _TRAITS, store_id, namespace)
+
+    def _connect(self) -> None:
+        self._client = connect(self.url, self.timeout_s, self._arguments)
+        try:
+            self._messages = open_collection(self._client, self._database, self._collection)
+            ensure_index(self._messages, [("queue", 1), ("due_at", 1), *_ORDER])
+            ensure_index(self._messages, [("home", 1), ("due_at", 1)], sparse=True)
+        except Exception:
+            self._disconnect()
+            raise
+
+    def _disconnect(self) -> None:
+        disconnect(self._client)
+
+    def _translate(self, exc: Exception) -> type[CeleriacError]:
+        return classify(exc)
+
+    def _was_not_sent(self, exc: BaseException) -> bool:
+        # If the driver finds no server for a retry, it raises the error of the first attempt.
+        return isinstance(exc, pymongo.errors.ServerSelectionTimeoutError)
+
+    def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
+        for some in batched(messages, _BATCH):
+            journaled(self._messages).insert_many([_document(queue, each) for each in some])
+
+    def _make_due_ready(self, queue: str) -> None:
+        """Make messages ready whose delay or lease has ended."""
+        due = _due(queue) if self._outages.leases_may_end() else _due(queue) | {"claim": None}
+        self._messages.update_many(due, {"$set": {"queue": queue}, "$unset": {"home": 1, "due_at": 1, "claim": 1}})
+
+    def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
+        self._make_due_ready(queue)
+        ready = {"queue": queue, "due_at": None}
+        claim = ObjectId()
+        while ids := [each["_id"] for each in self._messages.find(ready, {"_id": 1}, sort=_ORDER, limit=limit)]:
+            change = {
+                "$set": {"home": queue, "due_at": time.time() + lease_s, "claim": claim},
+                "$unset": {"queue": 1},
+                "$inc": {"deliveries": 1},
+            }
+            # Otherwise another consumer was faster.
+            if self._messages.update_many({"_id": {"$in": ids}, **ready}, change).modified_count:
+                found = self._messages.find({"_id": {"$in": ids}, "claim": claim}, batch_size=limit + 1)
+                held = {each["_id"]: each for each in found}
+                return [Received((key, claim), _data(held[key]), held[key]["deliveries"]) for key in ids if key in held]
+        return ()
+
+    def _lost(self, handles: Sequence[Any]) -> Collection[Any]:
+        return set(handles) - {(each["_id"], each["claim"]) for each in self._messages.find(_held(handles), ["claim"])}
+
+    def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
+        # A deletion tells only how many documents it matched, not which.
+        lost = self._lost(handles) if len(handles) > 1 else ()
+        return lost if self._messages.delete_many(_held(handles)).deleted_count else handles
+
+    def _renew(self, queue: str, handles: Sequence[Any], lease_s: float) -> Collection[Any]:
+        done = self._messages.update_many(_held(handles), {"$set": {"due_at": time.time() + lease_s}})
+        return () if done.matched_count == len(handles) else self._lost(handles)
+
+    def _move(self, queue: str, handle: Any, target: str, message: QueueItem) -> bool:
+        return not self._lost([handle]) and super()._move(queue, handle, target, message)
+
+    def _count(self, queue: str) -> Depth:
+        # Counting and listing end no lease, because a tool that has just started knows of no outage.
+        count = self._messages.count_documents
+        later = {"home": queue, "due_at": {"$gt": time.time()}}
+        ready = count({"queue": queue, "due_at": None}) + count(_due(queue))
+        return Depth(queue, ready, count(later | {"claim": None}), count(later | {"queue": None}))
+
+    def _purge(self, queue: str) -> int:
+        self._make_due_ready(queue)
+        with pymongo.timeout(BULK_S):
+            return int(self._messages.delete_many({"queue": queue}).deleted_count)
+
+    def _peek(self, queue: str, limit: int) -> Sequence[bytes]:
+        ready = {"$or": [{"queue": queue, "due_at": None}, _due(queue)]}
+        return [_data(each) for each in self._messages.find(ready, sort=_ORDER, limit=min(limit, 2**31 - 1))]
+
+    def _queues(self) -> Iterable[str]:
+        return {name for field in ("queue", "home") for name in self._messages.distinct(field) if name}
+
+
+def _document(queue: str, message: QueueItem) -> dict[str, Any]:
+    # The driver's own ids order the messages of different producers only to the second.
+    seconds, nanoseconds = divmod(time.time_ns(), 10**9)
+    key = ObjectId((seconds << 32 | nanoseconds).to_bytes(8, "big") + os.urandom(4))
+    payload = message.data if message.message is None else message.data.decode()
+    document = {"_id": key, "payload": payload, "queue": queue, "priority": 9 - message.level}
+    return document | {"home": queue, "due_at": time.time() + message.delay_s} if message.delay_s else document
+
+
+def _due(queue: str) -> dict[str, Any]:
+    """Return the filter for the documents whose delay or lease has ended."""
+    return {"home": queue, "due_at": {"$lte": time.time()}}
+
+
+def _data(document: Mapping[str, Any]) -> bytes:
+    payload = document.get("payload")
+    return payload if isinstance(payload, bytes) else str(payload).encode()
+
+
+def _held(handles: Sequence[Any]) -> dict[str, Any]:
+    """Return the filter for the documents that are still held under these handles."""
+    by_claim: dict[Any, list[Any]] = {}
+    for key, claim in handles:
+        by_claim.setdefault(claim, []).append(key)
+    return {"$or": [{"_id": {"$in": keys}, "claim": claim} for claim, keys in by_claim.items()]}

@@ -1,0 +1,635 @@
+"""A complete broker from the few operations in `celeriac.adapters.simple.queues`.
+
+Messages are Celery's JSON envelopes. The marker in an envelope holds the due time and the counters, so a message is
+released by replacing it with an updated copy. A message that is received before its time, because its delay is longer
+than the system allows, is replaced in the same way. Dead letters are messages in two more queues.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+import secrets
+import threading
+import time
+import uuid
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from hashlib import sha256
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac._core.model.attempts import Cause, after
+from celeriac._core.model.errors import BackendUnavailable
+from celeriac._core.model.facts import BrokerFacts
+from celeriac._core.model.message import (
+    Ack,
+    Bury,
+    Claim,
+    DeadLetter,
+    Delivery,
+    Message,
+    Receipt,
+    Release,
+    Settlement,
+    SettleResult,
+)
+from celeriac._core.runtime.backoff import Backoff
+from celeriac._core.wire.envelope import Envelope, decode_envelope, encode_envelope, with_counters
+from celeriac.adapters.base.denials import Denials, Use
+from celeriac.adapters.base.errors import STORE_ERRORS, QueueDenied, StoreMisconfigured, StoreRejected, StoreUnavailable
+from celeriac.adapters.base.options import parse_seconds_option
+from celeriac.adapters.base.outages import OutageWatch
+from celeriac.adapters.base.priorities import LEVELS, NORMAL, QueueOrder, priority_level, validate_message
+from celeriac.adapters.base.state_failures import StateFailures
+from celeriac.adapters.simple.admin import SimpleAdmin
+from celeriac.adapters.simple.dead_letters import DEAD_QUEUE, PARKED_QUEUE, DeadLetterStore, encode_dead_letter
+from celeriac.adapters.simple.held import HeldMessage, Undelivered
+from celeriac.adapters.simple.queues import QueueHooks, QueueItem, Received, Traits
+
+_HEADERS_BYTES = 16 * 1024
+"""The part of the size limit that `facts.body_bytes_max` leaves for the rest of the envelope."""
+_GROWTH_BYTES = 4096
+"""The part that is left for counters and for the reason of a dead letter."""
+HOLD_S_MAX = 600.0
+"""A delayed message that is held in memory is replaced after this time, because systems limit the length of a claim."""
+_HAND_BACK_MIN = 10
+_HAND_BACK_MAX = 500
+"""The bounds of a batch of messages that return to their queue. A crash in the middle of one repeats its messages."""
+_CLOSE_S = 5.0
+"""The time for returning messages at a stop. The rest return when their leases end."""
+_FREE_DELIVERIES = 5
+"""Without a state store, it is unknown whether a lost delivery was running. Those beyond this number count a crash."""
+_RUNS_S = 7 * 86400.0
+_LONG_POLL_S = 1.0
+_PARKED_CHECK_S = 30.0
+_EXPIRY_CHECK_S = 3600.0
+
+
+@dataclass
+class _Idle:
+    """The polls of queues that were found empty. It outlives a call of `take`, which a worker repeats each second."""
+
+    pauses: Backoff
+    poll_at: float = 0.0
+
+
+class SimpleBroker(QueueHooks):
+    """A broker with the part `admin`, and with `bus` and `failures` if there is a suitable state store.
+
+    A subclass passes its traits to the constructor, and implements `_connect`, `_send`, `_receive`, `_ack`, `_renew`
+    and `_count`.
+
+    Args:
+        url: The broker URL.
+        options: Those of `BaseBroker`; ``polling_interval``; and ``priority_queues``, which gives a system without
+            priorities three levels by using the queues ``NAME.high`` and ``NAME.low``.
+        traits: What the system does itself.
+        store_id: As for `BaseBroker`.
+        state_namespace: As for `BaseBroker`.
+    """
+
+    failures: StateFailures | None
+
+    def __init__(
+        self, url: str, options: Mapping[str, Any], traits: Traits, store_id: str, state_namespace: str = ""
+    ) -> None:
+        super().__init__(url, options, store_id, state_namespace)
+        self.traits = traits
+        self._lease_s = parse_seconds_option(options, ("lease_s",), 30.0)
+        self._poll_s = parse_seconds_option(options, ("polling_interval",), traits.poll_s)
+        self._priority_queues = bool(options.get("priority_queues")) and not traits.priorities
+        self._dead_letters = DeadLetterStore(self)
+        self.failures = StateFailures.of(self, self._store)
+        self.admin = SimpleAdmin(self, self._dead_letters)
+        self._parked_check_at = 0.0
+        self._expiry_check_at = time.monotonic() + _EXPIRY_CHECK_S
+        self._reset_claims()
+        queues_per_name = 3 if self._priority_queues else 1
+        limit = traits.message_bytes_max
+        kind = type(self)
+        self.facts = BrokerFacts(
+            name=traits.name,
+            lease="connection" if traits.connection_lease else "timed",
+            durability=traits.durability,
+            shared=True,
+            ordered=traits.ordered,
+            priorities=LEVELS if traits.priorities else queues_per_name,
+            delays=True,
+            batch_is_atomic=False,
+            atomic_commit=False,
+            claims_in_settle=False,
+            counts_crashes=True,
+            cancels=self.state.has_store,
+            store_id=store_id,
+            body_bytes_max=None if limit is None else (limit - _HEADERS_BYTES) // 4 * 3,
+            requeue_position="last",
+            admin_sees_all=False,
+            pauses=self.state.has_store,
+            depth_counts_all=traits.depth_counts_all,
+            prefetch_scale=traits.prefetch_scale,
+            lanes="fair" if traits.fair_lanes else "none",
+            run_tracking="reported",
+            # Without native delays, a delayed message is an ordinary one until a worker receives it.
+            purges_delayed=kind._purge is not QueueHooks._purge or not traits.delay_max_s,  # noqa: SLF001 - our own class
+            peeks=kind._peek is not QueueHooks._peek,  # noqa: SLF001 - our own class
+        )
+
+    def _reset_claims(self) -> None:
+        self._lock = threading.Condition()
+        self._claims: dict[int | str, HeldMessage] = {}
+        """The delivered messages, by the key of their receipt."""
+        self._undelivered = Undelivered()
+        self._unreported: set[Receipt] = set()
+        """Receipts that were settled by a call that then raised. They are not stale when the caller repeats them."""
+        self._denied_queues = Denials()
+        self._running: set[int] = set()
+        self._outages = OutageWatch(self._lease_s, self.timeout_s)
+        self._idle: dict[tuple[str, ...], _Idle] = {}
+        self._keys = itertools.count(1 + secrets.randbits(52))
+        self._queue_order = QueueOrder()
+
+    def _after_fork(self) -> None:
+        super()._after_fork()
+        self._reset_claims()
+
+    def close(self) -> None:
+        """Return undelivered messages and disconnect. Delivered ones stay claimed until their lease ends."""
+        with self._lock:
+            undelivered = list(self._undelivered)
+        with suppress(*STORE_ERRORS), self._calling():  # otherwise their leases end
+            self._hand_back_within(self._still_held(undelivered), _CLOSE_S)
+        with self._lock:
+            self._undelivered = Undelivered()
+        super().close()
+        self._wake()
+
+    @contextmanager
+    def _calling(self) -> Iterator[None]:
+        with self._outages.request(), super()._calling():
+            yield
+
+    @contextmanager
+    def _using(self, queue: str, use: Use) -> Iterator[None]:
+        """Enclose a consumer's request about one queue. Raises QueueDenied if the server refuses only that queue."""
+        self._denied_queues.check(queue, use)
+        try:
+            with self._translating():
+                yield
+        except StoreMisconfigured as exc:
+            if not self._is_about_one_queue(exc):
+                raise
+            raise self._denied_queues.add(queue, use, exc) from exc
+        self._denied_queues.clear(queue, use)
+
+    def _is_about_one_queue(self, error: StoreMisconfigured) -> bool:
+        """Tell a denied queue from a refused login. Where the adapter cannot, a renewed lease proves the login."""
+        if isinstance(error, QueueDenied):
+            return True
+        if isinstance(error, BackendUnavailable):  # a password or a certificate
+            return False
+        with self._lock:
+            claims = list(itertools.islice(self._claims.values(), 1))
+        with suppress(*STORE_ERRORS), self._translating():
+            return bool(self._renew_claims(claims, self._lease_s))
+        return False
+
+    def _wake(self) -> None:
+        with self._lock:
+            self._idle.clear()
+            self._lock.notify_all()
+
+    # ---------------------------------------------------------------- publishing
+
+    def publish(self, messages: Sequence[Message]) -> None:
+        """Store messages. If some may be stored despite an error, it has `maybe_sent`."""
+        batches: dict[str, list[QueueItem]] = defaultdict(list)
+        for message in messages:
+            validate_message(message)
+            envelope = Envelope(message, attempts=0, crashes=0, history=0, exchange="", routing_key="")
+            target, outgoing = self._outgoing(envelope)
+            limit = self.traits.message_bytes_max or math.inf
+            body_limit = self.facts.body_bytes_max or math.inf
+            if len(message.body) > body_limit or len(outgoing.data) > limit - _GROWTH_BYTES:
+                raise StoreRejected(
+                    f"task {message.task}[{message.id}] is too large for {self.facts.name}: its body has "
+                    f"{len(message.body):,} bytes (at most {body_limit:,}) and its headers {len(message.headers):,}; "
+                    "pass a reference to the data, or set task_blob_store and a task_blob_bytes_min below that limit"
+                )
+            batches[target].append(outgoing._replace(is_new=True))
+        with self._calling():
+            try:
+                self._send_batches(batches, messages)
+            except StoreUnavailable as exc:
+                exc.maybe_sent = len(messages) > 1 or not self._was_not_sent(exc.__cause__ or exc)
+                raise
+        self._wake()
+
+    def _send_batches(self, batches: Mapping[str, Sequence[QueueItem]], messages: Sequence[Message]) -> None:
+        """Send the batch of each queue that accepts it. QueueDenied lists the others among `messages`."""
+        denied: dict[str, Exception] = {}
+        for target, batch in batches.items():
+            try:
+                with self._translating():
+                    self._send(target, batch)
+            except StoreMisconfigured as exc:
+                if not self._is_about_one_queue(exc):
+                    raise
+                denied[target] = exc
+        if denied:
+            unsent = {id(item.message) for target in denied for item in batches[target]}
+            error = QueueDenied("; ".join(f"the queue {name} cannot be written: {why}" for name, why in denied.items()))
+            error.refused = [at for at, message in enumerate(messages) if id(message) in unsent]
+            raise error
+
+    def _outgoing(self, envelope: Envelope) -> tuple[str, QueueItem]:
+        """Return the system's queue for a message, and what to store there."""
+        message = envelope.message
+        level = priority_level(message.priority)
+        target = message.queue
+        if self._priority_queues and level != NORMAL:
+            high, _, low = self._sources(target)
+            target = high if level > NORMAL else low
+        data = encode_envelope(message, tag=str(uuid.uuid4()))
+        delay_s = 0.0 if message.eta_at is None else max(0.0, message.eta_at - time.time())
+        delay_s = min(delay_s, self.traits.delay_max_s, self._delay_max_s(target))
+        data = with_counters(data, envelope.attempts, envelope.crashes, envelope.history)
+        return target, QueueItem(data, delay_s, level, message)
+
+    def _sources(self, queue: str) -> tuple[str, ...]:
+        """Return the system's queues for a queue, highest priority first."""
+        return (f"{queue}.high", queue, f"{queue}.low") if self._priority_queues else (queue,)
+
+    def _requeue(self, claim: HeldMessage, envelope: Envelope) -> bool:
+        return self._replace_claim(claim, *self._outgoing(envelope))
+
+    def _replace_claim(self, claim: HeldMessage, target: str, copy: QueueItem) -> bool:
+        with self._using(target, "written"):
+            return self._move(claim.source, claim.received.handle, target, copy)
+
+    def _hand_back_within(self, claims: Iterable[HeldMessage], limit_s: float) -> None:
+        """Return undelivered messages to their queues. No batch starts after `limit_s` seconds."""
+        deadline = time.monotonic() + limit_s
+        left = iter(claims)
+        size = _HAND_BACK_MIN  # batches grow, so that a slow system does not overrun the limit by much
+        while batch := list(itertools.islice(left, size)):
+            with self._lock:
+                undelivered = [claim for claim in batch if self._undelivered.remove(claim)]
+            self._hand_back(undelivered)
+            if time.monotonic() >= deadline:
+                return
+            size = min(2 * size, _HAND_BACK_MAX)
+
+    def _hand_back(self, claims: Sequence[HeldMessage]) -> None:
+        """Replace messages that were not delivered by copies. Those whose copies are denied stay here."""
+        routes: dict[tuple[str, str], dict[Any, QueueItem]] = defaultdict(dict)
+        for claim in claims:
+            target, copy = self._outgoing(claim.envelope._replace(attempts=claim.envelope.attempts - 1))
+            routes[claim.source, target][claim.received.handle] = copy
+        for (source, target), copies in routes.items():
+            try:
+                with self._using(target, "written"):
+                    self._move_many(source, target, copies)
+            except QueueDenied:
+                with self._lock:
+                    for claim in claims:
+                        if claim.source == source and claim.received.handle in copies:
+                            self._undelivered.add(claim)
+
+    # ---------------------------------------------------------------- taking
+
+    def take(self, queues: Sequence[str], limit: int, wait_s: float) -> Sequence[Delivery]:
+        """Claim up to `limit` messages, waiting up to `wait_s` seconds for the first."""
+        deadline = time.monotonic() + wait_s
+        key = tuple(queues)
+        while True:
+            with self._lock:
+                idle = self._idle.setdefault(key, _Idle(Backoff(min(0.01, self._poll_s), self._poll_s)))
+                pause_s = min(deadline, idle.poll_at) - time.monotonic()
+                if pause_s > 0:
+                    self._lock.wait(pause_s)
+            with self._calling():
+                active = [queue for queue in queues if not self.state.is_paused(queue)]
+                can_wait = self.traits.long_polls and len(active) == 1 and not self._priority_queues
+                long_poll_s = max(0.0, min(deadline - time.monotonic(), _LONG_POLL_S)) if can_wait else 0.0
+                began = time.monotonic()
+                has_received = self._fill(active, limit, long_poll_s)
+                deliveries = self._deliver(active, limit)
+            now = time.monotonic()
+            if deliveries or has_received:
+                self._idle.pop(key, None)
+            elif wait_s:
+                idle.poll_at = (began if can_wait else now) + idle.pauses.next_delay()
+                if wait_s >= _LONG_POLL_S:
+                    self._on_idle(active, deadline)
+            # Messages that were received but are not due may hide others that are, so look a little longer.
+            until = deadline + _LONG_POLL_S if has_received else deadline
+            if deliveries or now >= until:
+                return deliveries
+
+    def _due(self, queues: Iterable[str], limit: int) -> list[HeldMessage]:
+        with self._lock:
+            return self._undelivered.due(queues, limit, time.time())
+
+    def _fill(self, queues: Sequence[str], limit: int, wait_s: float) -> bool:
+        """Receive until `limit` undelivered messages are due. Return whether anything was received.
+
+        A queue that may not be read is skipped. QueueDenied is raised only if there is no other.
+        """
+        wanted = limit - len(self._due(queues, limit))
+        has_received = False
+        has_read = False
+        denial = None
+        for queue in self._queue_order.arrange(queues, limit):
+            for source in self._sources(queue):
+                if wanted <= 0:
+                    return has_received
+                self._queue_order.end_turn(queue)  # also if it is empty, because each look costs a request
+                began = time.monotonic()
+                try:
+                    with self._using(source, "read"):
+                        got = self._receive(source, wanted, self._lease_s + wait_s, wait_s if wanted == limit else 0.0)
+                except QueueDenied as exc:
+                    denial = exc
+                    continue
+                has_read = True
+                has_received = has_received or bool(got)
+                for received in got:
+                    wanted -= self._admit(queue, source, received, began + self._lease_s + wait_s)
+        if denial is not None and not has_read:
+            raise denial
+        return has_received
+
+    def _admit(self, queue: str, source: str, received: Received, lease_until: float) -> bool:
+        """Keep a received message for delivery, or postpone it. Return whether it is due."""
+        envelope = received.envelope
+        if envelope is None or source != queue:  # the adapter knows only the name of the priority level
+            envelope = decode_envelope(received.data, queue)
+        lost = received.deliveries - 1
+        due_at = envelope.message.eta_at or 0.0
+        is_due = due_at <= time.time()
+        receipt = Receipt(next(self._keys), envelope.attempts + 1 + (lost if is_due else 0))
+        lease_until = math.inf if self.traits.connection_lease else lease_until
+        claim = HeldMessage(
+            source, received, envelope, receipt, claimed_at=time.monotonic(), lease_until=lease_until, due_at=due_at
+        )
+        if not is_due and (lost or min(self.traits.delay_max_s, self._delay_max_s(source)) > 0):
+            with suppress(QueueDenied):  # it waits in this process instead
+                self._requeue(claim, envelope)
+                return False
+        claim.envelope = envelope._replace(attempts=receipt.attempt)
+        with self._lock:
+            self._undelivered.add(claim, is_due)
+        return is_due
+
+    def _deliver(self, queues: Sequence[str], limit: int) -> list[Delivery]:
+        """Deliver due messages. If the state store raises, they stay undelivered."""
+        due = self._due(queues, limit)
+        if not due:
+            return []
+        cancelled = self.state.known_cancelled([claim.envelope.message.id for claim in due])
+        redelivered = [claim for claim in due if claim.received.deliveries > 1]
+        if redelivered and self._store is not None and not self.state.is_down:
+            with self._store.session() as kv:
+                counts = kv.get_many([self._runs_key(claim) for claim in redelivered])
+            for claim, count in zip(redelivered, counts, strict=True):
+                claim.lost_runs = int(count or 0)
+        deliveries: list[Delivery] = []
+        with self._lock:
+            for claim in due:
+                if not self._undelivered.remove(claim):
+                    continue  # another thread was faster
+                self._claims[claim.receipt.key] = claim
+                envelope = self._with_lost_deliveries(claim)
+                claim.envelope = envelope
+                delivery = Delivery(
+                    message=envelope.message,
+                    receipt=claim.receipt,
+                    crashes=envelope.crashes,
+                    redelivered=envelope.attempts > 1,
+                    cancelled=envelope.message.id in cancelled,
+                    history=envelope.history,
+                )
+                deliveries.append(delivery)
+        return deliveries
+
+    def _with_lost_deliveries(self, claim: HeldMessage) -> Envelope:
+        """Add the deliveries whose leases ended to the crash count and the run history."""
+        envelope = claim.envelope
+        deliveries = claim.received.deliveries
+        if deliveries == 1:
+            return envelope
+        crashes = claim.lost_runs if self._store is not None else max(0, deliveries - 1 - _FREE_DELIVERIES)
+        history = envelope.history
+        for _ in range(max(1, crashes)):
+            history = after(history, Cause.WORKER_LOST if claim.lost_runs else Cause.HELD_BY_LOST_WORKER)
+        return envelope._replace(crashes=envelope.crashes + crashes, history=history)
+
+    def _runs_key(self, claim: HeldMessage) -> str:
+        """Return the key that counts the runs of a stored message that have not ended."""
+        assert self._store is not None
+        return self._store.key("runs", sha256(claim.received.data).hexdigest()[:32])
+
+    def report_running(self, keys: Sequence[int]) -> None:
+        """Record in the state store which messages are running, so that only they count a crash if this process dies."""
+        for key in self._running.symmetric_difference(keys):
+            claim = self._claims.get(key)
+            if claim is not None:
+                self._store_runs(claim, claim.lost_runs + (key in keys))
+        self._running = set(keys)
+
+    def _store_runs(self, claim: HeldMessage, count: int) -> None:
+        if self._store is None:
+            return
+        with self._outages.request(), self._store.session() as kv:
+            if count:
+                kv.set(self._runs_key(claim), b"%d" % count, _RUNS_S)
+            else:  # on a store without expiry, every task would leave a key
+                kv.delete_many([self._runs_key(claim)])
+
+    # ---------------------------------------------------------------- leases and settlement
+
+    def _claim_of(self, receipt: Receipt) -> HeldMessage | None:
+        claim = self._claims.get(receipt.key)
+        return claim if claim is not None and claim.receipt == receipt else None
+
+    def _not_held(self, receipts: Iterable[Receipt]) -> list[Receipt]:
+        return [each for each in receipts if self._claim_of(each) is None and each not in self._unreported]
+
+    def _drop(self, claims: Iterable[HeldMessage]) -> None:
+        with self._lock:
+            for claim in claims:
+                self._claims.pop(claim.receipt.key, None)
+                self._undelivered.remove(claim)
+
+    def _apply(
+        self, claims: Iterable[HeldMessage], hook: Callable[[str, list[Any]], Collection[Any]]
+    ) -> list[HeldMessage]:
+        """Call a hook with the handles of each queue, and return the claims that it reports as lost."""
+        by_source: dict[str, dict[Any, HeldMessage]] = defaultdict(dict)
+        for claim in claims:
+            by_source[claim.source][claim.received.handle] = claim
+        return [batch[handle] for source, batch in by_source.items() for handle in hook(source, list(batch))]
+
+    def _renew_claims(self, claims: Sequence[HeldMessage], lease_s: float) -> list[HeldMessage]:
+        """Renew leases, forget the lost claims, and return the others."""
+        now = time.monotonic()
+        # Where a late renewal could succeed although another consumer has the message, the clock decides.
+        lost = [claim for claim in claims if claim.lease_until <= now and not self.traits.detects_lost_leases]
+        rest = [claim for claim in claims if claim.lease_until > now or self.traits.detects_lost_leases]
+        lost += self._apply(rest, lambda source, handles: self._renew(source, handles, lease_s))
+        self._drop(lost)
+        lost_keys = {claim.receipt.key for claim in lost}
+        held = [claim for claim in rest if claim.receipt.key not in lost_keys]
+        if not self.traits.connection_lease:
+            for claim in held:
+                claim.lease_until = now + lease_s
+        return held
+
+    def _still_held(self, claims: Sequence[HeldMessage]) -> list[HeldMessage]:
+        """Return the claims that are still held. The system is asked only about those whose lease has ended."""
+        now = time.monotonic()
+        late = [claim for claim in claims if claim.lease_until <= now]
+        lost = {claim.receipt for claim in late} - {claim.receipt for claim in self._renew_claims(late, self._lease_s)}
+        return [claim for claim in claims if claim.receipt not in lost]
+
+    def extend(self, receipts: Sequence[Receipt], lease_s: float) -> Sequence[Receipt]:
+        """Renew all leases of this process, and return those of `receipts` that are no longer held."""
+        with self._lock:
+            claims = [*self._claims.values(), *self._undelivered]
+        with self._calling():
+            self._renew_claims(claims, lease_s)
+            self._return_undelivered(self._lease_s)
+        return self._not_held(receipts)
+
+    def _return_undelivered(self, unwanted_s: float) -> None:
+        """Hand back overdue messages, for a short time only, because the next renewal must not be late."""
+        with self._lock:
+            overdue = [claim for claim in self._undelivered if self._is_overdue(claim, unwanted_s)]
+        now = time.time()
+        due = [claim for claim in overdue if claim.due_at <= now]
+        # Few of the others, or a worker would copy all its countdowns again and again.
+        oldest = [claim for claim in overdue if claim.due_at > now][:_HAND_BACK_MIN]
+        self._hand_back_within([*due, *oldest], self._lease_s / 10)
+
+    def _is_overdue(self, claim: HeldMessage, unwanted_s: float) -> bool:
+        """Return whether an undelivered message was held for too long, or has been due for `unwanted_s` seconds."""
+        held_s = time.monotonic() - claim.claimed_at
+        return held_s > HOLD_S_MAX or min(held_s, time.time() - claim.due_at) > unwanted_s
+
+    def stale_receipts(self, receipts: Sequence[Receipt]) -> Sequence[Receipt]:
+        """Return those of `receipts` that are known to be no longer held."""
+        with self._calling():
+            self._still_held([claim for claim in map(self._claim_of, receipts) if claim is not None])
+        return self._not_held(receipts)
+
+    def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
+        """Apply verdicts. Records and follow-ups are rejected: the caller writes them first."""
+        if any(each.records or each.follow_ups for each in settlements):
+            raise StoreRejected(f"{self.facts.name} cannot commit records or follow-ups together with a verdict")
+        if self.failures is not None:
+            settlements = self.failures.keep(settlements)
+        verdicts: dict[Receipt, Ack | Release | Bury] = {}
+        stale: list[Receipt] = []
+        for each in settlements:
+            if each.receipt is None:
+                continue
+            if each.receipt in verdicts:
+                stale.append(each.receipt)
+            else:
+                verdicts[each.receipt] = each.verdict
+        with self._calling():
+            done = self._apply_verdicts(verdicts)
+        stale += [receipt for receipt in verdicts if receipt not in done]
+        return SettleResult(tuple(stale))
+
+    def _apply_verdicts(self, verdicts: Mapping[Receipt, Ack | Release | Bury]) -> set[Receipt]:
+        """Apply verdicts, and return the receipts that were still held."""
+        # The order of the keys is the order in which the messages were taken.
+        claims = sorted(filter(None, map(self._claim_of, verdicts)), key=lambda claim: claim.receipt)
+        acked: list[HeldMessage] = []
+        for claim in self._still_held(claims):
+            verdict = verdicts[claim.receipt]
+            if isinstance(verdict, Ack):
+                acked.append(claim)
+                continue
+            was_held = self._bury(claim, verdict) if isinstance(verdict, Bury) else self._return(claim, verdict)
+            if was_held:
+                self._unreported.add(claim.receipt)
+            self._drop([claim])
+            self._wake()
+        lost = self._apply(acked, self._ack)
+        self._drop(acked)
+        replaced = self._unreported.intersection(verdicts)
+        self._unreported -= replaced
+        return replaced | ({claim.receipt for claim in acked} - {claim.receipt for claim in lost})
+
+    def _return(self, claim: HeldMessage, verdict: Release) -> bool:
+        old = claim.envelope
+        message = replace(old.message, eta_at=time.time() + verdict.after_s) if verdict.after_s > 0 else old.message
+        history = after(old.history, verdict.interruption)
+        return self._requeue(
+            claim, old._replace(message=message, crashes=old.crashes + verdict.crashed, history=history)
+        )
+
+    def _bury(self, claim: HeldMessage, verdict: Bury) -> bool:
+        envelope = claim.envelope._replace(crashes=claim.envelope.crashes + verdict.crashed)
+        letter = QueueItem(encode_dead_letter(envelope, verdict, claim.received.data))
+        return self._replace_claim(claim, PARKED_QUEUE if verdict.parked else DEAD_QUEUE, letter)
+
+    # ---------------------------------------------------------------- used by StateFailures
+
+    def held_message(self, receipt: Receipt) -> Message | None:
+        """Return the message of a delivery, or None if it is no longer held."""
+        claim = None if self.stale_receipts([receipt]) else self._claim_of(receipt)
+        return None if claim is None else claim.envelope.message
+
+    def publish_again(self, letters: list[DeadLetter]) -> None:
+        """Return failures to their queues and empty the list. After an error, it keeps those that may not be stored."""
+        with self._calling():
+            # Not as new messages, which a system may discard as duplicates of the first ones.
+            outgoing = [
+                self._outgoing(Envelope(letter.message, attempts=0, crashes=0, history=0, exchange="", routing_key=""))
+                for letter in letters
+            ]
+            for target, run in itertools.groupby(outgoing, key=lambda each: each[0]):
+                items = [item for _, item in run]
+                self._send(target, items)
+                del letters[: len(items)]
+
+    # ---------------------------------------------------------------- used by SimpleAdmin
+
+    def _delivered(self, queue: str) -> list[Envelope]:
+        """Return the messages of a queue that this object has delivered and not settled."""
+        with self._lock:
+            return [claim.envelope for claim in self._claims.values() if claim.envelope.message.queue == queue]
+
+    def _purge_undelivered(self, queue: str) -> int:
+        """Delete the messages of a queue that this object holds but has not delivered, and return their number."""
+        with self._lock:
+            held = [claim for claim in self._undelivered if claim.envelope.message.queue == queue]
+            self._drop(held)
+        lost = self._apply(held, self._ack)
+        return len(held) - len(lost)
+
+    # ---------------------------------------------------------------- maintenance
+
+    def may_have_parked(self) -> bool:
+        """Return True twice a minute. Looking for parked messages costs requests."""
+        is_time = time.monotonic() >= self._parked_check_at
+        if is_time:
+            self._parked_check_at = time.monotonic() + _PARKED_CHECK_S
+        return is_time
+
+    def sweep(self) -> int:
+        """Delete expired dead letters, once per hour. Return 0, because the system itself ends leases."""
+        keep_s = self.options.get("dead_expires_s")
+        if keep_s and time.monotonic() >= self._expiry_check_at:
+            self._expiry_check_at = time.monotonic() + _EXPIRY_CHECK_S
+            oldest = time.time() - keep_s
+            with self._calling():
+                self._dead_letters.remove((DEAD_QUEUE,), lambda each: each.buried_at < oldest, None, self._lease_s / 3)
+        return 0

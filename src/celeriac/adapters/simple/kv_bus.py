@@ -1,0 +1,124 @@
+"""Broadcast through a key-value store, for brokers that have none of their own.
+
+Messages are appended to a numbered log, whose counter subscribers poll. Remote control has a log of its own, so that
+workers need not read events. A subscriber that falls far behind misses messages.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from celeriac._core.model.ports import Bus
+from celeriac.adapters.base.state import StateStore
+
+_SLOTS = 8192
+"""The number of keys per log. They are reused, which bounds the space on stores without expiry."""
+_MESSAGE_S = 300.0
+_GAP_S = 2.0
+"""How long a subscriber waits for a message whose publisher has taken a number, but may have died since."""
+_BATCH = 256
+
+_decode = msgspec.msgpack.Decoder(tuple[int, str, bytes]).decode
+
+
+def _logs_of(topic: str) -> tuple[str, ...]:
+    """Return the logs that can hold a topic or pattern."""
+    exchange, slash, _ = topic.partition("/")
+    if not slash and topic.endswith("*"):
+        return "control", "events"
+    return ("control",) if exchange.endswith(".pidbox") else ("events",)
+
+
+class KvBus(Bus):
+    """A `Bus` on the state store.
+
+    Args:
+        poll_s: Seconds between the polls of a waiting subscriber.
+    """
+
+    def __init__(self, store: StateStore, poll_s: float) -> None:
+        self._store = store
+        self._poll_s = poll_s
+
+    def publish_topic(self, topic: str, data: bytes) -> None:
+        """Send `data` to the subscribers of `topic`, who cannot be counted."""
+        store = self._store
+        log = _logs_of(topic)[0]
+        with store.session() as kv:
+            number = kv.incr(store.key("bus", log), 1, None)
+            kv.set(store.key(log, str(number % _SLOTS)), msgspec.msgpack.encode((number, topic, data)), _MESSAGE_S)
+
+    def subscribe(self, topics: Sequence[str]) -> KvSubscription:
+        """Start collecting the messages of `topics`."""
+        return KvSubscription(self._store, topics, self._poll_s)
+
+
+class _Gap(NamedTuple):
+    """A message that is missing from a log."""
+
+    head: int
+    """The head of the log when it was found missing."""
+    wait_until: float
+    """The monotonic time until which to wait for it."""
+
+
+class KvSubscription:
+    """A position in each log that the topics can appear in."""
+
+    def __init__(self, store: StateStore, topics: Sequence[str], poll_s: float) -> None:
+        self._store = store
+        self._poll_s = poll_s
+        self._exact = frozenset(topics)
+        self._prefixes = tuple(topic[:-1] for topic in topics if topic.endswith("*"))
+        self._logs = sorted({log for topic in topics for log in _logs_of(topic)})
+        self._closed = threading.Event()
+        self._read = self._heads()
+        """By log, the number of the last message that was read or skipped."""
+        self._gaps: dict[str, _Gap] = {}
+
+    def receive(self, wait_s: float) -> Sequence[tuple[str, bytes]]:
+        """Wait up to `wait_s` seconds for messages, and return them as (topic, data)."""
+        deadline = time.monotonic() + wait_s
+        while not self._closed.is_set():
+            got = [message for log, head in self._heads().items() for message in self._fetch(log, head)]
+            left_s = deadline - time.monotonic()
+            if got or left_s <= 0:
+                return got
+            self._closed.wait(min(left_s, self._poll_s))
+        return ()
+
+    def close(self) -> None:
+        """Unsubscribe. Idempotent."""
+        self._closed.set()
+
+    def _heads(self) -> dict[str, int]:
+        with self._store.session() as kv:
+            heads = kv.get_many([self._store.key("bus", log) for log in self._logs])
+        return {log: int(head or 0) for log, head in zip(self._logs, heads, strict=True)}
+
+    def _fetch(self, log: str, head: int) -> list[tuple[str, bytes]]:
+        # A counter that went back means that the store was emptied.
+        first = max(self._read[log] if head >= self._read[log] else 0, head - _SLOTS) + 1
+        numbers = range(first, min(head + 1, first + _BATCH))
+        self._read[log] = first - 1
+        if not numbers:
+            return []
+        with self._store.session() as kv:
+            values = kv.get_many([self._store.key(log, str(number % _SLOTS)) for number in numbers])
+        got: list[tuple[str, bytes]] = []
+        for number, value in zip(numbers, values, strict=True):
+            stored_number, topic, data = (0, "", b"") if value is None else _decode(value)
+            if stored_number != number:
+                if log not in self._gaps or number > self._gaps[log].head:
+                    self._gaps[log] = _Gap(head, time.monotonic() + _GAP_S)
+                if time.monotonic() < self._gaps[log].wait_until:
+                    break
+            elif topic in self._exact or topic.startswith(self._prefixes):
+                got.append((topic, data))
+            self._read[log] = number
+        return got

@@ -1,0 +1,184 @@
+"""The operations that `SimpleBroker` needs from a queueing system, and the values that they exchange."""
+
+from __future__ import annotations
+
+import math
+import socket
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from celeriac._core.model.facts import Durability
+from celeriac._core.model.message import Depth, Message
+from celeriac._core.wire.envelope import Envelope
+from celeriac.adapters.simple.stateful_broker import BaseBroker
+
+_RECEIVE_S_MAX = 1.0
+
+
+class Traits(NamedTuple):
+    """What a queueing system does itself. `SimpleBroker` supplies the rest and derives the facts."""
+
+    name: str
+    durability: Durability
+    ordered: bool = False
+    """Whether messages of one queue and priority are received in the order in which they were sent."""
+    priorities: bool = False
+    """Whether `_receive` returns messages with a higher `QueueItem.level` first."""
+    delay_max_s: float = 0.0
+    """The longest `QueueItem.delay_s`; `math.inf` for no limit. With 0, workers hold delayed messages in memory."""
+    message_bytes_max: int | None = None
+    """The largest `QueueItem.data`."""
+    connection_lease: bool = False
+    """Whether received messages are held until the connection ends, instead of for `lease_s`."""
+    detects_lost_leases: bool = False
+    """Whether `_renew` and `_ack` always report a message that has since gone to another consumer."""
+    long_polls: bool = False
+    """Whether `_receive` can wait for a message."""
+    poll_s: float = 0.25
+    """The longest pause between polls of idle queues, unless the option ``polling_interval`` is set."""
+    depth_counts_all: bool = True
+    """Whether `_count` also counts delayed and claimed messages."""
+    prefetch_scale: float = 1.0
+    """As in `BrokerFacts`."""
+    fair_lanes: bool = False
+    """Whether `_send` tells the server the lane of each message."""
+
+
+class QueueItem(NamedTuple):
+    """A message to store."""
+
+    data: bytes
+    """Celery's JSON envelope. For dead letters, other text."""
+    delay_s: float = 0.0
+    """The message must not be received for this long. At most `Traits.delay_max_s`."""
+    level: int = 5
+    """The priority from 0 to 9; 9 is received first."""
+    message: Message | None = None
+    """The message in `data`, for systems that store some of its fields separately. None for dead letters."""
+    is_new: bool = False
+    """False for a copy that replaces a stored message."""
+
+
+class Received(NamedTuple):
+    """A message that this process has claimed."""
+
+    handle: Any
+    """A hashable value that identifies this claim, and no later claim of the same message."""
+    data: bytes
+    deliveries: int = 1
+    """How often the stored message has been received, including now. If only a redelivery flag is known, 1 or 2."""
+    envelope: Envelope | None = None
+    """The decoded `data`, if the adapter had to read it."""
+
+
+def receive_in_batches(
+    receive: Callable[[int], Sequence[Received]], limit: int, batch_size: int, lease_s: float
+) -> list[Received]:
+    """Call `receive` with a number of messages, until there are `limit`, a batch is short or time is up.
+
+    This is for systems with a small limit per request: a worker takes a short answer to mean that the queue is empty.
+    """
+    last = receive(min(limit, batch_size))
+    got = list(last)
+    until = time.monotonic() + min(_RECEIVE_S_MAX, lease_s / 4)
+    while len(last) == batch_size and len(got) < limit and time.monotonic() < until:
+        try:
+            last = receive(min(limit - len(got), batch_size))
+        except Exception:  # noqa: BLE001 - the others are claimed already; the next call raises the error
+            break
+        got += last
+    return got
+
+
+class QueueHooks(BaseBroker):
+    """The hooks of `SimpleBroker`. Queues are created on first use, and a queue that does not exist is empty.
+
+    Queue names are arbitrary text, which the adapter maps to what its system allows. Batches may have any size.
+    """
+
+    def _send(self, queue: str, messages: Sequence[QueueItem]) -> None:
+        """Store messages, and return when the system has confirmed all of them."""
+        raise NotImplementedError
+
+    def _receive(self, queue: str, limit: int, lease_s: float, wait_s: float) -> Sequence[Received]:
+        """Claim up to `limit` messages. They must return to the queue after `lease_s` seconds unless renewed.
+
+        `wait_s` is 0 unless `Traits.long_polls`. Other hooks must not block while this one waits.
+        """
+        raise NotImplementedError
+
+    def _ack(self, queue: str, handles: Sequence[Any]) -> Collection[Any]:
+        """Delete claimed messages. Return the handles that are known to be no longer held."""
+        raise NotImplementedError
+
+    def _renew(self, queue: str, handles: Sequence[Any], lease_s: float) -> Collection[Any]:
+        """Make the leases end `lease_s` seconds from now. Return the handles that are known to be no longer held."""
+        raise NotImplementedError
+
+    def _count(self, queue: str) -> Depth:
+        """Return the numbers of ready, delayed and claimed messages."""
+        raise NotImplementedError
+
+    # ---------------------------------------------------------------- optional
+
+    def _release(self, queue: str, handles: Sequence[Any]) -> None:
+        """Return claimed messages to their queue now, unchanged. Required with `Traits.connection_lease`."""
+        self._renew(queue, handles, 0.0)
+
+    def _end_search(self, queue: str, kept: Sequence[Received]) -> None:
+        """End a search of a queue of dead letters. `kept` are the claimed letters that must stay in it."""
+        if kept:
+            self._release(queue, [each.handle for each in kept])
+
+    def _move(self, queue: str, handle: Any, target: str, message: QueueItem) -> bool:
+        """Replace a claimed message by `message` in the queue `target`. Return False if it was no longer held.
+
+        Override this if the system can do it in one step. Otherwise a crash in between leaves both messages.
+        """
+        self._send(target, [message])
+        return not self._ack(queue, [handle])
+
+    def _move_many(self, queue: str, target: str, messages: Mapping[Any, QueueItem]) -> None:
+        """Do as `_move` for each handle and its message: in one batch, unless the adapter has a `_move` of its own."""
+        if type(self)._move is QueueHooks._move:  # noqa: SLF001 - our own class
+            self._send(target, list(messages.values()))
+            self._ack(queue, list(messages))
+        else:
+            for handle, message in messages.items():
+                self._move(queue, handle, target, message)
+
+    def _purge(self, queue: str) -> int:
+        """Delete the ready and delayed messages and return their number. The default reaches only ready ones."""
+        count = 0
+        while got := self._receive(queue, 100, 60.0, 0.0):
+            self._ack(queue, [each.handle for each in got])
+            count += len(got)
+        return count
+
+    def _peek(self, queue: str, limit: int) -> Sequence[bytes] | None:
+        """Return the data of the next ready messages without claiming them, or None if that is impossible."""
+        return None
+
+    def _queues(self) -> Iterable[str]:
+        """Return the names of the existing queues, if they can be listed."""
+        return ()
+
+    def _check_visible(self, queue: str) -> None:
+        """Raise an error that translates to QueueDenied if this user may not read a queue, which need not exist."""
+
+    def _listed_name(self, queue: str) -> str:
+        """Return the name that `_queues` has for a queue, on a system that replaces characters in names."""
+        return queue
+
+    def _delay_max_s(self, queue: str) -> float:
+        """Return a limit below `Traits.delay_max_s` for a queue that has one."""
+        return math.inf
+
+    def _was_not_sent(self, exc: BaseException) -> bool:
+        """Return whether this exception of `_send` proves that nothing was stored, so that the sender may retry."""
+        cause = exc.__cause__ or exc.__context__
+        return isinstance(exc, (ConnectionRefusedError, socket.gaierror)) or bool(cause and self._was_not_sent(cause))
+
+    def _on_idle(self, queues: Sequence[str], until: float) -> None:
+        """Note that `take` has found these queues empty, and waits for them until the monotonic time `until`."""

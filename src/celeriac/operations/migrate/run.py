@@ -1,0 +1,244 @@
+"""The steps of a move: its checks, its marks, and the order in which it copies."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, field
+from itertools import islice
+
+from msgspec.structs import replace
+
+from celeriac._client.protocols import AppLike
+from celeriac._core.control.move_marks import MOVE_PREFIX, MoveMark, read_mark, write_mark
+from celeriac._core.model.errors import CeleriacError
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.ports import Backend, Broker, StateBackend
+from celeriac._core.model.ports.transfer import Role, StoredKey
+from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRegistry
+from celeriac._settings.adapters import worker_lease_s
+from celeriac.operations.migrate import contents
+from celeriac.operations.migrate.copying import Tally, copy_missing, differences
+from celeriac.operations.migrate.handover import hand_over_state
+from celeriac.operations.migrate.stores import Stores, answering_workers, app_stores, has_scheduler, name_of
+
+_REPEAT_DAYS = 7
+"""How long a move can be repeated. Its receipts last a day longer."""
+_COMPARED_CALLS_MAX = 100_000
+_PROBE_KEEP_S = 600.0
+_SWEEP_EACH_S = 0.2
+_LEASES_AWAITED = 3
+
+
+class MoveRefused(CeleriacError):
+    """A move cannot begin or go on. The message says what to do."""
+
+
+@dataclass
+class Survey:
+    """What the source has and the destination has not received, by kind."""
+
+    missing: defaultdict[str, Tally] = field(default_factory=lambda: defaultdict(Tally))
+    conflicts: defaultdict[str, Tally] = field(default_factory=lambda: defaultdict(Tally))
+    """The destination has something else under the same name."""
+    unsupported: defaultdict[str, Tally] = field(default_factory=lambda: defaultdict(Tally))
+    """The destination cannot hold these."""
+
+
+class StoreMove:
+    """A move of everything at one URL to another, or its continuation. The stores are open until `stack` is closed.
+
+    Raises:
+        MoveRefused: Another move involves one of the stores.
+    """
+
+    def __init__(self, app: AppLike, source: str, destination: str, stack: ExitStack) -> None:
+        self._app = app
+        self.source = Stores(app.conf, source, stack, must_exist=True)
+        self.destination = Stores(app.conf, destination, stack, must_exist=False)
+        if _are_same(self.source, self.destination):
+            raise ValueError("source and destination are the same; give another store, or rename a queue with -Q")
+        if self.source.broker is not None and self.destination.broker is None:
+            raise MoveRefused(f"{self.destination.name} cannot be a broker; use SQLite, Redis, PostgreSQL or MySQL")
+        found = read_mark(self.source.transfers[0])
+        self._mark = found or MoveMark(new_id(), self.source.name, self.destination.name, time.time())
+        self._record_key = f"{MOVE_PREFIX}from:{self._mark.source[-300:]}"
+        record = read_mark(self.destination.transfers[0], self._record_key)
+        self._check_marks(record)
+        self._rejections: dict[str, str] = {}
+        self._has_begun = record is not None
+        self.is_complete = record is not None and record.is_complete
+        """Whether workers may use the destination. A further run copies what has been sent to the source since."""
+
+    def _check_marks(self, record: MoveMark | None) -> None:
+        mark = self._mark
+        name = self.destination.name
+        if not mark.is_on_source or (record is None and mark.destination != name):
+            raise MoveRefused(mark.refusal())
+        for other in filter(None, (record, read_mark(self.destination.transfers[0]))):
+            if other.id != mark.id or other.is_on_source:
+                raise MoveRefused(
+                    f"{name} has the data of an earlier move, from {other.source} to {other.destination}, whose "
+                    "tasks would run again; choose an empty destination"
+                )
+        if time.time() - mark.started_at > _REPEAT_DAYS * 86400:
+            raise MoveRefused(
+                f"this move began over {_REPEAT_DAYS} days ago, and {name} no longer knows what it has received; "
+                "use `celeriac queues` to see what the source holds"
+            )
+
+    def _kinds(self) -> Iterator[contents.Kind]:
+        """Yield the kinds in the order of copying, in which a message follows everything that it needs."""
+        source = self.source
+        destination = self.destination
+        # If the app's options separate only the destination's stores, the keys go to its state store.
+        pairs = ((source.backends[0], destination.backends[0]), (source.state, destination.state))
+        for old, new in {name_of(old): (old, new) for old, new in pairs}.values():
+            yield contents.key_kind(old, new, are_blobs=False, is_in_use=self.is_complete)
+            yield contents.sorted_kind(old, new)
+        yield contents.key_kind(source.backends[-1], destination.backends[-1], are_blobs=True, is_in_use=False)
+        yield from contents.result_kinds(source.backends[0], destination.backends[0], self._app.conf)
+        if source.archive is not None and destination.archive is not None:
+            yield contents.archive_kind(source.archive, destination.archive)
+        if source.broker is not None and destination.broker is not None:
+            yield from contents.broker_kinds(source.broker, destination.broker, is_in_use=self.is_complete)
+
+    def stores_elsewhere(self) -> dict[Role, Broker | Backend]:
+        """Return the app's stores that this move does not involve, by role. Empty if it involves none of them."""
+        involved = self.source.names | self.destination.names
+        stores = app_stores(self._app)
+        others: dict[Role, Broker | Backend] = {
+            role: store for role, store in stores.items() if name_of(store) not in involved
+        }
+        return others if len(others) < len(stores) else {}
+
+    def require_unused(self) -> None:
+        """Raise MoveRefused if a worker or scheduler uses the source, or the destination of an incomplete move."""
+        users: set[str] = set()
+        for stores in [self.source] if self.is_complete else [self.source, self.destination]:
+            users.update(*map(_users_of, stores.backends))
+            if stores.broker is not None and not users:
+                users.update(answering_workers(self._app, stores.broker))  # Celery's workers keep no record
+        state = self.stores_elsewhere().get("state store")
+        if isinstance(state, StateBackend) and not self.is_complete:
+            with closing(state):
+                state.open()
+                users.update(_users_of(state))
+        if users:
+            raise MoveRefused(
+                f"the stores are in use by {', '.join(sorted(users))}; stop all workers and schedulers first. "
+                f"One that was killed counts for {LOST_S:.0f} more seconds"
+            )
+
+    def recover_claims(self) -> None:
+        """Return the messages of dead workers to the source's queues. Raises MoveRefused if some stay claimed."""
+        broker = self.source.broker
+        if broker is None or broker.admin is None:
+            return
+        deadline = time.monotonic() + _LEASES_AWAITED * worker_lease_s(self._app.conf)
+        while True:
+            requeued = broker.sweep()
+            queues = [depth.queue for depth in broker.admin.depth() if depth.claimed]
+            if not queues:
+                return
+            if not requeued and time.monotonic() > deadline:
+                raise MoveRefused(
+                    f"a worker still holds tasks of {', '.join(queues)}; stop it. Those of a Celery worker that was "
+                    "killed return after its visibility_timeout"
+                )
+            time.sleep(_SWEEP_EACH_S)
+
+    def survey(self) -> Survey:
+        """Compare the stores, without changing them."""
+        survey = Survey()
+        for kind in self._kinds():
+            tallies = survey.unsupported if kind.write is None else survey.missing
+            for missing, conflicts in differences(kind, self._mark.id):
+                for key, item in missing.items():
+                    if reason := item.obstacle or self._rejections.get(key):
+                        survey.unsupported[kind.noun].add(f"{item.name} ({reason})")
+                    else:
+                        tallies[kind.noun].add(item.name)
+                for item in conflicts:
+                    survey.conflicts[kind.noun].add(item.name)
+        if not self._has_begun:
+            present = set(islice(_calls_in(self.destination), _COMPARED_CALLS_MAX))
+            for name in _calls_in(self.source) if present else ():
+                if name in present:
+                    survey.conflicts["waiting tasks"].add(name)
+        return survey
+
+    def run(self, on_copied: Callable[[str, int], object]) -> Survey:
+        """Mark the stores and copy. The move is complete if the source has not changed meanwhile.
+
+        Args:
+            on_copied: Called after each batch, with the noun of its kind and its size.
+
+        Returns:
+            What has not been copied.
+        """
+        self._begin()
+        for kind in self._kinds():
+            for count in copy_missing(kind, self._mark.id, self._rejections):
+                on_copied(kind.noun, count)
+        self.require_unused()  # one may have been starting when the marks were written
+        left = self.survey()
+        # Otherwise a late message may have been copied without its state.
+        if self.is_complete or not (left.missing or left.conflicts):
+            self._hand_over_state()
+            record = replace(self._mark, is_on_source=False, is_complete=True)
+            write_mark(self.destination.transfers[:1], record, self._record_key)
+            write_mark(self.destination.transfers, None)
+            self.is_complete = True
+        return left
+
+    def _hand_over_state(self) -> None:
+        if self.source.broker is None:
+            return
+        urls = (self.source.broker_url, self.destination.broker_url)
+        hand_over_state(self._app.conf, *urls, is_whole=True)
+        # The state store may have been moved to the same destination, which the settings do not say yet.
+        hand_over_state(self._app.conf, *urls, is_whole=True, make_store=self.destination.make_state)
+
+    def _begin(self) -> None:
+        write_mark(self.source.transfers, self._mark)
+        if not self.is_complete:
+            record = replace(self._mark, is_on_source=False)
+            write_mark(self.destination.transfers, record)
+            write_mark(self.destination.transfers[:1], record, self._record_key)
+        self._has_begun = True
+        if self.source.broker is not None:
+            self.source.broker.transfer().sort_messages()
+
+
+def _are_same(source: Stores, destination: Stores) -> bool:
+    """Return whether a key written to one appears in the other. Addresses cannot tell, as a host has several names."""
+    key = f"{MOVE_PREFIX}probe:{new_id()}"
+    for store in destination.transfers:
+        store.write_keys([StoredKey(key, b"1", _PROBE_KEEP_S)])
+    return any(store.read_keys([key])[0] for store in source.transfers)
+
+
+def _calls_in(stores: Stores) -> Iterator[str]:
+    if stores.broker is not None:
+        yield from (contents.call_name(each.message) for each in stores.broker.transfer().messages())
+
+
+def _users_of(store: StateBackend) -> set[str]:
+    since_at = time.time() - LOST_S
+    users = {record.name for record in WorkerRegistry(store.kv).read_all() if record.is_alive(since_at)}
+    with suppress(NotImplementedError):  # such a store is not being moved, and what its scheduler sends is listed
+        if has_scheduler(store):
+            users.add("a scheduler")
+    return users
+
+
+def unmark(app: AppLike, url: str) -> MoveMark | None:
+    """Let workers use a store that a move has marked, and return that mark."""
+    with ExitStack() as stack:
+        stores = Stores(app.conf, url, stack, must_exist=True)
+        mark = read_mark(stores.transfers[0])
+        write_mark(stores.transfers, None)
+        return mark
