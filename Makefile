@@ -171,8 +171,8 @@ test-pypy: $(STAMP) servers ## the unit and portable tests and real workers on P
 	.ci/pypy-venvs
 	$(PYTEST) --timeout $(PYPY_TEST_LIMIT_S) tests/pypy
 	$(PYPY_TEST) tests/portable
-	$(PYPY_TEST) tests/golden tests/unit --ignore tests/unit/pools
-	$(PYPY_TEST) tests/unit/pools # alone, because it forks the test process hundreds of times
+	$(PYPY_TEST) tests/golden tests/unit --ignore tests/unit/core/pools
+	$(PYPY_TEST) tests/unit/core/pools # alone, because it forks the test process hundreds of times
 
 .PHONY: adapter-venvs
 adapter-venvs: $(STAMP)

@@ -20,14 +20,14 @@ TESTS = ROOT / "tests"
 # `make test`. Its only servers are Redis and PostgreSQL, and it needs neither Celery nor the compatibility package.
 _FAST = {
     "unit": ("unit",),
-    "formats": ("arch", "golden", "typing", "unit/adapters", "unit/canvas", "unit/wire"),
+    "formats": ("arch", "golden", "typing", "unit/adapters", "unit/canvas", "unit/core/wire"),
     "engine": (
         "conformance/test_mutants.py",
         "conformance/test_port_table.py",
         "property/test_durable_programs.py",
         "property/test_workflows.py",
         "simulation",
-        "unit/durable",
+        "unit/features/durable",
         "unit/worker",
     ),
     "sqlite": ("conformance/test_sqlite.py",),
@@ -49,15 +49,20 @@ _FAST = {
 # The rest of `make test-all`. Of a file that both tiers list, it runs the tests that `_SLOW_TESTS` matches.
 _SLOW = {
     "simulation": ("simulation",),
-    "unit": ("golden", "property", "unit/inventory", "unit/pools"),
+    "unit": ("golden", "property", "unit/inventory", "unit/core/pools"),
     "rabbitmq": ("integration/adapters/amqp",),
     "stores": ("integration/adapters",),
     "conformance": ("adapters", "conformance"),
     "celery": ("integration/contrib", "integration/suite", "interop", "portable", "shim"),
-    "workers": ("integration/worker",),
+    "workers": (
+        "integration/features/batches",
+        "integration/features/equal_calls",
+        "integration/features/output",
+        "integration/worker",
+    ),
     "pools": (
         "integration/adapters/server_faults",
-        "integration/atomic",
+        "integration/features/atomic",
         "integration/web",
         "integration/worker/test_green_pools.py",
         "integration/worker/test_main_process.py",
@@ -80,7 +85,7 @@ _SLOW_TESTS = re.compile(
     # Long simulations. Ten seeds of the generated programs stay in the fast tier.
     r"|simulation/test_(lanes|named_limits)\.py|test_durable_programs\.py.*\d\d\]"
     # These fork a process for each case, or try each of Celery's options or captured frames.
-    r"|unit/(pools|inventory)/|golden/test_(amqp|envelopes)\.py"
+    r"|unit/(core/pools|inventory)/|golden/test_(amqp|envelopes)\.py"
 )
 
 

@@ -8,7 +8,18 @@ import pytest
 
 from support.paths import ROOT
 
-_END_TO_END = ("beat", "canvas", "cli", "client", "durable", "operations", "worker")
+_END_TO_END = (
+    "beat",
+    "canvas",
+    "cli",
+    "client",
+    "features/batches",
+    "features/durable",
+    "features/equal_calls",
+    "features/output",
+    "operations",
+    "worker",
+)
 _FOLDERS = (ROOT / "tests/conformance", *(ROOT / "tests/integration" / name for name in _END_TO_END))
 _running: list[pytest.Item] = []
 

@@ -119,7 +119,7 @@ CALLS = {
 }
 
 
-@pytest.mark.parametrize("name", sorted(VALUES.keys() - {"atomic"}))  # tests/integration/atomic has a database
+@pytest.mark.parametrize("name", sorted(VALUES.keys() - {"atomic"}))  # tests/integration/features/atomic has a database
 def test_every_way_of_calling_gives_the_message_that_delay_gives(name):
     """The worker applies the other options to whatever has a message of its own."""
     requests = {}

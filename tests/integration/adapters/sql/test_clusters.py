@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from celeriac import chord, group
 from celeriac.exceptions import BrokerMisconfigured
 from celeriac.result import GroupResult
-from integration.atomic.bank import Bank
+from integration.features.atomic.bank import Bank
 from support.databases import keep_send_open, working
 from support.servers import catalog
 from support.servers.ports import free_port

@@ -17,12 +17,12 @@ from celeriac import Celeriac, chord, group
 from celeriac.exceptions import ContentDisallowed, DecodeError, EncodeError
 from celeriac.serialization import unregister
 from celeriac.testing import start_worker
-from integration.wire.jobs import CUSTOM, EXAMPLES, SERIALIZERS, describe, make_app, register_custom
+from integration.core.wire.jobs import CUSTOM, EXAMPLES, SERIALIZERS, describe, make_app, register_custom
 from support.waiting import SCALE, eventually
 from support.workers import Worker
 
 WAIT_S = 60 * SCALE
-TESTS = Path(__file__).parents[2]
+TESTS = Path(__file__).parents[3]
 
 on_each_store = pytest.mark.parametrize("store", ["memory", "sqlite", "redis", "rabbitmq"])
 with_each_serializer = pytest.mark.parametrize("serializer", SERIALIZERS)
@@ -45,7 +45,9 @@ def served(request: pytest.FixtureRequest, store: str, serializer: str, **more: 
             stack.enter_context(start_worker(app, perform_ping_check=False))
         else:
             environment = {"VALUES_APP": json.dumps(options), "PYTHONPATH": str(TESTS)}
-            worker = Worker(folder, "-c", "1", "-l", "warning", environment=environment, app="integration.wire.jobs")
+            worker = Worker(
+                folder, "-c", "1", "-l", "warning", environment=environment, app="integration.core.wire.jobs"
+            )
             stack.callback(worker.kill_all)
         yield app
 

@@ -13,7 +13,7 @@ from celeriac._core.model.atomic import AtomicCall
 from celeriac._core.model.message import Receipt, Record
 from celeriac.adapters.sql import atomic
 from celeriac.exceptions import BrokerUnavailable
-from integration.atomic.bank import Bank, signal_all
+from integration.features.atomic.bank import Bank, signal_all
 from support.databases import variants
 from support.reruns import never_rerun
 from support.servers.sql import sql

@@ -31,7 +31,7 @@ from celeriac._core.wire.protocol2 import encode_call
 from celeriac._core.wire.records import decode_record
 from celeriac.worker.child.main import ChildPosition, run_child
 from support.waiting import SCALE
-from unit.pools import bodies
+from unit.core.pools import bodies
 
 BOUND_S = 10.0
 """What takes longer has failed."""

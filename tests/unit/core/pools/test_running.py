@@ -12,8 +12,8 @@ from celeriac._core.model.message import Ack, Bury, Message
 from celeriac._core.model.run import JobResult
 from celeriac._core.pools.hosts import pack_done
 from celeriac._core.wire.ipc import DoneFrame, FrameReader, JobFrame, RecordFrame, ResumedFrame, WaitingFrame
-from unit.pools.bodies import CLEANED, GO, HOOKS, LEFT, app, board
-from unit.pools.conftest import CHILD, MODES, Mode
+from unit.core.pools.bodies import CLEANED, GO, HOOKS, LEFT, app, board
+from unit.core.pools.conftest import CHILD, MODES, Mode
 
 pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
 

@@ -26,8 +26,8 @@ from celeriac._core.system.interpreter import raise_in_thread
 from celeriac._core.wire.ipc import ReturnedFrame
 from celeriac.worker.child.env import ExecutionSlot
 from celeriac.worker.child.main import run_child
-from unit.pools import conftest, test_interrupts, test_running
-from unit.pools.conftest import MODES, Hosting, Mode
+from unit.core.pools import conftest, test_interrupts, test_running
+from unit.core.pools.conftest import MODES, Hosting, Mode
 
 pytestmark = [pytest.mark.proof, pytest.mark.posix("the test forks its children")]
 

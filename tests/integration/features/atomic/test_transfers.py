@@ -12,7 +12,7 @@ import pytest
 import sqlalchemy as sa
 
 from celeriac_conformance.proxy import FaultyProxy
-from integration.atomic.bank import Bank, signal_all
+from integration.features.atomic.bank import Bank, signal_all
 from support.proof_size import SIZE, sized
 from support.waiting import SCALE
 

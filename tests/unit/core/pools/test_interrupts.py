@@ -9,8 +9,8 @@ import pytest
 
 from celeriac._core.model.errors import SoftTimeLimitExceeded, Terminated, TimeLimitExceeded
 from celeriac._core.wire.ipc import DoneFrame
-from unit.pools.bodies import CAUGHT, INNER, WRITES, WRITTEN, board
-from unit.pools.conftest import CHILD, LIMIT_S, MODES, Mode
+from unit.core.pools.bodies import CAUGHT, INNER, WRITES, WRITTEN, board
+from unit.core.pools.conftest import CHILD, LIMIT_S, MODES, Mode
 
 pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
 

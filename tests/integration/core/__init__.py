@@ -1,0 +1,1 @@
+"""Tests of the foundations with real workers."""

@@ -1,0 +1,1 @@
+"""Tests of what Celeriac adds to a task, with real workers."""

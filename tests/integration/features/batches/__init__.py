@@ -1,0 +1,1 @@
+"""Tests of batch tasks with real workers."""

@@ -1,0 +1,1 @@
+"""Tests of unique and debounced tasks with real workers."""
