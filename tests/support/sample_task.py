@@ -48,6 +48,12 @@ class SampleTask:
     def after_return(self, status, retval, task_id, args, kwargs, einfo):
         self.calls.append(("after_return", status, einfo))
 
+    def run_guards(self, delivery):
+        return ()
+
+    def has_blocking_guards(self):
+        return False
+
     def has_chord_store(self):
         return False
 

@@ -14,13 +14,14 @@ from celeriac._core.model.call_options import CallOptions
 from celeriac._core.model.canvas import Node
 from celeriac._core.model.clock import AppClock
 from celeriac._core.model.context import Context, Run
-from celeriac._core.model.durable import DurableControl
+from celeriac._core.model.durable import DurableControl, Recipient
 from celeriac._core.model.logical_clock import LogicalClock
-from celeriac._core.model.message import Record
+from celeriac._core.model.message import Message, PeekedMessage, Record
 from celeriac._core.model.policy import Batching
 from celeriac._core.model.ports import Backend, Broker, StateBackend
 from celeriac._core.model.result_handle import ResultHandle
 from celeriac._core.model.run import Runnable, RunnableInternals
+from celeriac._core.model.streams import StreamEvent
 from celeriac._core.rules.route import Router
 from celeriac._core.wire.arguments import TaskModels
 from celeriac._core.wire.records import ResultMeta
@@ -72,6 +73,10 @@ class TaskInternalsLike(RunnableInternals, Protocol):
 
     def models(self) -> TaskModels | None:
         """Return the codecs of the task's annotations, or None if there are none."""
+        ...
+
+    def bound_task_of(self, function: object) -> TaskLike | None:
+        """Return the registered task that `function` is, or None if it is any other callable."""
         ...
 
     def has_own_backend(self) -> bool:
@@ -127,6 +132,59 @@ class TaskLike(Runnable, Protocol):
         ...
 
 
+class StreamSource(Protocol):
+    """A reader that follows the output stream of one task."""
+
+    state: str
+    """The state of the task at the last read."""
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the task has ended, and all events have been returned."""
+        ...
+
+    def wait(self, timeout_s: float) -> list[StreamEvent]:
+        """Wait for events and return them. Return none after `timeout_s`, or at the end of the stream."""
+        ...
+
+    async def await_events(self, timeout_s: float) -> list[StreamEvent]:
+        """Like `wait`, without blocking the event loop."""
+        ...
+
+
+class ResultFeaturesLike(Protocol):
+    """What `celeriac.result` needs of the features, which it cannot import.
+
+    Each method takes the app, because the result of a task with a backend of its own has a view of the app.
+    """
+
+    def forget(self, app: AppLike, task_ids: Sequence[str]) -> None:
+        """Delete what the features keep beside the results of these tasks."""
+        ...
+
+    def open_stream(
+        self, app: AppLike, task_id: str, eager_pages: list[bytes] | None, read_state: Callable[[], str], after: int
+    ) -> StreamSource:
+        """Return a reader of the events after an offset. `eager_pages` is the stream if it is in memory."""
+        ...
+
+    def notify(self, app: AppLike, recipient: Recipient, name: str, value: Any, key: str | None) -> bool:
+        """Send an event to a durable task, as `AsyncResult.notify` describes."""
+        ...
+
+    def describe_wait(self, app: AppLike, task_id: str) -> str:
+        """Return what a durable task waits for, or an empty string if it is no such task or does not wait."""
+        ...
+
+    def describe_timer(self, app: AppLike, continuation: Message) -> str | None:
+        """Like `describe_wait`, for a delayed message of a durable task. Return None if it is not the timer of a wait."""
+        ...
+
+    def successor_of(self, app: AppLike, task_id: str, *, has_run: bool) -> str | None:
+        """Return the id of the call that has superseded a debounced one, or None."""
+        ...
+
+
 class AppInternalsLike(Protocol):
     """The members of `app._celeriac` that clients, results and workflows use."""
 
@@ -135,6 +193,15 @@ class AppInternalsLike(Protocol):
     result_consumer: ResultConsumer
     state_store: StateConnection
     options_by_name: dict[str, ResolvedOptions]
+
+    @property
+    def result_features(self) -> ResultFeaturesLike:
+        """The way from a result to the features."""
+        ...
+
+    def without_spent_timers(self, views: Sequence[PeekedMessage]) -> Sequence[PeekedMessage]:
+        """Leave out the timers of those waits of durable tasks that have ended early."""
+        ...
 
     def load_tasks(self) -> Mapping[str, TaskLike]:
         """Import the app's task modules, and return `tasks`."""

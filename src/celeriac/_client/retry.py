@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NoReturn
 
@@ -225,25 +225,6 @@ def shown_arguments(request: Context, hidden: HiddenArguments | None) -> tuple[s
         return None if hidden is None else shown_reprs(hidden, args, kwargs)
     reprs = (request.argsrepr or saferepr(tuple(args)), request.kwargsrepr or saferepr(kwargs))
     return reprs if hidden is None else hidden.in_reprs(*reprs)
-
-
-def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException | None, *, throw: bool) -> Retry:
-    """Raise or return the exception with which the body of a batch has items retried, each by a call of `retry`."""
-    from celeriac._features.batches.buffer import RetryOfItems  # imported lazily, as it loads asyncio
-
-    def retry_item() -> object:
-        if exc is not None:
-            BaseException.with_traceback(exc, trace)  # the items share it, and each clears its traceback when it ends
-        if task.request.called_directly:
-            return raise_original(exc, None)
-        return retry(exc=exc)
-
-    retry_error = RetryOfItems(exc=exc)
-    trace = None if exc is None else exc.__traceback__
-    retry_error.retry_item = retry_item
-    if throw:
-        raise retry_error
-    return retry_error
 
 
 def raise_original(exc: BaseException | None, current: BaseException | None) -> NoReturn:

@@ -32,6 +32,7 @@ from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._core.rules.route import Router
 from celeriac._core.runtime.signals import import_modules
 from celeriac._core.wire.records import ResultMeta, decode_record
+from celeriac._features.results import ResultFeatures
 from celeriac._settings.adapters import (
     BrokerAddress,
     backend_url,
@@ -82,6 +83,8 @@ class AppInternals:
         app: The app.
         is_broker_none: Whether it was created with ``broker=None``.
     """
+
+    result_features = ResultFeatures()
 
     converts_only_models = False
     """Whether the other annotations of tasks have no effect, as on Celery."""

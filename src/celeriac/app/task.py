@@ -18,7 +18,7 @@ from celeriac._client.options import (
     TaskOptions,
 )
 from celeriac._client.other_brokers import producer_for
-from celeriac._client.retry import collect_retry, durable_run_of, retry_in_batch, retry_terms_of, shown_arguments
+from celeriac._client.retry import collect_retry, durable_run_of, retry_terms_of, shown_arguments
 from celeriac._client.unawaited import logged_unless_awaited
 from celeriac._core.model.call_options import RetryOptions
 from celeriac._core.model.canvas import Leaf
@@ -38,6 +38,7 @@ from celeriac._core.model.tolerance import convert_or_raise, warn_no_effect
 from celeriac._core.rules.retry import Attempt, GiveUp, decide_retry
 from celeriac._core.runtime.alchemy import is_asynchronous
 from celeriac._core.runtime.off_loop import call_with_queries
+from celeriac._features.batches.task import retry_in_batch
 from celeriac._state import task_named
 from celeriac.app.call_options import aapply_async_signature, apply_async_signature, on_commit_signature, typed_as
 from celeriac.app.sending import as_own_result, call_with_copies, publish_call

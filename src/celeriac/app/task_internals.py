@@ -35,9 +35,7 @@ from celeriac._client.retry import raise_original
 from celeriac._client.seeds import read_id_secret
 from celeriac._core.limits.definitions import limit_costs
 from celeriac._core.limits.keys import argument_values, may_be_shifted
-from celeriac._core.model.atomic import AtomicCall
 from celeriac._core.model.blobs import BodyOffloader
-from celeriac._core.model.call import RequestFields
 from celeriac._core.model.canvas import Leaf
 from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.context import (
@@ -49,8 +47,7 @@ from celeriac._core.model.context import (
     get_worker_run,
     leave_run,
 )
-from celeriac._core.model.durable import Duplicate, DurableControl, DurableJob
-from celeriac._core.model.equal_calls import CallGate
+from celeriac._core.model.durable import COPY_PROPERTY, DurableControl
 from celeriac._core.model.errors import Retry
 from celeriac._core.model.exception_groups import soft_limit_in
 from celeriac._core.model.ids import new_id
@@ -59,7 +56,6 @@ from celeriac._core.model.message import Message, Record
 from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.run import JobResult
 from celeriac._core.model.states import PENDING
 from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._core.rules.prepare import ArgumentCheck
@@ -74,6 +70,7 @@ from celeriac.result.backend import is_task_backend
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
     from celeriac.app.task import TaskBase
+    from celeriac.worker.child.guards import DeliveredCall, GuardSource, RunGuard
 
 _PYDANTIC_OPTIONS = ("pydantic", *(name for name, option in OPTIONS.items() if option.needs == "pydantic"))
 _READ_AHEAD = frozenset({"typing", "autoretry_for", "dont_autoretry_for", *_PYDANTIC_OPTIONS})
@@ -657,17 +654,34 @@ class TaskInternals:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         return self.task.app._celeriac.state_store.open(needed_by)
 
-    def open_gate(self, fields: RequestFields) -> CallGate:
-        """Return what decides whether a delivery of a unique or debounced task runs."""
-        from celeriac._features.equal_calls.gate import StoredGate  # imported lazily: only workers need it
+    def bound_task_of(self, function: object) -> TaskBase[Any, Any, Any] | None:
+        """Return the registered task that `function` is, or None if it is any other callable."""
+        internals = getattr(function, "_celeriac", None)  # also finds the task behind the proxy of `shared_task`
+        return internals.task if isinstance(internals, TaskInternals) and internals.is_bound else None
 
-        return StoredGate(self.task, fields)
+    def run_guards(self, delivery: DeliveredCall) -> Sequence[RunGuard]:
+        """Return the guards of a delivery, in the order in which they decide. Each feature loads at its first use."""
+        policy = delivery.builder.policy
+        guards: list[RunGuard] = []
+        if policy.compares_calls:
+            from celeriac._features.equal_calls.guard import EqualCallGuard
 
-    def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
-        """Claim the journal of a durable task for the current run, or return how to settle its message instead."""
-        from celeriac._features.durable.admission import begin_run  # imported lazily: rarely needed
+            guards.append(EqualCallGuard(delivery, self.task))
+        # The timers of a durable task outlive the removal of the option.
+        if policy.is_durable or COPY_PROPERTY in delivery.builder.fields.properties:
+            from celeriac._features.durable.guard import DurableGuard
 
-        return begin_run(self.task, fields, job)
+            guards.append(DurableGuard(delivery, self.task))
+        elif policy.is_atomic:
+            from celeriac._features.atomic.guard import AtomicGuard
+
+            guards.append(AtomicGuard(delivery, self.task))
+        return guards
+
+    def has_blocking_guards(self) -> bool:
+        """See `GuardSource.has_blocking_guards`."""
+        policy = self.policy
+        return policy.is_durable or policy.compares_calls
 
     def open_eager_journal(self, run: Run, earlier: Run | None = None) -> DurableControl:
         """Return the journal of an eager run or a plain call. Raises RuntimeError inside a task of a worker."""
@@ -685,12 +699,6 @@ class TaskInternals:
         for task_id, name in running.items():
             revoke_running(self.task.app, name, task_id, terminate=terminate)
         return revoke_durable_tasks(self.task.app, task_ids, terminate=terminate)
-
-    def find_completion(self, call: AtomicCall) -> Record | None:
-        """Return the record with which an atomic call has committed, or else keep its earlier runs from committing."""
-        from celeriac._features.atomic.transaction import find_completion  # imported lazily: rarely needed
-
-        return find_completion(self.task.app, call)
 
     def large_bodies(self) -> BodyOffloader:
         """Return the app's blob storage, with which the worker offloads and restores large bodies."""
@@ -790,3 +798,8 @@ def refuse_dependencies(task_name: str, function: Callable[..., Any]) -> None:
                 "needs with a `with` block in the task"
             )
             refuse_or_warn(error, "the task gets the marker unless the call passes a value")
+
+
+if TYPE_CHECKING:
+    # A child only casts to this protocol, so nothing else would check it.
+    _GUARD_SOURCE: type[GuardSource] = TaskInternals

@@ -25,6 +25,7 @@ from celeriac._core.control.revocation import (
     warn_of_unstored_revocation,
 )
 from celeriac._core.model.attempts import attempt_of, cause_of
+from celeriac._core.model.durable import Recipient
 from celeriac._core.model.errors import (
     BrokerUnavailable,
     CeleriacError,
@@ -47,7 +48,7 @@ from celeriac._core.system.signals import signal_number
 from celeriac._core.wire.records import encode_failure
 from celeriac._core.wire.saferepr import saferepr
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
-from celeriac._features.durable.journals.events import Recipient, notify
+from celeriac._features.durable.journals.events import notify
 from celeriac._features.durable.journals.store import revoke_durable_tasks
 from celeriac._features.durable.journals.views import JournalView, find_journal
 from celeriac._features.equal_calls.debounce import successor_of

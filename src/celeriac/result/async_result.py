@@ -14,17 +14,16 @@ from uuid import UUID
 from weakref import ref
 
 from celeriac._client.producer import current_batch
-from celeriac._client.protocols import AppLike
+from celeriac._client.protocols import AppLike, StreamSource
 from celeriac._client.unawaited import logged_unless_awaited
 from celeriac._core.model import states
 from celeriac._core.model.context import peek_run
+from celeriac._core.model.durable import Recipient
 from celeriac._core.model.errors import ChordError, IncompleteStream, TimeoutError  # noqa: A004 - Celery's public name
 from celeriac._core.model.streams import StreamEvent
 from celeriac._core.rules.options import require_text
 from celeriac._core.wire.headers import aware, parse_header_datetime
 from celeriac._core.wire.records import ResultMeta
-from celeriac._features.equal_calls.unique import forget_calls, update_state
-from celeriac._settings.adapters import result_formats
 from celeriac._state import get_current_app
 from celeriac.result.base import ResultBase, rebuild_result
 from celeriac.result.callbacks import ResultCallbacks, call_when_ended
@@ -36,7 +35,6 @@ from celeriac.result.outcomes import as_annotated, as_dict, throw
 from celeriac.result.sync_wait import wait_for_end
 
 if TYPE_CHECKING:
-    from celeriac._features.output.reader import StreamReader
     from celeriac.app.base import Celeriac
     from celeriac.result.async_wait import StateChange
     from celeriac.result.backend import ResultStore
@@ -315,22 +313,17 @@ class AsyncResult(ResultBase, Generic[R_co]):
             if left_s <= 0 and not reader.is_finished:
                 raise self._timeout_error(timeout, reader.state)
 
-    def _stream_reader(self, after: int) -> StreamReader:
-        from celeriac._features.output.pages import Pages, StoredPages  # imported lazily: most programs read no stream
-        from celeriac._features.output.reader import StreamReader
-
+    def _stream_reader(self, after: int) -> StreamSource:
         if self._ignored:
             raise ValueError(
                 "ignore_result: a stream ends with its task's result; send the task with ignore_result=False"
             )
         self.check_sent()
         app = self.app
-        memory = self._eager_pages()
-        pages = StoredPages(app, self.id) if memory is None else Pages(memory)
         results = app._celeriac.result_consumer
         # An eager task is over in any state.
         read_state = partial(results.read_state, self.id) if self.known() is None else lambda: states.SUCCESS
-        return StreamReader(pages, results, read_state, accept=result_formats(app.conf).accepted, after=after)
+        return app._celeriac.result_features.open_stream(app, self.id, self._eager_pages(), read_state, after)
 
     def _eager_pages(self) -> list[bytes] | None:
         """Return the stream if it is in memory."""
@@ -540,13 +533,11 @@ class AsyncResult(ResultBase, Generic[R_co]):
             BackendUnavailable: The state store cannot be reached.
             BrokerUnavailable: The event is kept, but the task could not be woken.
         """
-        from celeriac._features.durable.journals.events import Recipient, notify  # imported lazily: rarely needed
-
         target = self._durable_target()
         queue, _ = target.destination
         recipient = Recipient(target.id, target._name, queue)  # noqa: SLF001 - same class
         with nullcontext() if transaction is None else self.app._celeriac.batch(transaction):
-            return notify(self.app, recipient, name, value, key=key)
+            return self.app._celeriac.result_features.notify(self.app, recipient, name, value, key)
 
     @logged_unless_awaited
     async def anotify(self, name: str, value: Any = None, *, key: str | None = None, transaction: Any = None) -> bool:
@@ -580,8 +571,6 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
     def forget(self) -> None:
         """Delete the results and streams of this task and its parents. Their state becomes PENDING again."""
-        from celeriac._features.output.pages import forget_streams  # imported lazily: rarely needed
-
         lineage: list[AsyncResult[Any]] = [self]
         for parent in self.parents():
             if isinstance(parent, AsyncResult):
@@ -592,10 +581,7 @@ class AsyncResult(ResultBase, Generic[R_co]):
             result._final = None  # noqa: SLF001 - same class
         ids = [result.id for result in lineage]
         self.app._celeriac.result_consumer.backend().forget(ids)
-        forget_calls(self.app, ids)
-        update_state(
-            self.app, partial(forget_streams, self.app, ids), "the streams of the tasks stay until they expire"
-        )
+        self.app._celeriac.result_features.forget(self.app, ids)
 
     def revoke(
         self,

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
-from functools import partial
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.policy import TaskPolicy
 from celeriac._core.model.ports import Broker
 from celeriac._core.monitoring.counts import QueueCounter
-from celeriac._features.durable.journals.messages import without_spent_timers
 
 
 def make_counter(
@@ -36,6 +34,6 @@ def make_counter(
         store=lambda: app._celeriac.state_store.open("the counts of queues"),
         policies=policies,
         formats=lambda: formats(app),
-        without_spent_timers=partial(without_spent_timers, app),
+        without_spent_timers=app._celeriac.without_spent_timers,
         clock=lambda: app._celeriac.times.wall(),  # noqa: PLW0108 - a sandbox replaces the times
     )

@@ -38,13 +38,11 @@ from celeriac._core.model.unfit import UNFIT_BYTES
 from celeriac._core.model.urls import mask_url
 from celeriac._core.wire.protocol2 import decode_head, decode_request
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
-from celeriac._features.equal_calls.debounce import successor_of
 from celeriac._settings.serializers import key_ring_names
 
 if TYPE_CHECKING:
     from celeriac._core.monitoring.counts import QueueCounts
     from celeriac._core.monitoring.history import WorkflowStep
-    from celeriac._features.durable.journals.views import JournalView
 
 WAIT_S = 1.0
 """Longest time that reading the message of an error waits for the lookup."""
@@ -308,6 +306,7 @@ class Explainer:
         is_thorough: bool = False,
     ) -> None:
         self._app = app
+        self._features = app._celeriac.result_features
         self._broker = broker
         assert broker.admin is not None
         self._admin = broker.admin
@@ -326,7 +325,7 @@ class Explainer:
         message_reason = self.find_message(queue) or (None if queue else self._find_earlier_step())
         if message_reason is not None:
             return message_reason
-        if len(self._ids) == 1 and (wait := _describe_wait(self._journal(min(self._ids)))):
+        if len(self._ids) == 1 and (wait := self._features.describe_wait(self._app, min(self._ids))):
             return Reason("suspended", f"it {wait}")
         if eta_at is not None and eta_at > time.time():
             return Reason("not_due", f"it is not due until {_format_timestamp(eta_at)}")
@@ -448,20 +447,15 @@ class Explainer:
         subject = "it" if len(self._ids) == 1 else f"task {message.id}"
         return replace(reason, text=f"{subject} {reason.text}", message=message)
 
-    def _journal(self, task_id: str) -> JournalView | None:
-        from celeriac._features.durable.journals.views import find_journal  # few programs need it
-
-        return find_journal(self._app, task_id)
-
     def _describe(self, depth: Depth, peeked_message: PeekedMessage) -> Reason:
         """Describe a message. The text is empty for the timer of a wait that is over, which says nothing of its task."""
         message = peeked_message.message
         if peeked_message.state == "claimed":
             return self._describe_claimed(depth.queue, message)
         if peeked_message.state == "delayed" and COPY_BYTES in message.properties:
-            journal = self._journal(message.id)
-            if journal is not None and not (journal.is_owned_by(message) or journal.is_retried_by(message)):
-                return Reason("suspended", _describe_wait(journal))
+            wait = self._features.describe_timer(self._app, message)
+            if wait is not None:
+                return Reason("suspended", wait)
         if later_id := self._superseded_by(message):
             return Reason("superseded", f"was superseded by the later call {later_id} (debounce), and will not run")
         if paused := self._paused_tasks() & _tasks_called_by(self._app, message):
@@ -489,7 +483,7 @@ class Explainer:
         task = self._app.tasks.get(message.task)
         if task is not None and task._celeriac.policy.debounce is None:
             return None
-        return successor_of(self._app, message.id, has_run=bool(_retry_note(message)))
+        return self._features.successor_of(self._app, message.id, has_run=bool(_retry_note(message)))
 
     def _paused_as(self, queue: str, message: Message) -> str | None:
         lanes = self._broker.lanes
@@ -613,21 +607,6 @@ def _name_queues(queues: Sequence[str]) -> str:
     if len(queues) <= _NAMED_MAX:
         return f"one of the queues {names}"
     return f"one of the queues {names} and {len(queues) - _NAMED_MAX} more"
-
-
-def _describe_wait(journal: JournalView | None) -> str:
-    """Describe what a durable task waits for, or return an empty string if it does not."""
-    if journal is None or journal.end or (wait := journal.wait) is None:
-        return ""
-    until = "" if wait.until_at is None else f" until {_format_timestamp(wait.until_at)}"
-    if wait.events:
-        return "waits for " + " or ".join(f'"{name}"' for name in wait.events) + until
-    if wait.retry:
-        return f'waits for retry {wait.retry} of the step "{wait.name}"{until}'
-    if wait.kind == "step":
-        return f'waits for a limit of the step "{wait.name}"'
-    action = "sleeps in the step" if wait.kind == "sleep" else "waits for the tasks of the call"
-    return f'{action} "{wait.name}"{until}'
 
 
 def _describe_dead(letter: DeadLetter) -> Reason:

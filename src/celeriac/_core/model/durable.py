@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, Protocol
 
+from msgspec import Struct
+
 from celeriac._core.model.errors import TaskPredicate, TaskRevokedError
 from celeriac._core.model.message import Message
 
@@ -57,6 +59,14 @@ def caller_of(options: Mapping[str, Any]) -> Caller | None:
     return None
 
 
+class Recipient(Struct, frozen=True, array_like=True):
+    """The durable task that an event is for. The sender may not know its name or queue."""
+
+    task_id: str
+    task: str | None = None
+    queue: str | None = None
+
+
 class Cancelled(BaseException):
     """A durable call raises this once after the task was revoked. It is no `Exception`.
 
@@ -79,39 +89,12 @@ class Revoked(BaseException):
     """Ends the run of a revoked durable task. The node then ends the task as it ends any revoked one."""
 
 
-class DurableJob(NamedTuple):
-    """What a worker knows about a delivery of a durable task, apart from its message."""
-
-    final_state: str | None
-    """The state that the node has given the task, if only its failure path is to run."""
-    is_cancelled: bool
-    is_redelivered: bool
-    on_record: OnRecord | None
-    may_stay: bool
-    """See `JobFrame.may_stay`."""
-
-
 class RetryTerms(NamedTuple):
     """The count and the options by which `Task.retry` decides, for a task or for one step."""
 
     retries: int
     max_retries: int | None
     default_delay_s: float
-
-
-class Duplicate(NamedTuple):
-    """A second call of a durable task that has ended. Its sender gets the outcome, and the body does not run."""
-
-    value: Any
-    error: Exception | None
-    """Stands for the outcome if the task has not succeeded."""
-    workflow: Literal["same", "of_caller", "other"]
-    """What follows this call.
-
-    - `same`: Nothing, or the steps that the first call has already dealt with.
-    - `of_caller`: The rest of another durable task's `call`. It goes on with the outcome.
-    - `other`: Other steps. They fail, because a task continues only one workflow.
-    """
 
 
 class OutputPlace(NamedTuple):

@@ -1,14 +1,12 @@
-"""The stamp on a call of a task with `unique_for` or `debounce`, and what a worker decides about the call (ADR 91)."""
+"""The stamp on a call of a task with `unique_for` or `debounce` (ADR 91)."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, NamedTuple, Protocol
+from typing import Any
 
 import msgspec
 from msgspec import Struct
-
-from celeriac._core.model.message import Record
 
 STAMP_PROPERTY = "celeriac_call"
 """The property with the `SendStamp` as JSON. Unlike a header it is not signed, so a worker can complete it."""
@@ -42,65 +40,3 @@ def read_stamp(properties: Mapping[str, Any]) -> SendStamp | None:
         return msgspec.json.decode(str(properties.get(STAMP_PROPERTY, "")), type=SendStamp)
     except (msgspec.DecodeError, UnicodeError):
         return None
-
-
-class Postponed(NamedTuple):
-    """The call goes back to its queue, and is decided later."""
-
-    delay_s: float
-    new_stamp: SendStamp | None = None
-    """The stamp that its message needs from now on."""
-
-
-class SharedOutcome(NamedTuple):
-    """The call ends as an equal call has ended."""
-
-    owner_id: str
-    value: Any = None
-    error: BaseException | None = None
-    is_revoked: bool = False
-    cleared_links: tuple[str, ...] = ()
-    """The attributes of its request that the run has emptied, as with ``self.request.chain = None``."""
-
-
-class Superseded:
-    """The call is revoked in favor of a later one."""
-
-
-Decision = Postponed | SharedOutcome | Superseded | None
-"""None lets the call run."""
-
-
-class CallGate(Protocol):
-    """One delivery of a call that may share a run with equal calls. The call that runs is their *owner*.
-
-    Only `decide` raises an error of the state store. After any other failure, an equal call runs once more.
-    """
-
-    def decide(self, *, is_redelivered: bool) -> Decision:
-        """Return what becomes of the call, and make it an owner if it runs now. Raises BackendUnavailable."""
-        ...
-
-    def start(self) -> None:
-        """Show that the call is running, until `stop`."""
-        ...
-
-    def stop(self) -> None:
-        """Stop renewing what `start` has stored. It makes no request."""
-        ...
-
-    def record_queued(self, queue: str, due_at: float) -> None:
-        """Record that another delivery will continue the run, as for a retry."""
-        ...
-
-    def record_replaced(self) -> None:
-        """Record that another task will store the outcome under the call's id."""
-        ...
-
-    def record_end(self, outcome: Record | None, cleared_links: tuple[str, ...]) -> None:
-        """Share the outcome, or free the key if the call never started. None is a success whose value cannot be stored."""
-        ...
-
-    def withdraw(self) -> None:
-        """Leave the work to an equal call."""
-        ...

@@ -8,14 +8,10 @@ from typing import Any, Literal, Protocol, TypeVar
 
 from msgspec import Struct
 
-from celeriac._core.model.atomic import AtomicCall
 from celeriac._core.model.blobs import BodyOffloader
-from celeriac._core.model.call import RequestFields
 from celeriac._core.model.canvas import Leaf
 from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.dumped import ErrbackLoader
-from celeriac._core.model.durable import Duplicate, DurableControl, DurableJob
-from celeriac._core.model.equal_calls import CallGate
 from celeriac._core.model.failures import FailureLimits
 from celeriac._core.model.message import Message, Record, Verdict
 from celeriac._core.model.policy import TaskPolicy
@@ -279,17 +275,6 @@ class RunnableInternals(ChordCounter, Protocol):
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...
 
-    def open_gate(self, fields: RequestFields) -> CallGate:
-        """Return what decides whether a delivery of a unique or debounced task runs."""
-        ...
-
-    def open_journal(self, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
-        """Claim the journal of the current run, or return how to settle a message that must not run.
-
-        If the job has a final state, record that end and return None. Raises BackendUnavailable or BrokerUnavailable.
-        """
-        ...
-
     def revoke_journals(self, task_ids: Sequence[str], running: Mapping[str, str], *, terminate: bool) -> set[str]:
         """Record a revocation in the journals of the app's durable tasks, and wake those that wait.
 
@@ -301,10 +286,6 @@ class RunnableInternals(ChordCounter, Protocol):
         Returns:
             Those of `task_ids` that have begun and not ended.
         """
-        ...
-
-    def find_completion(self, call: AtomicCall) -> Record | None:
-        """Return the record with which an atomic call has committed, or else keep its earlier runs from committing."""
         ...
 
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -1,24 +1,30 @@
-"""The completion record of an atomic task, from which a later delivery continues instead of running the body."""
+"""The worker's part in an atomic task.
+
+The body of an atomic task commits a *completion record* together with its own writes. If the process dies after that,
+the next delivery continues from the record instead of running the body, and the task succeeds.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
+from celeriac._client.protocols import TaskLike
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.failures import require_fit
 from celeriac._core.logs import tasks as log_tasks
+from celeriac._core.model import states
 from celeriac._core.model.atomic import AtomicCall
 from celeriac._core.model.context import LINKS, Run
 from celeriac._core.model.dumped import DumpResult
-from celeriac._core.model.errors import EncodeError, ImproperlyConfigured
-from celeriac._core.model.message import Receipt, Record
-from celeriac._core.model.ports import Broker
+from celeriac._core.model.errors import EncodeError, ImproperlyConfigured, OperationalError
+from celeriac._core.model.message import Receipt, Record, Release
 from celeriac._core.model.result_handle import tuple_if_handle
-from celeriac._core.model.run import Runnable
+from celeriac._core.model.run import JobResult
 from celeriac._core.wire.exceptions import format_exception
 from celeriac._core.wire.records import RecordHead, decode_record, encode_success
+from celeriac._features.atomic.transaction import find_completion
 from celeriac.worker.child.env import ProcessEnv
+from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, RunGuard
 
 _YIELDING_ERRORS = frozenset({"WorkerLostError", "TimeLimitExceeded", "TaskRevokedError", "Terminated"})
 """The final states that a node decides without knowing whether the body has committed."""
@@ -64,18 +70,30 @@ class AtomicRun:
         return value
 
 
-def yields_to_commit(final: FinalState) -> bool:
-    """Return whether a task whose body has committed succeeds instead of ending in this state."""
-    return final.error in _YIELDING_ERRORS
+class AtomicGuard(RunGuard):
+    """Gives the run of an atomic task its `AtomicRun`, and lets a call that has committed succeed."""
 
+    def __init__(self, delivery: DeliveredCall, task: TaskLike) -> None:
+        self._delivery = delivery
+        self._task = task
 
-def require_atomic_broker(broker: Broker, tasks: Mapping[str, Runnable]) -> None:
-    """Raise ImproperlyConfigured if a task is atomic and the broker cannot commit with it."""
-    if broker.transactions is not None and broker.facts.name in {"postgresql", "mysql"}:
-        return
-    for name, task in tasks.items():
-        if task._celeriac.policy.is_atomic:
-            raise ImproperlyConfigured(
-                f"option atomic of task {name} needs the broker in the PostgreSQL or MySQL database that the task writes "
-                f"to, and the broker is {broker.facts.name}; set broker_url to that database, or to django://"
-            )
+    def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
+        """Set aside a final state that the node has decided without knowing that the body had committed."""
+        builder = self._delivery.builder
+        fields = builder.fields
+        job = self._delivery.slot.job
+        if job is None or (final_state is not None and final_state.error not in _YIELDING_ERRORS):
+            return final_state
+        needs_value = fields.is_linked or not builder.ignored
+        atomic_run = AtomicRun(builder.env, builder.run, Receipt(job.key, job.attempt), needs_value)
+        builder.run.atomic = atomic_run
+        if final_state is None:
+            return None
+        try:
+            atomic_run.completion = find_completion(self._task.app, atomic_run.call)
+        except (OperationalError, ImproperlyConfigured) as error:
+            log_tasks.message_postponed(fields.id, fields.task, error)
+            return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
+        if atomic_run.completion is None:
+            return final_state
+        return None  # the task has committed, so it succeeds

@@ -9,7 +9,9 @@ from functools import partial, reduce, wraps
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
+from celeriac._client.retry import raise_original
 from celeriac._core.model.context import get_current_run, is_batch_item
+from celeriac._core.model.errors import Retry
 from celeriac._core.model.introspection import CONVERT_HINTS, signature_of
 from celeriac._core.model.policy import Batching
 from celeriac._core.rules.durations import seconds_of
@@ -137,3 +139,22 @@ def _element_of(hint: Any) -> Any:
 
 def _alternatives(hint: Any) -> Sequence[Any]:
     return get_args(hint) if get_origin(hint) in {Union, UnionType} else (hint,)
+
+
+def retry_in_batch(task: Any, retry: Callable[..., object], exc: BaseException | None, *, throw: bool) -> Retry:
+    """Raise or return the exception with which the body of a batch has items retried, each by a call of `retry`."""
+    from celeriac._features.batches.buffer import RetryOfItems  # imported lazily, as it loads asyncio
+
+    def retry_item() -> object:
+        if exc is not None:
+            BaseException.with_traceback(exc, trace)  # the items share it, and each clears its traceback when it ends
+        if task.request.called_directly:
+            return raise_original(exc, None)
+        return retry(exc=exc)
+
+    retry_error = RetryOfItems(exc=exc)
+    trace = None if exc is None else exc.__traceback__
+    retry_error.retry_item = retry_item
+    if throw:
+        raise retry_error
+    return retry_error

@@ -6,6 +6,7 @@ import hashlib
 import time
 from collections.abc import Mapping
 from contextlib import suppress
+from typing import Any, Literal, NamedTuple
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -20,9 +21,8 @@ from celeriac._core.model.durable import (
     NOTIFY_TASK,
     SENT_PROPERTY,
     TICKET_HEADER,
-    Duplicate,
     DurableControl,
-    DurableJob,
+    OnRecord,
     cancelled_id_error,
 )
 from celeriac._core.model.errors import (
@@ -44,10 +44,10 @@ from celeriac._features.durable.children import revoke_children
 from celeriac._features.durable.journals.call_outcomes import recover_call
 from celeriac._features.durable.journals.index import remove_from_index
 from celeriac._features.durable.journals.store import StoredJournal, UnstoredJournal, new_copy
+from celeriac._features.durable.output_lifetimes import expire_with_result, is_renewal_due, renew_output
 from celeriac._features.durable.repeats import RepeatCheck
 from celeriac._features.durable.rules import Admission, Claimant, Journal
 from celeriac._features.durable.run import DurableRun, refuse
-from celeriac._features.output.lifetimes import expire_with_result, is_renewal_due, renew_output
 
 _DROP = JobResult(states.SKIPPED, Ack())
 _DROP_DUPLICATE = replace(_DROP, summary=OutcomeSummary(discard_reason="duplicate"))
@@ -55,6 +55,33 @@ _REVOKE = JobResult(states.REVOKED, Ack())
 """Asks the node to end the task as a revoked one, with its failure path."""
 _DUPLICATE_S_MIN = 1.0
 _DUPLICATE_S_MAX = 3600.0
+
+
+class DurableJob(NamedTuple):
+    """What a worker knows about a delivery of a durable task, apart from its message."""
+
+    final_state: str | None
+    """The state that the node has given the task, if only its failure path is to run."""
+    is_cancelled: bool
+    is_redelivered: bool
+    on_record: OnRecord | None
+    may_stay: bool
+    """See `JobFrame.may_stay`."""
+
+
+class Duplicate(NamedTuple):
+    """A second call of a durable task that has ended. Its sender gets the outcome, and the body does not run."""
+
+    value: Any
+    error: Exception | None
+    """Stands for the outcome if the task has not succeeded."""
+    workflow: Literal["same", "of_caller", "other"]
+    """What follows this call.
+
+    - `same`: Nothing, or the steps that the first call has already dealt with.
+    - `of_caller`: The rest of another durable task's `call`. It goes on with the outcome.
+    - `other`: Other steps. They fail, because a task continues only one workflow.
+    """
 
 
 class _Claim(Struct):
@@ -118,7 +145,10 @@ class _Claim(Struct):
 
 
 def begin_run(task: TaskLike, fields: RequestFields, job: DurableJob) -> DurableControl | JobResult | Duplicate | None:
-    """Implement `Runnable.open_journal`."""
+    """Claim the journal of the current run, or return how to settle a message that must not run.
+
+    If the job has a final state, record that end and return None. Raises BackendUnavailable or BrokerUnavailable.
+    """
     run = get_current_run()
     assert run is not None
     now = task.app._celeriac.times.wall()

@@ -64,6 +64,7 @@ from celeriac._features.durable.journals.index import add_to_index, remove_from_
 from celeriac._features.durable.journals.store import JournalCopy, StoredJournal, UnstoredJournal
 from celeriac._features.durable.keys import ADVICE, IdempotencyKeys
 from celeriac._features.durable.open_transactions import TransactionCheck
+from celeriac._features.durable.output_lifetimes import custom_state_of, expire_with_result
 from celeriac._features.durable.repeats import RepeatCheck
 from celeriac._features.durable.replay import Replay
 from celeriac._features.durable.rules import CHECK_PREFIX, Payload, Wait, WaitKind
@@ -71,7 +72,6 @@ from celeriac._features.durable.sessions import SessionCheck
 from celeriac._features.durable.stays import Stays
 from celeriac._features.durable.unawaited import UnawaitedCalls
 from celeriac._features.durable.writer import JournalWriter, describe
-from celeriac._features.output.lifetimes import custom_state_of, expire_with_result
 
 _FRESH_S = 0.05
 """A call that begins this soon after the last write does not read the journal for a revocation."""

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._features.durable.drivers import Driver
 from celeriac._features.durable.run import DurableRun
 from celeriac._features.durable.step_turns import decide_step, without_step
-from celeriac.app.task_internals import TaskInternals
 
 _SWAPS_MAX = 16
 _AHEAD_S = 0.02
@@ -47,10 +46,9 @@ def limited_call_of(
     if args and function is getattr(sys.modules.get("asyncio"), "to_thread", None):  # without the cost of importing it
         return limited_call_of(run, declared, args[0], args[1:], kwargs)
     task = run.task
-    internals = getattr(function, "_celeriac", None)  # also finds the task behind the proxy of `shared_task`
-    if isinstance(internals, TaskInternals) and internals.is_bound:
-        _refuse_bypass(cast("TaskLike", internals.task), task, declared)
-        function = internals.task.run
+    if (called_task := task._celeriac.bound_task_of(function)) is not None:
+        _refuse_bypass(called_task, task, declared)
+        function = called_task.run
     if not declared:
         return None
     task_limits = _limit_names(task)

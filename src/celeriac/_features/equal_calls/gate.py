@@ -26,11 +26,7 @@ from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, parts_of
 from celeriac._core.model.durable import COPY_PROPERTY, caller_of
 from celeriac._core.model.equal_calls import (
     WAITING_PROPERTY,
-    Decision,
-    Postponed,
     SendStamp,
-    SharedOutcome,
-    Superseded,
     read_stamp,
 )
 from celeriac._core.model.errors import (
@@ -157,12 +153,43 @@ class _Run(Struct, frozen=True, omit_defaults=True):
     """Without an `outcome`, it tells a value that cannot be stored from a replacement whose end is unknown."""
 
 
+class Postponed(NamedTuple):
+    """The call goes back to its queue, and is decided later."""
+
+    delay_s: float
+    new_stamp: SendStamp | None = None
+    """The stamp that its message needs from now on."""
+
+
+class SharedOutcome(NamedTuple):
+    """The call ends as an equal call has ended."""
+
+    owner_id: str
+    value: Any = None
+    error: BaseException | None = None
+    is_revoked: bool = False
+    cleared_links: tuple[str, ...] = ()
+    """The attributes of its request that the run has emptied, as with ``self.request.chain = None``."""
+
+
+class Superseded:
+    """The call is revoked in favor of a later one."""
+
+
+Decision = Postponed | SharedOutcome | Superseded | None
+"""None lets the call run."""
+
+
 class _ConflictError(Exception):
     """Another worker has changed what a decision was based on."""
 
 
-class StoredGate:
-    """The `CallGate` of one delivery, in the app's state store. Not thread-safe."""
+class CallGate:
+    """One delivery of a call that may share a run with equal calls. The call that runs is their *owner*.
+
+    Only `decide` raises an error of the state store. After any other failure, an equal call runs once more. Not
+    thread-safe.
+    """
 
     def __init__(self, task: TaskLike, fields: RequestFields) -> None:
         rule = task._celeriac.policy.unique or task._celeriac.policy.debounce
@@ -200,7 +227,7 @@ class StoredGate:
     # Deciding.
 
     def decide(self, *, is_redelivered: bool) -> Decision:
-        """See `CallGate`."""
+        """Return what becomes of the call, and make it an owner if it runs now. Raises BackendUnavailable."""
         try:
             return self._decide(is_redelivered=is_redelivered)
         except _STORE_ERRORS as error:
@@ -405,7 +432,7 @@ class StoredGate:
     # Recording the run of an owner.
 
     def start(self) -> None:
-        """See `CallGate`."""
+        """Show that the call is running, until `stop`."""
         # Another call would repeat what such a task has committed, so its redelivery gets more time.
         has_commits = self._policy.is_durable or self._policy.is_atomic
         lease_s = _BACKLOG_S if has_commits else LEASE_S
@@ -415,23 +442,23 @@ class StoredGate:
                 key_renewer.add(self, Lease(self._store, self._run_key, _encode(self._own_run), lease_s))
 
     def stop(self) -> None:
-        """See `CallGate`."""
+        """Stop renewing what `start` has stored. It makes no request."""
         key_renewer.discard(self)
 
     def record_queued(self, queue: str, due_at: float) -> None:
-        """See `CallGate`."""
+        """Record that another delivery will continue the run, as for a retry."""
         delay_s = JOURNAL_S if self._policy.is_durable else max(0.0, due_at - self._now)
         with self._logging_errors():
             self._update(delay_s + _BACKLOG_S, phase="queued", queue=queue, purge=last_purge(self._store, queue)[0])
 
     def record_replaced(self) -> None:
-        """See `CallGate`."""
+        """Record that another task will store the outcome under the call's id."""
         has_result = self._can_read_results() and not self._ignores_result()
         with self._logging_errors():
             self._update(self._keep_s, phase="replaced" if has_result else "ended")
 
     def record_end(self, outcome: Record | None, cleared_links: tuple[str, ...]) -> None:
-        """See `CallGate`."""
+        """Share the outcome, or free the key if the call never started. None is a success whose value cannot be stored."""
         has_succeeded = outcome is None or outcome.state == SUCCESS
         end = partial(
             self._update, self._keep_s, phase="ended", has_succeeded=has_succeeded, cleared_links=cleared_links
@@ -449,7 +476,7 @@ class StoredGate:
                 end()  # the value may be too large for this store
 
     def withdraw(self) -> None:
-        """See `CallGate`."""
+        """Leave the work to an equal call."""
         with self._logging_errors():
             if self._own_run is not None:
                 self._store.delete_many([self._run_key])

@@ -1,65 +1,115 @@
-"""Calls that take the outcome of another: equal calls of a unique or debounced task, and a second call of a durable one.
+"""The worker's part in equal calls: it asks the gate whether a call runs, and shares the outcome of one that did.
 
-Neither the body nor the hooks of such a call run.
+A call that does not run takes the outcome of the one that did, its *owner*. Its workflow goes on with that outcome, but
+neither its body nor its hooks are called.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from functools import partial
 
 from msgspec.structs import replace
 
+from celeriac._client.protocols import TaskLike
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.body import raised_outcome
+from celeriac._core.execution.coroutines import run_in_thread
 from celeriac._core.execution.failures import failure_record, require_fit
-from celeriac._core.execution.workflow import fallback_workflow, read_workflow
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
 from celeriac._core.model.context import cleared_links, enter_run, leave_run
-from celeriac._core.model.durable import Duplicate
-from celeriac._core.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY, Postponed, SharedOutcome, Superseded
-from celeriac._core.model.errors import BackendUnavailable, DecodeError, Replaced, TaskError, TaskRevokedError
+from celeriac._core.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY
+from celeriac._core.model.errors import BackendUnavailable, Replaced, TaskError
 from celeriac._core.model.message import Bury, Message, Record, Release
 from celeriac._core.model.result_handle import tuple_if_handle
-from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary, Runnable
+from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.headers import encode_mapping
 from celeriac._core.wire.protocol2 import decode_head
 from celeriac._core.wire.records import RecordHead, encode_success
-from celeriac.worker.child.env import ExecutionSlot
+from celeriac._features.equal_calls.gate import CallGate, Postponed, SharedOutcome, Superseded
+from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, RunGuard
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder
 
-_UNAVAILABLE_DELAY_S = 5.0
 _SUPERSEDED = FinalState(
     states.REVOKED, "TaskRevokedError", ("superseded by a later call",), discard_reason="superseded"
 )
 
 
-def pass_gate(
-    tasks: Mapping[str, Runnable], message: Message, builder: OutcomeBuilder, slot: ExecutionSlot, history: int
-) -> JobResult | FinalState | None:
-    """Return None to run a unique or debounced call, a final state to record instead, or the result of its job."""
-    gate = builder.gate
-    assert gate is not None
-    if builder.policy.is_durable and (slot.is_cancelled or _has_expired(message, builder)):
-        return None  # its journal ends it
-    try:
-        decision = gate.decide(is_redelivered=history > 0)
-        if isinstance(decision, SharedOutcome):
-            return _answer_equal_call(tasks, builder, decision)
-    except BackendUnavailable as error:
-        log_tasks.message_postponed(message.id, message.task, error)
-        decision = Postponed(_UNAVAILABLE_DELAY_S)
-    if isinstance(decision, Superseded):
-        gate.withdraw()
-        return _SUPERSEDED
-    if decision is not None:
-        return _requeue(
-            message, builder, decision, skips_limits=builder.policy.limits is not None and not message.ordered
-        )
-    if WAITING_PROPERTY in builder.fields.properties:
-        return _requeue(message, builder, Postponed(0.0), skips_limits=False)
-    return None
+class EqualCallGuard(RunGuard):
+    """Lets the equal calls of a unique or debounced task share one run."""
+
+    def __init__(self, delivery: DeliveredCall, task: TaskLike) -> None:
+        self._delivery = delivery
+        self._builder = delivery.builder
+        self._gate = CallGate(task, delivery.builder.fields)
+
+    def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
+        """Let the call run, delay it, revoke it in favor of a later one, or end it with the outcome of its owner."""
+        if final_state is not None:
+            return final_state
+        delivery = self._delivery
+        message = delivery.message
+        builder = self._builder
+        if builder.policy.is_durable and (delivery.slot.is_cancelled or _has_expired(message, builder)):
+            return None  # its journal ends it
+        try:
+            decision = self._gate.decide(is_redelivered=delivery.history > 0)
+            if isinstance(decision, SharedOutcome):
+                return _answer_equal_call(delivery, decision)
+        except BackendUnavailable as error:
+            log_tasks.message_postponed(message.id, message.task, error)
+            decision = Postponed(UNAVAILABLE_DELAY_S)
+        if isinstance(decision, Superseded):
+            self._gate.withdraw()
+            return _SUPERSEDED
+        if decision is not None:
+            skips_limits = builder.policy.limits is not None and not message.ordered
+            return _requeue(message, builder, decision, skips_limits=skips_limits)
+        if WAITING_PROPERTY in builder.fields.properties:
+            return _requeue(message, builder, Postponed(0.0), skips_limits=False)
+        return None
+
+    def start(self) -> None:
+        """Show equal calls that this one is running."""
+        self._gate.start()
+
+    def record_outcome(self, outcome: Outcome, result: JobResult) -> None:
+        """Tell equal calls what has become of the run."""
+        gate = self._gate
+        builder = self._builder
+        run = builder.run
+        if (
+            isinstance(result.verdict, Bury) and result.verdict.parked
+        ):  # its arguments do not fit, so it has not started
+            gate.withdraw()
+        elif isinstance(result.verdict, Release):
+            gate.record_queued(builder.fields.queue, builder.env.clock.wall() + result.verdict.after_s)
+        elif builder.follow_ups and (run.retry_calls or result.state == states.SUSPENDED):
+            continuation = builder.follow_ups[0]
+            gate.record_queued(continuation.queue, continuation.eta_at or 0.0)
+        elif isinstance(outcome.raised, Replaced):
+            gate.record_replaced()
+        elif result.state == states.IGNORED:
+            text = f"task {builder.fields.task}[{builder.fields.id}] has raised Ignore, so it has no result"
+            self.record_final_state(raised_outcome(TaskError(text)))
+        elif result.state == states.SUCCESS or (result.state == states.FAILURE and run.ended_by is None):
+            self.record_final_state(outcome)
+        # Otherwise the node decides, and a failure path or another delivery follows.
+
+    async def arecord_outcome(self, outcome: Outcome, result: JobResult) -> None:
+        """Call `record_outcome` on a thread."""
+        await run_in_thread(partial(self.record_outcome, outcome), result)
+
+    def stop(self) -> None:
+        """Stop showing that the call is running."""
+        self._gate.stop()
+
+    def record_final_state(self, outcome: Outcome) -> None:
+        """Give equal calls the final outcome of this one, even if its own result is ignored."""
+        builder = self._builder
+        if not builder.run.retry_calls:
+            self._gate.record_end(_shared_record(builder, outcome), cleared_links(builder.fields, builder.run.context))
 
 
 def _has_expired(message: Message, builder: OutcomeBuilder) -> bool:
@@ -84,10 +134,9 @@ def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *,
     return JobResult(states.SKIPPED, ACK, follow_ups=(copy,))
 
 
-def _answer_equal_call(
-    tasks: Mapping[str, Runnable], builder: OutcomeBuilder, shared: SharedOutcome
-) -> JobResult | FinalState:
+def _answer_equal_call(delivery: DeliveredCall, shared: SharedOutcome) -> JobResult | FinalState:
     """End a call with the outcome of its owner, and let its workflow go on. Raises BackendUnavailable."""
+    builder = delivery.builder
     log_tasks.run_shared(builder.fields, shared.owner_id)
     text = f"shares the run of {shared.owner_id}"
     if shared.is_revoked:
@@ -101,41 +150,14 @@ def _answer_equal_call(
     builder.run.context.update(dict.fromkeys(shared.cleared_links))
     token = enter_run(builder.run)
     try:
-        _open_workflow(tasks, builder)
+        delivery.open_workflow()
         outcome = builder.end_workflow(builder.finalize(outcome))
     finally:
         leave_run(token)
     # Monitors need the state to see that the call has ended. A failure is expected, because the owner has reported it.
-    return _answered(builder, outcome.state, OutcomeSummary(text, is_expected=True, discard_reason="duplicate"))
-
-
-def share_run(builder: OutcomeBuilder, outcome: Outcome, result: JobResult) -> None:
-    """Tell equal calls what has become of a run."""
-    gate = builder.gate
-    assert gate is not None
-    run = builder.run
-    if isinstance(result.verdict, Bury) and result.verdict.parked:  # its arguments do not fit, so it has not started
-        gate.withdraw()
-    elif isinstance(result.verdict, Release):
-        gate.record_queued(builder.fields.queue, builder.env.clock.wall() + result.verdict.after_s)
-    elif builder.follow_ups and (run.retry_calls or result.state == states.SUSPENDED):
-        continuation = builder.follow_ups[0]
-        gate.record_queued(continuation.queue, continuation.eta_at or 0.0)
-    elif isinstance(outcome.raised, Replaced):
-        gate.record_replaced()
-    elif result.state == states.IGNORED:
-        text = f"task {builder.fields.task}[{builder.fields.id}] has raised Ignore, so it has no result"
-        share_end(builder, raised_outcome(TaskError(text)))
-    elif result.state == states.SUCCESS or (result.state == states.FAILURE and run.ended_by is None):
-        share_end(builder, outcome)
-    # Otherwise the node decides, and a failure path or another delivery follows.
-
-
-def share_end(builder: OutcomeBuilder, outcome: Outcome) -> None:
-    """Give equal calls the final outcome of a call, even if its own result is ignored."""
-    assert builder.gate is not None
-    if not builder.run.retry_calls:
-        builder.gate.record_end(_shared_record(builder, outcome), cleared_links(builder.fields, builder.run.context))
+    return delivery.result_without_body(
+        outcome.state, OutcomeSummary(text, is_expected=True, discard_reason="duplicate")
+    )
 
 
 def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
@@ -161,43 +183,3 @@ def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
         return builder.run.task._celeriac.large_bodies().offload_record(record)
     except Exception:  # noqa: BLE001 - serializers call user code, and an ignored result may be of any type
         return None
-
-
-def answer_duplicate(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, duplicate: Duplicate) -> JobResult:
-    """Give the second call of a durable task, and the steps after it, their outcome. Raises BackendUnavailable."""
-    value = restore_result(builder.run, duplicate.value)
-    outcome = Outcome(states.SUCCESS, value) if duplicate.error is None else raised_outcome(duplicate.error)
-    if duplicate.workflow == "same" and isinstance(duplicate.error, TaskRevokedError):
-        builder.store_error(outcome, states.REVOKED)
-    elif duplicate.workflow == "same":
-        builder.finalize(outcome)
-    elif duplicate.workflow == "of_caller":
-        _open_workflow(tasks, builder)
-        if duplicate.error is None:
-            outcome = builder.finalize(outcome)
-        builder.end_workflow(outcome)
-    else:
-        fields = builder.fields
-        # Nothing has failed that the callbacks could handle.
-        builder.source = replace(builder.source, request=replace(fields, callbacks=None, errbacks=None))
-        _open_workflow(tasks, builder)
-        text = (
-            f"task {fields.task}[{fields.id}] was sent twice, and only the steps after its first call follow it; "
-            "give those steps fixed ids too"
-        )
-        builder.end_workflow(raised_outcome(TaskError(text)))
-    return _answered(builder, states.SKIPPED, OutcomeSummary(discard_reason="duplicate"))
-
-
-def _answered(builder: OutcomeBuilder, state: str, summary: OutcomeSummary) -> JobResult:
-    if builder.requeue_after_s:
-        return JobResult(states.SKIPPED, Release(builder.requeue_after_s))
-    return JobResult(state, ACK, records=builder.records(), follow_ups=builder.messages(), summary=summary)
-
-
-def _open_workflow(tasks: Mapping[str, Runnable], builder: OutcomeBuilder) -> None:
-    try:
-        builder.workflow = read_workflow(builder.env, tasks, builder.run, builder.fields)
-        builder.workflow.preload_id_secret()
-    except (DecodeError, NotImplementedError):
-        builder.workflow = fallback_workflow(builder.env, tasks, builder.run, builder.fields)

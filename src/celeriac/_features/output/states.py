@@ -18,7 +18,8 @@ from celeriac._core.model.states import READY_STATES
 from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.runtime.event_loop import running_loop
 from celeriac._core.runtime.off_loop import call_with_queries
-from celeriac._features.output.lifetimes import open_lifetime_s, unfinished_journal
+from celeriac._features.durable.journals.store import unfinished_journal
+from celeriac._features.output.lifetimes import open_lifetime_s
 from celeriac._features.output.run import output_of, run_with_id
 from celeriac._features.output.writers import log_loss
 from celeriac.result.backend import encode_custom_state, write_record, write_state

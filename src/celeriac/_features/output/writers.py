@@ -20,7 +20,8 @@ from celeriac._client.protocols import TaskLike
 from celeriac._core.model.context import Run
 from celeriac._core.model.errors import BackendRejected, BackendUnavailable, CeleriacError
 from celeriac._core.model.shield import shielded
-from celeriac._features.output.lifetimes import RUN_S, final_lifetime_s, open_lifetime_s, unfinished_journal
+from celeriac._features.durable.journals.store import unfinished_journal
+from celeriac._features.output.lifetimes import RUN_S, final_lifetime_s, open_lifetime_s
 from celeriac._features.output.pages import Pages, StoredPages
 from celeriac._features.output.rules import Page, Section, ValueOrigin
 

@@ -32,12 +32,13 @@ Clients see a dead letter as FAILURE. Reviving it makes the task PENDING again.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import copy_context
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._core.engine.effects import FinalState
@@ -65,25 +66,21 @@ from celeriac._core.model.context import (
     leave_run,
     set_current_run,
 )
-from celeriac._core.model.durable import COPY_PROPERTY, Duplicate, DurableJob
 from celeriac._core.model.errors import (
     BackendError,
     BackendRejected,
     BackendUnavailable,
-    BrokerUnavailable,
     CeleriacError,
     DecodeError,
     ImproperlyConfigured,
-    OperationalError,
 )
 from celeriac._core.model.hidden import hides_all
 from celeriac._core.model.ids import new_seed
-from celeriac._core.model.message import Bury, Head, Message, Receipt, Record, Release
+from celeriac._core.model.message import Bury, Head, Message, Record, Release
 from celeriac._core.model.policy import TaskPolicy
 from celeriac._core.model.run import ExceptionInfo, JobResult, Outcome, OutcomeSummary, Runnable
 from celeriac._core.model.shield import Guard
 from celeriac._core.model.task_exit import reported_error
-from celeriac._core.model.unfit import UNFIT_PROPERTY
 from celeriac._core.pools.hosts import SeriesPerformer
 from celeriac._core.pools.meters import ThreadMeter
 from celeriac._core.wire.exceptions import format_exception, shown_error
@@ -91,20 +88,23 @@ from celeriac._core.wire.ipc import JobFrame
 from celeriac._core.wire.protocol2 import LazyRequest, decode_head, decode_lazily, decode_request
 from celeriac._core.wire.records import RecordHead
 from celeriac._core.wire.serialization.models import is_same
-from celeriac._features.atomic.guard import AtomicRun, yields_to_commit
-from celeriac._features.equal_calls.guard import answer_duplicate, pass_gate, share_end, share_run
 from celeriac.worker.child.env import ExecutionSlot, ProcessEnv
+from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, GuardSource, RunGuard
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder, reason_of
 from celeriac.worker.child.ticks import TICK_BYTES, TickGuard
-
-_UNAVAILABLE_DELAY_S = 5.0
-"""The delay before a message is redelivered when the blob store or result store is unavailable."""
 
 _HANDED_OVER = frozenset({states.IGNORED, states.SUSPENDED})
 """The states in which other messages may carry the task on."""
 
 RUN_WRAPPERS: list[Callable[[Run, Callable[[], JobResult]], JobResult]] = []
 """The function that encloses each synchronous run, if ``celery.app.trace`` is imported. It calls its second argument once."""
+
+
+class _AdmittedRun(Struct, frozen=True):
+    """A run whose body is to start. The builder does not hold the guards, since they refer to it."""
+
+    builder: OutcomeBuilder
+    guards: Sequence[RunGuard]
 
 
 def perform(
@@ -119,10 +119,10 @@ def perform(
 
     Once the body has started, this raises only the classes in `ProcessEnv.propagates`.
     """
-    builder = _begin(tasks, message, slot, history, final_state)
-    if isinstance(builder, JobResult):
-        return builder
-    return _carry_out(tasks, message, slot, builder)
+    admitted = _begin(tasks, message, slot, history, final_state)
+    if isinstance(admitted, JobResult):
+        return admitted
+    return _carry_out(tasks, message, slot, admitted.builder, admitted.guards)
 
 
 def _carry_out(
@@ -130,6 +130,7 @@ def _carry_out(
     message: Message,
     slot: ExecutionSlot,
     builder: OutcomeBuilder,
+    guards: Sequence[RunGuard] = (),
     is_wrapped: bool = False,
     ended: Outcome | BaseException | None = None,
 ) -> JobResult:
@@ -139,7 +140,7 @@ def _carry_out(
     """
     run = builder.run
     if RUN_WRAPPERS and not is_wrapped and ended is None:
-        return RUN_WRAPPERS[0](run, partial(_carry_out, tasks, message, slot, builder, is_wrapped=True))
+        return RUN_WRAPPERS[0](run, partial(_carry_out, tasks, message, slot, builder, guards, is_wrapped=True))
     request = builder.source.request
     run.guard = slot.guard
     slot.run = run
@@ -166,8 +167,8 @@ def _carry_out(
         if builder.workflow is not None or run.retry_calls or outcome.state in _HANDED_OVER:
             outcome = builder.end_workflow(outcome)
         result = builder.performed(outcome)
-        if builder.gate is not None:
-            share_run(builder, outcome, result)
+        for guard in guards:
+            guard.record_outcome(outcome, result)
     except run.propagates:
         _signal_if_terminated(builder)
         raise
@@ -177,8 +178,8 @@ def _carry_out(
         outcome = raised_outcome(error)
     finally:
         slot.run = None
-        if builder.gate is not None:
-            builder.gate.stop()
+        for guard in guards:
+            guard.stop()
         if UNFINISHED_LINES:
             flush_unfinished_lines()
     if builder.signals is not None:
@@ -229,14 +230,29 @@ async def perform_async(
 ) -> JobResult:
     """Like `perform`, for a coroutine task on the running loop. Run it in its own `asyncio.Task`."""
 
-    def begin(message: Message) -> OutcomeBuilder | JobResult:
+    def begin(message: Message) -> _AdmittedRun | JobResult:
         return _begin(tasks, message, slot, history, final_state=None)
 
     # Use the blob store and the state store on a thread, so that other tasks on the loop are not blocked.
-    may_block = message.content_type == BLOB or _reads_state_first(tasks.get(message.task))
-    builder = await run_in_thread(begin, message) if may_block else begin(message)
-    if isinstance(builder, JobResult):
-        return builder
+    task = tasks.get(message.task)
+    has_blocking_guards = task is not None and cast("GuardSource", task._celeriac).has_blocking_guards()
+    if message.content_type == BLOB or has_blocking_guards:
+        admitted = await run_in_thread(begin, message)
+    else:
+        admitted = begin(message)
+    if isinstance(admitted, JobResult):
+        return admitted
+    return await _carry_out_async(tasks, message, slot, admitted.builder, admitted.guards)
+
+
+async def _carry_out_async(
+    tasks: Mapping[str, Runnable],
+    message: Message,
+    slot: ExecutionSlot,
+    builder: OutcomeBuilder,
+    guards: Sequence[RunGuard],
+) -> JobResult:
+    """Like `_carry_out`, on the running loop."""
     slot.run = builder.run
     builder.run.is_on_loop = True
     try:
@@ -263,8 +279,8 @@ async def perform_async(
             result = await run_in_thread(builder.performed, outcome)
         else:
             result = builder.performed(outcome)
-        if builder.gate is not None:
-            await run_in_thread(partial(share_run, builder, outcome), result)
+        for guard in guards:
+            await guard.arecord_outcome(outcome, result)
     except builder.run.propagates:
         raise
     except BaseException as error:  # noqa: BLE001 - to let it end the process would repeat the body
@@ -274,8 +290,8 @@ async def perform_async(
         outcome = raised_outcome(error)
     finally:
         slot.run = None
-        if builder.gate is not None:
-            builder.gate.stop()
+        for guard in guards:
+            guard.stop()
         if UNFINISHED_LINES:
             flush_unfinished_lines()
     if builder.signals is not None:
@@ -287,14 +303,6 @@ async def perform_async(
     if builder.run.thread_calls and builder.run.interrupted_by:
         return await run_in_thread(partial(_after_thread_calls, slot.env, builder.run), result)
     return result
-
-
-def _reads_state_first(task: Runnable | None) -> bool:
-    """Return whether the state store decides if a message of this task runs."""
-    if task is None:
-        return False
-    policy = task._celeriac.policy
-    return policy.is_durable or policy.unique is not None or policy.debounce is not None
 
 
 async def _call_deferred(run: Run) -> None:
@@ -515,7 +523,7 @@ def _begin(
     slot: ExecutionSlot,
     history: int,
     final_state: FinalState | None,
-) -> OutcomeBuilder | JobResult:
+) -> _AdmittedRun | JobResult:
     """Decode the message and prepare its run, or return the job result if there is no body to run."""
     env = slot.env
     if final_state is not None and final_state.unsent:
@@ -532,7 +540,7 @@ def _begin(
     task = tasks.get(fields.task)
     if task is not None:
         builder = _new_builder(task, fields, slot, history)
-        return _prepare_run(tasks, message, builder, slot, history, final_state)
+        return _prepare_run(DeliveredCall(tasks, message, slot, builder, history), final_state)
     if final_state is None:
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     if hides_all(fields):
@@ -578,40 +586,26 @@ def _attempt_number(policy: TaskPolicy, history: int) -> int:
     return attempt_of(history)
 
 
-def _prepare_run(
-    tasks: Mapping[str, Runnable],
-    message: Message,
-    builder: OutcomeBuilder,
-    slot: ExecutionSlot,
-    history: int,
-    final_state: FinalState | None,
-) -> OutcomeBuilder | JobResult:
-    """Give a run its journal, signals and workflow, and report its start. Return the job result if it has no body."""
-    policy = builder.policy
-    fields = builder.fields
-    if policy.unique is not None or policy.debounce is not None:
-        builder.gate = builder.run.task._celeriac.open_gate(fields)
-        gate_decision = final_state or pass_gate(tasks, message, builder, slot, history)
-        if isinstance(gate_decision, JobResult):
-            return gate_decision
-        final_state = gate_decision
-    # The timers of a durable task outlive the removal of the option.
-    if policy.is_durable or policy.is_atomic or COPY_PROPERTY in fields.properties:
-        store_decision = _consult_store(tasks, builder, slot, history, final_state)
-        if isinstance(store_decision, JobResult):
-            return store_decision
-        final_state = store_decision
-    _attach_hooks(builder, slot)
-    if fields.is_linked:
-        refused = _open_workflow(tasks, message, builder, slot, final_state)
+def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _AdmittedRun | JobResult:
+    """Ask the guards, give a run its signals and workflow, and report its start. Return the job result if it has no body."""
+    builder = delivery.builder
+    guards = cast("GuardSource", builder.run.task._celeriac).run_guards(delivery)
+    for guard in guards:
+        decision = guard.admit(final_state)
+        if isinstance(decision, JobResult):
+            return decision
+        final_state = decision
+    _attach_hooks(builder, delivery.slot)
+    if builder.fields.is_linked:
+        refused = _open_workflow(delivery.tasks, delivery.message, builder, delivery.slot, final_state)
         if refused is not None:
             return refused
     if final_state is not None:
-        return _run_failure_path(builder, final_state)
-    _report_start(builder, history)
-    if builder.gate is not None:
-        builder.gate.start()
-    return builder
+        return _run_failure_path(builder, guards, final_state)
+    _report_start(builder, delivery.history)
+    for guard in guards:
+        guard.start()
+    return _AdmittedRun(builder, guards)
 
 
 def _attach_hooks(builder: OutcomeBuilder, slot: ExecutionSlot) -> None:
@@ -662,55 +656,6 @@ def _open_workflow(
         if final_state is None:
             return _refuse(builder, error)
     return None
-
-
-def _open_journal(tasks: Mapping[str, Runnable], builder: OutcomeBuilder, job: DurableJob) -> JobResult | None:
-    """Give the run of a durable task its journal. Return the job's result instead if the message must not run."""
-    run = builder.run
-    fields = builder.fields
-    token = enter_run(run)
-    try:
-        opened = run.task._celeriac.open_journal(fields, job)
-        if isinstance(opened, Duplicate):
-            return answer_duplicate(tasks, builder, opened)
-    except (BackendUnavailable, BrokerUnavailable, ImproperlyConfigured) as error:
-        log_tasks.message_postponed(fields.id, fields.task, error)
-        return JobResult(states.SKIPPED, Release(_UNAVAILABLE_DELAY_S))
-    finally:
-        leave_run(token)
-    if not isinstance(opened, JobResult):
-        run.durable = opened
-        return None
-    return opened
-
-
-def _consult_store(
-    tasks: Mapping[str, Runnable], builder: OutcomeBuilder, slot: ExecutionSlot, history: int, final: FinalState | None
-) -> JobResult | FinalState | None:
-    """Prepare a durable or atomic run. Return the job's result, or the final state that still applies."""
-    run = builder.run
-    fields = builder.fields
-    job = slot.job
-    if not builder.policy.is_atomic or COPY_PROPERTY in fields.properties:
-        durable_job = DurableJob(
-            final_state=None if final is None else final.state,
-            is_cancelled=slot.is_cancelled,
-            is_redelivered=history > 0 or UNFIT_PROPERTY in fields.properties,
-            on_record=builder.env.on_record,
-            may_stay=slot.may_stay,
-        )
-        return _open_journal(tasks, builder, durable_job) or final
-    if job is None or (final is not None and not yields_to_commit(final)):
-        return final
-    run.atomic = AtomicRun(builder.env, run, Receipt(job.key, job.attempt), fields.is_linked or not builder.ignored)
-    try:
-        run.atomic.completion = None if final is None else run.task._celeriac.find_completion(run.atomic.call)
-    except (OperationalError, ImproperlyConfigured) as error:
-        log_tasks.message_postponed(fields.id, fields.task, error)
-        return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
-    if run.atomic.completion is None:
-        return final
-    return None  # the task has committed, so it succeeds
 
 
 def _report_internal_error(builder: OutcomeBuilder, error: BaseException) -> None:
@@ -773,10 +718,10 @@ def _postpone(
     if final_state is None and task is not None and task._celeriac.policy.acks_late is False:
         return _unreadable(tasks, message, env, DecodeError(f"its arguments cannot be loaded: {error}"), final_state)
     log_tasks.message_postponed(message.id, message.task, error)
-    return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
+    return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
 
 
-def _run_failure_path(builder: OutcomeBuilder, final: FinalState) -> JobResult:
+def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final: FinalState) -> JobResult:
     """Run the hooks and build the record and workflow outcome of a run whose process has exited."""
     outcome = _outcome_of(final)
     token = enter_run(builder.run)
@@ -789,8 +734,8 @@ def _run_failure_path(builder: OutcomeBuilder, final: FinalState) -> JobResult:
         builder.run.is_over = True
     if builder.requeue_after_s:  # nothing of this outcome is committed yet
         return JobResult(states.REJECTED, Release(builder.requeue_after_s))
-    if builder.gate is not None:
-        share_end(builder, outcome)
+    for guard in guards:
+        guard.record_final_state(outcome)
     verdict = builder.failure_verdict(outcome.error) if final.state == states.FAILURE else ACK
     return JobResult(
         final.state,
@@ -841,7 +786,7 @@ def _fail_unknown(
     except BackendError as error:
         log_tasks.chord_update_failed(fields, error)
         if isinstance(error, BackendUnavailable):
-            return JobResult(states.REJECTED, Release(_UNAVAILABLE_DELAY_S))
+            return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
     return JobResult(
         final.state,
         ACK,

@@ -44,7 +44,6 @@ from celeriac._core.model.context import (
     set_current_run,
 )
 from celeriac._core.model.durable import Suspended
-from celeriac._core.model.equal_calls import CallGate
 from celeriac._core.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -111,8 +110,6 @@ class OutcomeBuilder(Struct, eq=False):
     unsendable: BaseException | None = None
     requeue_after_s: float = 0.0
     has_reported_start: bool = False
-    gate: CallGate | None = None
-    """Set if equal calls may share this run."""
 
     @property
     def fields(self) -> RequestFields:

@@ -27,7 +27,6 @@ from celeriac._core.model.ports.broker import why_no_failures
 from celeriac._core.model.run import Runnable
 from celeriac._core.rules.options import require_lanes
 from celeriac._core.runtime.backoff import Backoff
-from celeriac._features.atomic.guard import require_atomic_broker
 from celeriac.worker.config import WorkerApp
 from celeriac.worker.node.permits import require_state_store
 
@@ -67,8 +66,20 @@ def make_broker_for(app: WorkerApp, tasks: Mapping[str, Runnable]) -> Broker:
     for name, task in tasks.items():
         if task._celeriac.policy.lane is not None:
             require_lanes(broker.facts, name, is_ordered=task._celeriac.policy.lane.is_ordered)
-    require_atomic_broker(broker, tasks)
+    _require_atomic_broker(broker, tasks)
     return broker
+
+
+def _require_atomic_broker(broker: Broker, tasks: Mapping[str, Runnable]) -> None:
+    """Raise ImproperlyConfigured if a task is atomic and the broker cannot commit with it."""
+    if broker.transactions is not None and broker.facts.name in {"postgresql", "mysql"}:
+        return
+    for name, task in tasks.items():
+        if task._celeriac.policy.is_atomic:
+            raise ImproperlyConfigured(
+                f"option atomic of task {name} needs the broker in the PostgreSQL or MySQL database that the task writes "
+                f"to, and the broker is {broker.facts.name}; set broker_url to that database, or to django://"
+            )
 
 
 def open_stores(broker: Broker, backend: Backend | None) -> None:

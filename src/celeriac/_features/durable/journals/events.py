@@ -7,14 +7,13 @@ import hashlib
 from typing import Any
 
 import msgspec
-from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._client.calls import make_call
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.context import is_in_dry_run
-from celeriac._core.model.durable import NOTIFY_TASK
+from celeriac._core.model.durable import NOTIFY_TASK, Recipient
 from celeriac._core.model.errors import EncodeError
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.internal_tasks import ServedTask
@@ -22,14 +21,6 @@ from celeriac._core.wire.codec.codec import mark_models
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, find_stored, wake_if_due
 from celeriac._features.durable.rules import Event, Journal
-
-
-class Recipient(Struct, frozen=True, array_like=True):
-    """The durable task that an event is for. The sender may not know its name or queue."""
-
-    task_id: str
-    task: str | None = None
-    queue: str | None = None
 
 
 def notify(app: AppLike, recipient: Recipient, name: str, value: Any, *, key: str | None = None) -> bool:

@@ -315,6 +315,11 @@ def _further_journals(first_journal: StoredJournal) -> list[StoredJournal]:
     return [candidate for candidate in candidates if candidate.read()]
 
 
+def unfinished_journal(app: AppLike, task_id: str) -> StoredJournal | None:
+    """Return the journal of a durable task that has begun and not ended, or None. Raises BackendUnavailable."""
+    return next((stored for stored in journals_of(app, [task_id]) if stored.journal.is_unfinished), None)
+
+
 def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[StoredJournal]:
     """Yield the readable journals that exist for these ids, without their pages. Raises BackendUnavailable."""
     try:

@@ -13,6 +13,7 @@ from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import CeleriacError, JournalLost
 from celeriac._core.model.hidden import ENCRYPTED_TEXT, HiddenArguments
 from celeriac._core.model.introspection import signature_of
+from celeriac._core.model.iso import moment_at
 from celeriac._core.model.message import Message
 from celeriac._core.wire.saferepr import saferepr
 from celeriac._core.wire.serialization.encryption import ENCRYPTED
@@ -229,3 +230,18 @@ def find_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
     with suppress(CeleriacError):
         return read_journal(app, task_id, with_texts=with_texts)
     return None
+
+
+def describe_wait(journal: JournalView | None) -> str:
+    """Describe what a durable task waits for, or return an empty string if it does not."""
+    if journal is None or journal.end or (wait := journal.wait) is None:
+        return ""
+    until = "" if wait.until_at is None else f" until {moment_at(wait.until_at).isoformat(timespec='seconds')}"
+    if wait.events:
+        return "waits for " + " or ".join(f'"{name}"' for name in wait.events) + until
+    if wait.retry:
+        return f'waits for retry {wait.retry} of the step "{wait.name}"{until}'
+    if wait.kind == "step":
+        return f'waits for a limit of the step "{wait.name}"'
+    action = "sleeps in the step" if wait.kind == "sleep" else "waits for the tasks of the call"
+    return f'{action} "{wait.name}"{until}'

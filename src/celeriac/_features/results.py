@@ -1,0 +1,66 @@
+"""What the result of a task asks of the features.
+
+`AsyncResult` has methods that belong to a feature, such as `stream` and `notify`, and the explanation of a timeout names
+what a durable task waits for. `celeriac.result` lies below the features, so it reaches them through the object here.
+Most programs use neither streams nor durable tasks, so their modules are imported at the first use.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from celeriac._client.protocols import AppLike, ResultFeaturesLike, StreamSource
+from celeriac._core.model.durable import Recipient
+from celeriac._core.model.message import Message
+from celeriac._features.equal_calls.debounce import successor_of
+from celeriac._features.equal_calls.unique import forget_calls, update_state
+from celeriac._settings.adapters import result_formats
+
+
+class ResultFeatures(ResultFeaturesLike):
+    """The value of `app._celeriac.result_features`."""
+
+    def forget(self, app: AppLike, task_ids: Sequence[str]) -> None:
+        """Free the keys of unique calls, and delete the streams."""
+        from celeriac._features.output.pages import forget_streams
+
+        forget_calls(app, task_ids)
+        update_state(app, partial(forget_streams, app, task_ids), "the streams of the tasks stay until they expire")
+
+    def open_stream(
+        self, app: AppLike, task_id: str, eager_pages: list[bytes] | None, read_state: Callable[[], str], after: int
+    ) -> StreamSource:
+        """See `ResultFeaturesLike.open_stream`."""
+        from celeriac._features.output.pages import Pages, StoredPages
+        from celeriac._features.output.reader import StreamReader
+
+        pages = StoredPages(app, task_id) if eager_pages is None else Pages(eager_pages)
+        accept = result_formats(app.conf).accepted
+        return StreamReader(pages, app._celeriac.result_consumer, read_state, accept=accept, after=after)
+
+    def notify(self, app: AppLike, recipient: Recipient, name: str, value: Any, key: str | None) -> bool:
+        """See `ResultFeaturesLike.notify`."""
+        from celeriac._features.durable.journals.events import notify
+
+        return notify(app, recipient, name, value, key=key)
+
+    def describe_wait(self, app: AppLike, task_id: str) -> str:
+        """See `ResultFeaturesLike.describe_wait`."""
+        from celeriac._features.durable.journals.views import describe_wait, find_journal
+
+        return describe_wait(find_journal(app, task_id))
+
+    def describe_timer(self, app: AppLike, continuation: Message) -> str | None:
+        """See `ResultFeaturesLike.describe_timer`."""
+        from celeriac._features.durable.journals.views import describe_wait, find_journal
+
+        journal = find_journal(app, continuation.id)
+        if journal is None or journal.is_owned_by(continuation) or journal.is_retried_by(continuation):
+            return None
+        return describe_wait(journal)
+
+    def successor_of(self, app: AppLike, task_id: str, *, has_run: bool) -> str | None:
+        """See `ResultFeaturesLike.successor_of`."""
+        return successor_of(app, task_id, has_run=has_run)

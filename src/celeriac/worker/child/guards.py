@@ -1,0 +1,115 @@
+"""The one way in which a feature takes part in a run.
+
+Some features have to consult a store before a message runs. An equal call may already have the outcome, another worker
+may hold the journal of a durable task, and an atomic task may have committed before its process died. Each of these
+features has a `RunGuard` in its module ``guard.py``. `celeriac.worker.child.execute` gets the guards of a delivery from
+its task, and calls them at the same points of every run without knowing which features they belong to.
+
+The plain jobs of `celeriac._core.engine.plain` have no guards. The checks of a periodic task (`TickGuard`) are no
+`RunGuard` either, because they begin before the message is decoded, and also enclose a job that has no run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from msgspec import Struct
+
+from celeriac._core.engine.effects import FinalState
+from celeriac._core.execution.workflow import fallback_workflow, read_workflow
+from celeriac._core.model import states
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.message import Message, Release
+from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary, Runnable
+from celeriac.worker.child.env import ExecutionSlot
+from celeriac.worker.child.outcome import ACK, OutcomeBuilder
+
+UNAVAILABLE_DELAY_S = 5.0
+"""The delay before a message is delivered again if a store that it needs is unavailable."""
+
+
+class DeliveredCall(Struct, frozen=True):
+    """A message that a child has decoded, with the run that it has prepared for it."""
+
+    tasks: Mapping[str, Runnable]
+    """All tasks of the app, by name."""
+    message: Message
+    slot: ExecutionSlot
+    builder: OutcomeBuilder
+    """Holds the run, and collects what is committed at its end."""
+    history: int
+    """What has happened to earlier deliveries (`celeriac._core.model.attempts`), or 0 for the first."""
+
+    def open_workflow(self) -> None:
+        """Read the steps that follow a call whose body does not run. Raises BackendUnavailable."""
+        builder = self.builder
+        try:
+            builder.workflow = read_workflow(builder.env, self.tasks, builder.run, builder.fields)
+            builder.workflow.preload_id_secret()
+        except (DecodeError, NotImplementedError):
+            builder.workflow = fallback_workflow(builder.env, self.tasks, builder.run, builder.fields)
+
+    def result_without_body(self, state: str, summary: OutcomeSummary) -> JobResult:
+        """Return the job's result, once a guard has given the builder an outcome in place of the body's."""
+        builder = self.builder
+        if builder.requeue_after_s:
+            return JobResult(states.SKIPPED, Release(builder.requeue_after_s))
+        return JobResult(state, ACK, records=builder.records(), follow_ups=builder.messages(), summary=summary)
+
+
+class RunGuard(Protocol):
+    """The part of one feature in one delivery. It is created with the `DeliveredCall`.
+
+    A delivery takes one of three courses:
+
+    - The body runs: `admit`, `start`, `record_outcome`, `stop`.
+    - A final state is recorded instead, as after a crash or a revocation: `admit`, `record_final_state`.
+    - The job ends before either, as when its message has to wait: only `admit`.
+
+    A subclass has to implement `admit`. The other methods do nothing by default.
+    """
+
+    def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
+        """Decide what becomes of the delivery.
+
+        Args:
+            final_state: The state that the node or an earlier guard has given the call, or None if its body is to run.
+
+        Returns:
+            None to run the body, or the final state to record instead; the next guard is given either. A `JobResult`
+            ends the job, and no further guard is asked.
+        """
+        ...
+
+    def start(self) -> None:
+        """Note that the body is about to run."""
+        return
+
+    def record_outcome(self, outcome: Outcome, result: JobResult) -> None:
+        """Note how the body has ended, and what will be committed for it."""
+        return
+
+    async def arecord_outcome(self, outcome: Outcome, result: JobResult) -> None:
+        """Like `record_outcome`, for a run on an event loop, which it must not block."""
+        return
+
+    def stop(self) -> None:
+        """Release what `start` has taken. It is called however the run ends, and must not wait for a store."""
+        return
+
+    def record_final_state(self, outcome: Outcome) -> None:
+        """Note that the call has ended in a final state without running its body."""
+        return
+
+
+class GuardSource(Protocol):
+    """The members of `task._celeriac` through which a child gets the guards, since it cannot import the features."""
+
+    def run_guards(self, delivery: DeliveredCall) -> Sequence[RunGuard]:
+        """Return the guards of a delivery, in the order in which they decide."""
+        ...
+
+    def has_blocking_guards(self) -> bool:
+        """Return whether the guards of this task wait for a store before a coroutine starts."""
+        ...
