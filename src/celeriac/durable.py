@@ -61,6 +61,10 @@ __all__ = [
     "wait_for_any",
 ]
 
+# Stored errors and tracebacks refer to the public import path.
+Cancelled.__module__ = __name__
+Suspended.__module__ = __name__
+
 P = ParamSpec("P")
 R = TypeVar("R")
 C = TypeVar("C")

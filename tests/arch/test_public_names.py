@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import click
+import pytest
 
 from celeriac._settings.defaults import SETTINGS
 from celeriac.cli.command_table import COMMANDS
@@ -86,3 +87,17 @@ def test_the_guides_and_the_shop_import_only_public_modules():
     files = [ROOT / "README.md", *DOCS.rglob("*.md"), *(ROOT / "examples" / "shop").rglob("*.py")]
     text = "".join(file.read_text("utf-8") for file in files)
     assert set(re.findall(r"(?m)^ *from (celeriac(?:\.\w+)*) import", text)) <= set(public_modules())
+
+
+def test_no_guide_names_a_module_with_an_underscore_in_its_path():
+    pages = [ROOT / "README.md", ROOT / "conformance/README.md", *DOCS.rglob("*.md")]
+    files = [file for file in [*pages, *(ROOT / "examples").rglob("*.py")] if file.parent.name != "adr"]
+    private_name = re.compile(r"\bceleriac(?:\.[a-z]\w*)*\._[a-z][\w.]*")
+    assert [(file.name, name) for file in files for name in private_name.findall(file.read_text("utf-8"))] == []
+
+
+@pytest.mark.parametrize("module", ["celeriac.durable", "celeriac.exceptions", "celeriac.schedules"])
+def test_a_public_exception_is_stored_under_a_public_module_so_that_moving_its_class_changes_nothing(module):
+    values = [pkgutil.resolve_name(f"{module}:{name}") for name in names_in(public_modules()[module])]
+    classes = [value for value in values if isinstance(value, type) and issubclass(value, BaseException)]
+    assert {cls.__module__ for cls in classes} - {"celeriac.exceptions"} <= {module}

@@ -108,6 +108,7 @@ def test_an_installed_third_party_adapter_runs_tasks_and_returns_results(pool: s
         worker.kill_all()
 
 
+@pytest.mark.never_rerun
 def test_a_task_of_a_killed_worker_runs_again_on_a_third_party_adapter(site: Path, tmp_path: Path):
     (tmp_path / "hello.py").write_text(
         APP + "\n\n@app.task\ndef once(path):\n    import os, pathlib, time\n    seen = pathlib.Path(path)\n"
@@ -226,10 +227,10 @@ def test_the_code_on_the_page_is_the_package():
         assert text == (PACKAGE / name).read_text(), f"{name} on the page and in the package differ"
 
 
-def test_the_package_imports_nothing_of_ours_but_the_model():
+def test_the_package_imports_only_the_modules_that_the_page_names():
     for path in (PACKAGE / "celeriac_folder").glob("*.py"):
         imported = re.findall(r"^from (celeriac\.\S+) import", path.read_text(), re.MULTILINE)
-        assert all(name.startswith("celeriac._core.model.") for name in imported), f"{path.name}: {imported}"
+        assert set(imported) <= {"celeriac.adapters.api", "celeriac.exceptions"}, f"{path.name}: {imported}"
 
 
 def test_the_page_has_a_row_for_each_fact():

@@ -1,4 +1,4 @@
-"""How a revocation finds the calls that have replaced a map (ADR 90).
+"""How a revocation finds the calls that have replaced a map (ADR 45).
 
 A map stores the number of its items, whose ids are derived, and a revocation stores a mark. Each writes its own key
 before it reads the other's, so at least one of them revokes the items.

@@ -1,7 +1,21 @@
-"""The application and its tasks."""
+"""The application and its tasks: the classes `Celeriac` and `Task`, through which a program uses everything else.
+
+The side that sends tasks and the worker do not import each other, and this package joins them. It loads the worker only
+to configure or start one (`worker.py`).
+
+Read `base.py` first, which has `Celeriac`, and then `task.py`, which has `Task`. `control.py` and `events.py` have
+`app.control` and `app.events`, and `django.py` sets up Django and manages its database connections.
+
+Users subclass `Celeriac` and `Task`, and their own attributes must not collide with those of the implementation.
+Whatever only Celeriac itself uses is therefore in one attribute, `_celeriac`, whose classes are in `internals.py` and
+`task_internals.py`.
+"""
 
 from __future__ import annotations
 
+from celeriac._client.integration import Integration
+from celeriac._core.model.context import Context
+from celeriac._settings import Settings
 from celeriac.app.base import Celeriac, Celery
 
-__all__ = ["Celeriac", "Celery"]
+__all__ = ["Celeriac", "Celery", "Context", "Integration", "Settings"]

@@ -21,6 +21,7 @@ from celeriac._client.state import StateConnection, shared_seed
 from celeriac._core.model.errors import (
     BackendRejected,
     BackendUnavailable,
+    CertificateExpired,
     EncodeError,
     ImproperlyConfigured,
     SignatureError,
@@ -30,7 +31,7 @@ from celeriac._core.model.ports import AtomicKvStore, StateBackend
 from celeriac._core.model.state_keys import schedule_prefix
 from celeriac._core.rules.schedule.cron import as_bits
 from celeriac._core.wire.serialization import json
-from celeriac._core.wire.serialization.signing import CertificateExpired, SignedSerializer, current_signer
+from celeriac._core.wire.serialization.signing import SignedSerializer, current_signer
 from celeriac.adapters.registry import open_backend_class
 from celeriac.schedules import clocked, crontab, schedule, solar
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry

@@ -28,8 +28,8 @@ from celeriac._core.model import states
 from celeriac._core.model.call import Call, RequestFields
 from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.clock import SystemClock
-from celeriac._core.model.context import LINKS, CallRefused, Run, RunEnvironment, amend_fields, context_of
-from celeriac._core.model.errors import EncodeError, Replaced, Retry
+from celeriac._core.model.context import LINKS, Run, RunEnvironment, amend_fields, context_of
+from celeriac._core.model.errors import CallRefused, EncodeError, Replaced, Retry
 from celeriac._core.model.hidden import hides_all
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer

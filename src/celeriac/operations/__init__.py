@@ -1,6 +1,61 @@
-"""What an operator can see and do (`app.operations`). The command line, the console and the gateway call only this.
+"""What an operator can see and do (`app.operations`).
 
-There is one module for each subject, with its result types and one class whose methods are the actions.
+The command line, the console and the endpoints in `web/` offer the same actions, and these should behave alike
+everywhere. Each action is therefore implemented once, in this package. The others only parse a request, call it and
+print the answer (ADR 40).
+
+There is one module for each subject, with its result types and one class whose methods are the actions. Read
+`queues.py` first as an example. The checks of health, the warnings and the statistics are described in
+`_core/monitoring/__init__.py`, and the move of a store in `migrate/__init__.py`.
+
+Keeping a failure
+-----------------
+
+A task that has finally failed can be retried only if its message still exists. The message is therefore kept as a
+*failure*: a dead letter that is counted apart from the others (ADR 42). `worker/child/outcome.py` proposes that
+verdict, and `_core/engine/settle.py` decides. Each store indexes its failures in a module such as
+`adapters/redis/failures.py`, and `worker/node/failures.py` applies the limits on how many are kept.
+
+RabbitMQ and the subclasses of `SimpleBroker` have no such index. They use that of their state store
+(`adapters/base/state_failures.py`, ADR 76).
+
+Retrying a failure
+------------------
+
+An operator may retry thousands of failures at once, so `letter_actions.py` works in the steps of bounded size that
+`bulk.py` defines (ADR 43). `_core/monitoring/search.py` matches the search words that select them.
+
+On some brokers, a retry publishes the message and then removes the failure. If it is killed in between, the next retry
+would send the task again unnoticed. `letter_actions.py` therefore marks what it is sending, and finds the marks of a
+killed retry.
+
+The failure of a task has also failed the rest of its workflow. Before the broker requeues the message, `resume.py`
+therefore withdraws the failure from the task's chords, and makes the later steps PENDING again (ADR 44).
+
+`AsyncResult.get` can raise before every failed member of a workflow is committed, or recorded in the history. So that a
+retry which follows at once misses none of them, operations wait for those commits in `uncommitted.py`, and read the
+failed steps from the broker in `failed_steps.py`.
+
+Waiting tasks
+-------------
+
+A queue may be too long to read at once. `waiting.py` therefore moves or deletes its tasks one step at a time, through
+the broker's `Backlog` (`_core/model/ports/backlog.py`, ADR 45). A *cursor* says where the next step begins;
+`adapters/redis/backlog.py` explains the cursors on Redis. The rates of a queue come from `queue_counts.py`.
+
+A call whose message is deleted, dropped or purged will never reach a worker, but its caller and its workflow may be
+waiting for it. `ending.py` therefore ends such a call. A revoked call keeps its message. If that message is delayed and
+something waits for it, `_core/control/revocation.py` makes it due, so that a worker ends the call at once.
+
+Returning to Celery
+-------------------
+
+On Redis, some tasks wait in keys that Celery's workers do not read. For a project that goes back to Celery,
+`hand_back.py` returns them to Celery's lists.
+
+In the other direction, Celeriac takes over Celery's state. Its revocations arrive from running workers through
+`worker/control/service.py` (mingle), and from their state files through `worker/control/celery_state.py`. The times of
+its last periodic runs arrive through `beat/celery_file.py`.
 """
 
 from __future__ import annotations
@@ -15,6 +70,7 @@ from celeriac._core.model.inspection import LogLine, Stack, StackFrame, TaskStac
 from celeriac._core.model.ports import Broker
 from celeriac._core.model.requirements import Requirements, Resource
 from celeriac._core.monitoring.counts import QueueCounts, ReadyAge
+from celeriac._core.monitoring.history import TaskHistory, TaskRun
 from celeriac._core.monitoring.worker_registry import WorkerRecord
 from celeriac._features.durable.journals.views import JournalEntry, JournalEvent, JournalView
 from celeriac.operations.activity import ActivityOperations, ActivityPoint, ActivityReport, TaskTotals
@@ -96,7 +152,9 @@ __all__ = [
     "StrandedCalls",
     "TaskAttempt",
     "TaskDetails",
+    "TaskHistory",
     "TaskMessage",
+    "TaskRun",
     "TaskStack",
     "TaskStats",
     "TaskStatus",

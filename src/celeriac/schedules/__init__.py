@@ -32,6 +32,8 @@ __all__ = [
     "solar",
 ]
 
+ParseException.__module__ = __name__  # stored errors refer to the public import path
+
 Cronspec = Union[int, str, Iterable[Union[int, str]]]
 """A crontab field: a number, a pattern such as ``"*/15"`` or ``"mon-fri"``, or a collection of those."""
 

@@ -410,10 +410,6 @@ class HookCaller(Protocol):
         ...
 
 
-class CallRefused(RuntimeError):
-    """A task must not run in its caller's process. That is the caller's mistake, so `Task.apply` raises it too."""
-
-
 class Run(Struct, eq=False):
     """One run of one task."""
 

@@ -365,6 +365,14 @@ class SignatureError(SecurityError, DecodeError):
     """A signed message was refused. The text names the signer or the part that was altered."""
 
 
+class CertificateExpired(SignatureError):
+    """The signature is genuine, but the signer's certificate has expired."""
+
+
+class CallRefused(RuntimeError):
+    """A task must not run in its caller's process. That is the caller's mistake, so `Task.apply` raises it too."""
+
+
 class Interruption(Exception):
     """Base class of the exceptions that end a task from outside.
 

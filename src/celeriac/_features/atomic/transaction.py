@@ -21,8 +21,9 @@ from celeriac._client.producer import AtomicBatch, BatchBlock
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model.atomic import ATTEMPTS_MAX, AtomicCall, AtomicControl
-from celeriac._core.model.context import CallRefused, Run, get_current_run
+from celeriac._core.model.context import Run, get_current_run
 from celeriac._core.model.errors import (
+    CallRefused,
     ImproperlyConfigured,
     OperationalError,
     Reject,

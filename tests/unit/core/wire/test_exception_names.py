@@ -30,6 +30,8 @@ CELERIAC_ONLY = frozenset(
         errors.BrokerMisconfigured,
         errors.BrokerRejected,
         errors.BrokerUnavailable,
+        errors.CallRefused,
+        errors.CertificateExpired,
         errors.DiskFull,
         errors.Interruption,
         errors.InvalidArgument,

@@ -18,6 +18,7 @@ from msgspec import Struct, msgpack
 
 from celeriac._core.model.errors import (
     CeleriacWarning,
+    CertificateExpired,
     ImproperlyConfigured,
     MissingDependency,
     SecurityError,
@@ -34,10 +35,6 @@ _PARTS = 5
 """Signer, signature, content type, charset, body."""
 _STORED = b"\xc1celeriac stored value\0"
 """No serializer starts a body with this, so the signatures of messages and of stored values are not interchangeable."""
-
-
-class CertificateExpired(SignatureError):
-    """The signature is genuine, but the signer's certificate has expired."""
 
 
 def _library(name: str) -> Any:
