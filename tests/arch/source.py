@@ -49,7 +49,7 @@ class Module:
 
     @property
     def package(self) -> str:
-        """The top-level package that the import rules put it in."""
+        """The package that the import rules put it in."""
         package = package_of(self.name)
         assert package is not None
         return package
@@ -76,8 +76,11 @@ class Definition:
 
     @property
     def is_public(self) -> bool:
-        """No part of its name starts with an underscore, nor does that of its module."""
-        names = [*self.module.name.split(".")[1:], *self.name.split(".")]
+        """No part of its name starts with an underscore, nor does that of its file.
+
+        The packages above the file do not count, or nothing in `celeriac._core` would need a docstring.
+        """
+        names = [self.module.path.stem.replace("__init__", ""), *self.name.split(".")]
         return not any(part.startswith("_") for part in names)
 
     @property
@@ -223,10 +226,20 @@ def _import_from(module: Module, node: ast.ImportFrom, for_types_only: bool) -> 
 
 
 def package_of(name: str) -> str | None:
-    """Return the top-level package of one of our modules, or None for a third-party module."""
-    root, top, *_ = [*name.split("."), ""]
+    """Return the package of one of our modules, or None for a third-party module.
+
+    That is the top-level package, except in `celeriac._core`, whose packages count one by one, as ``_core.model``.
+    """
+    root, top, inner, *_ = [*name.split("."), "", ""]
     if root != "celeriac":
         return None
     if not top or top in PUBLIC_MODULES:
         return "public"
+    if top == "_core" and inner:
+        return f"_core.{inner}"
     return "cli" if top == "__main__" else top
+
+
+def is_within(name: str, *parents: str) -> bool:
+    """Return whether a module is one of `parents` or lies below one. These are named without ``celeriac.``."""
+    return f"{name}.".startswith(tuple(f"celeriac.{parent}." for parent in parents))

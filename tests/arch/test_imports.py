@@ -1,26 +1,33 @@
-"""Import rules: the order of the packages, cycles, drivers and the purity of `core`."""
+"""Import rules: the order of the packages, cycles, drivers and the modules without I/O."""
 
 from __future__ import annotations
 
 import ast
 import sys
 
-from arch.source import Import, Module, imports, modules, names, package_of
+from arch.source import PACKAGE, Import, Module, imports, is_within, modules, names, package_of
 
-CLIENT_SIDE = ("utils", "settings", "_state", "security", "client", "result", "canvas", "schedules", "beat")
+CLIENT_SIDE = ("utils", "_settings", "_state", "security", "_client", "result", "canvas", "schedules", "beat")
 """The sibling of `worker`: neither side imports the other. Each of these packages may import those before it."""
 
 TABLES = ("celeriac.adapters.table", "celeriac.adapters.option_table")
 """They describe the adapters without loading one."""
 
+SHARED_BY_ADAPTERS = {"api", "base", "option_table", "registry", "simple", "table"}
+"""What `celeriac.adapters` has besides the adapters."""
+
 LAYERS = (
-    {"system"},
-    {"model"},
-    {"runtime", "core", "wire"},
-    {"logs"},
-    {"execution"},
-    {"adapters", "pools", "control", "events", "history"},
+    {"_core"},
+    {"_core.system"},
+    {"_core.model"},
+    {"_core.runtime", "_core.rules", "_core.wire"},
+    {"_core.limits"},
+    {"_core.engine"},
+    {"_core.logs"},
+    {"_core.execution"},
+    {"_core.pools", "_core.control", "_core.monitoring", "adapters", "events"},
     {"worker", CLIENT_SIDE},
+    {"_features"},
     {"operations"},
     {"app"},
     {"public"},
@@ -45,6 +52,16 @@ def _allowed_imports() -> dict[str, set[str]]:
 
 ALLOWED_IMPORTS = _allowed_imports()
 
+_JOURNALS = ("_features.durable.journals", "_features.durable.rules")
+FEATURE_IMPORTS = {
+    "atomic": ("_features.durable",),
+    "batches": (),
+    "durable": ("_features.output",),
+    "equal_calls": ("_features.durable.rules", "_features.output"),
+    "output": _JOURNALS,
+}
+"""Feature -> what it may import of the others. The stream of a durable task lives as long as its journal."""
+
 UPWARD_IMPORTS = {("app", "celeriac.cli")}
 """(package, module): the one exception at run time. ``app.start()`` runs the command line."""
 
@@ -60,7 +77,7 @@ NAME_PUBLIC_TYPES = {
         "beat.service",
         "beat.store_scheduler",
         "canvas.signature",
-        "pools.custom",
+        "_core.pools.custom",
         "result.async_result",
         "result.backend",
         "result.base",
@@ -179,6 +196,20 @@ OPTIONAL = {
 }
 """(package, where it may be imported)."""
 
+PURE = (
+    "_core.engine",
+    "_core.execution.body",
+    "_core.limits",
+    "_core.monitoring.recent_runs",
+    "_core.monitoring.search",
+    "_core.monitoring.stats",
+    "_core.rules",
+    "_features.durable.step_turns",
+)
+"""The packages and modules that only decide. So does the module ``rules`` of each feature."""
+STORED_LIMITS = "celeriac._core.limits.table"
+"""The one exception, which reads and writes the state store."""
+
 IMPURE = {
     "asyncio",
     "io",
@@ -203,20 +234,22 @@ IMPURE = {
     "uuid",
     "celeriac._core.model.ids",
 }
-"""What `core` must not import: I/O, threads, clocks and chance are passed in."""
+"""What they must not import: I/O, threads, clocks and chance are passed in."""
 
 IMPURE_CALLS = {"open", "print", "input", "now", "utcnow", "today"}
 
 
 def _adapter_of(name: str) -> str | None:
     """Return the technology that a module belongs to, or None if it is not part of an adapter."""
-    parts = name.split(".")
-    is_adapter = (
-        parts[:2] == ["celeriac", "adapters"]
-        and len(parts) > 2
-        and parts[2] not in {"base", "option_table", "registry", "table"}
-    )
-    return parts[2] if is_adapter else None
+    if not name.startswith("celeriac.adapters."):
+        return None
+    technology = name.removeprefix("celeriac.adapters.").removeprefix("extra.").partition(".")[0]
+    return None if technology in SHARED_BY_ADAPTERS else technology
+
+
+def _is_pure(name: str) -> bool:
+    is_of_feature = is_within(name, *(f"_features.{feature}.rules" for feature in FEATURE_IMPORTS))
+    return is_of_feature or (is_within(name, *PURE) and name != STORED_LIMITS)
 
 
 def _is_exception(module: Module, found: Import) -> bool:
@@ -244,6 +277,30 @@ def test_a_package_imports_only_earlier_layers():
         for module in modules()
         for found in imports(module)
         if package_of(found.target) not in {None, *ALLOWED_IMPORTS[module.package]} and not _is_exception(module, found)
+    ]
+    assert not wrong
+
+
+def test_a_feature_imports_only_the_listed_parts_of_other_features():
+    assert {path.parent.name for path in PACKAGE.glob("_features/*/__init__.py")} == set(FEATURE_IMPORTS)
+    wrong = [
+        f"{module.where}:{found.line} imports {found.target}"
+        for feature, allowed in FEATURE_IMPORTS.items()
+        for module in modules()
+        if is_within(module.name, f"_features.{feature}")
+        for found in imports(module)
+        if is_within(found.target, "_features") and not is_within(found.target, f"_features.{feature}", *allowed)
+    ]
+    assert not wrong
+
+
+def test_only_the_further_systems_use_their_base_classes():
+    wrong = [
+        f"{module.where}:{found.line} imports {found.target}"
+        for module in modules()
+        if not is_within(module.name, "adapters.extra", "adapters.simple")
+        for found in imports(module)
+        if is_within(found.target, "adapters.simple")
     ]
     assert not wrong
 
@@ -361,10 +418,22 @@ def test_nothing_but_the_declared_dependencies_is_imported():
     assert not wrong
 
 
-def test_core_has_no_io_threads_clock_or_chance():
+def test_the_modules_that_decide_import_only_each_other_and_the_model():
+    assert {f"celeriac.{name}" for name in PURE} <= names()
+    wrong = [
+        f"{module.where}:{found.line} imports {found.target}"
+        for module in modules()
+        if _is_pure(module.name)
+        for found in imports(module)
+        if package_of(found.target) not in {None, "_core.model"} and not _is_pure(found.target)
+    ]
+    assert not wrong
+
+
+def test_the_modules_that_decide_have_no_io_threads_clock_or_chance():
     wrong = []
     for module in modules():
-        if module.package != "core":
+        if not _is_pure(module.name):
             continue
         wrong += [
             f"{module.where}:{found.line} imports {found.target}"

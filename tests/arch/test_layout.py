@@ -4,11 +4,30 @@ from __future__ import annotations
 
 import re
 
+from arch.source import PACKAGE
 from support.paths import ROOT
 from support.tiers import PROCESSES, TESTS, tiers_of_file
 
 TIERS = sorted(path.name for path in TESTS.iterdir() if any(path.rglob("test_*.py")) and path.name != "typing")
 """`typing` is left out: that name imports the standard library's module."""
+
+WITHOUT_PACKAGE = {
+    "integration/adapters/server_faults",
+    "integration/chaos",
+    "integration/docs",
+    "integration/suite",
+    "integration/upgrades",
+    "unit/chaos",
+    "unit/inventory",
+}
+"""The folders whose tests are about several packages, or about something outside `celeriac`."""
+
+
+def test_the_folders_of_unit_and_integration_tests_follow_the_source():
+    packages = {path.parent.relative_to(PACKAGE).as_posix().removeprefix("_") for path in PACKAGE.rglob("__init__.py")}
+    files = [*TESTS.glob("unit/**/test_*.py"), *TESTS.glob("integration/**/test_*.py")]
+    folders = {file.parent.relative_to(TESTS).as_posix() for file in files}
+    assert {folder for folder in folders if folder.partition("/")[2] not in packages} == WITHOUT_PACKAGE
 
 
 def test_no_module_lies_loose_among_the_directories():

@@ -23,7 +23,7 @@ ONE_SYSTEM = re.compile(
 def test_no_other_package_uses_a_name_that_only_one_system_has():
     found: dict[str, set[str]] = {}
     for module in modules():
-        if module.package != "system":
+        if module.package != "_core.system":
             names = {each.target for each in imports(module)} | {
                 f"{node.value.id}.{node.attr}"
                 for node in ast.walk(module.tree)

@@ -1,0 +1,107 @@
+"""The pages that tell a reader where things are: ARCHITECTURE.md, the docstrings of packages, and the index of decisions."""
+
+from __future__ import annotations
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+from arch.source import PACKAGE, Module, modules, names
+from support.paths import ROOT
+
+ARCHITECTURE = ROOT / "ARCHITECTURE.md"
+ARCHITECTURE_BYTES_MAX = 15_000
+DECISIONS = ROOT / "docs" / "adr"
+
+FEATURES = sorted(path.parent for path in PACKAGE.glob("_features/*/__init__.py"))
+FEATURE_HEADINGS = ("Stored keys", "Modules", "Outside this folder")
+
+ABOVE_THE_ENGINE = {"_features", "app", "cli", "console", "contrib", "operations", "public", "testing", "web"}
+FEATURE_WORDS = {
+    "atomic": r"is_atomic|^atomic$|Atomic(Call|Control)",
+    "batches": r"(?i)batching|batch_buffer|batch_item",
+    "durable": r"(?i)durable|journal|^COPY_(PROPERTY|BYTES)$",
+    "equal_calls": r"(?i)debounce|^unique(ness|_for|_by)?$|compares_calls|SendStamp|^(STAMP|WAITING)_(PROPERTY|BYTES)$",
+    "output": r"^output$|^Output|StreamEvent|eager_pages",
+}
+"""Feature -> a pattern for the identifiers that belong to it."""
+LINES_BELOW_MAX = {"atomic": 33, "batches": 8, "durable": 125, "equal_calls": 59, "output": 16}
+"""Feature -> the number of lines in the lower layers that use such an identifier.
+
+These are real rules, such as that the engine does not discard a revoked durable task, and a hook would only hide them.
+The numbers should not grow: look for a place in the feature's folder first.
+"""
+
+
+def _missing_paths(text: str, *folders: Path) -> list[str]:
+    """Return the paths of source files and folders in a text that exist in none of the usual places."""
+    paths = re.findall(r"(?<!`)`((?:\w+/)+(?:\w+\.(?:py|lua|js|md))?)`", text)
+    return [path for path in paths if not any((folder / path).exists() for folder in (*folders, PACKAGE, ROOT))]
+
+
+def test_the_architecture_page_is_short():
+    assert ARCHITECTURE.stat().st_size <= ARCHITECTURE_BYTES_MAX
+
+
+def test_the_tree_on_the_architecture_page_has_every_package_and_feature():
+    (tree,) = re.findall(r"(?s)```text\nceleriac/\n.*?```", ARCHITECTURE.read_text("utf-8"))
+    patterns = ("*", "_core/*", "_features/*", "adapters/*")
+    packages = {path.parent.name for pattern in patterns for path in PACKAGE.glob(f"{pattern}/__init__.py")}
+    assert packages - set(re.findall(r"(\w+)/", tree)) == set()
+
+
+def test_the_pages_for_contributors_name_only_paths_that_exist():
+    pages = [ARCHITECTURE, ROOT / "CONTRIBUTING.md", *DECISIONS.glob("*.md")]
+    missing = {page.name: _missing_paths(page.read_text("utf-8")) for page in pages}
+    assert {name: paths for name, paths in missing.items() if paths} == {}
+
+
+def test_the_docstrings_of_modules_name_only_paths_and_modules_that_exist():
+    missing = {}
+    for module in modules():
+        text = ast.get_docstring(module.tree) or ""
+        private_names = re.findall(r"`(celeriac\._[\w.]+)`", text)
+        unknown = [name for name in private_names if not {name, name.rpartition(".")[0]} & names()]
+        missing[module.where] = [*_missing_paths(text, module.path.parent, module.path.parents[1]), *unknown]
+    assert {where: found for where, found in missing.items() if found} == {}
+
+
+@pytest.mark.parametrize("folder", FEATURES, ids=lambda folder: folder.name)
+def test_a_feature_explains_its_keys_each_of_its_modules_and_the_places_that_know_it(folder):
+    text = ast.get_docstring(ast.parse((folder / "__init__.py").read_text("utf-8")))
+    assert [heading for heading in FEATURE_HEADINGS if heading not in text.splitlines()] == []
+    files = [path.relative_to(folder).as_posix() for path in folder.rglob("*.py") if path.name != "__init__.py"]
+    assert [file for file in files if f"`{file}`" not in text] == []
+
+
+def _lines_that_name(module: Module, pattern: str) -> set[int]:
+    lines = set()
+    for node in ast.walk(module.tree):
+        identifier = getattr(node, "id", None) or getattr(node, "attr", None) or getattr(node, "arg", None)
+        if identifier and re.search(pattern, identifier):
+            lines.add(node.lineno)
+    return lines
+
+
+@pytest.mark.parametrize("feature", [folder.name for folder in FEATURES])
+def test_the_lower_layers_know_no_more_of_a_feature_than_they_did(feature):
+    lower_modules = [module for module in modules() if module.package not in ABOVE_THE_ENGINE]
+    count = sum(len(_lines_that_name(module, FEATURE_WORDS[feature])) for module in lower_modules)
+    assert count <= LINES_BELOW_MAX[feature]
+
+
+def test_the_index_of_decisions_lists_each_once():
+    listed = re.findall(r"\]\((\d{4}-[\w-]+\.md)\)", (DECISIONS / "README.md").read_text("utf-8"))
+    assert sorted(listed) == sorted(path.name for path in DECISIONS.glob("0*.md"))
+
+
+def test_the_source_cites_only_decisions_that_exist():
+    numbers = {int(path.name[:4]) for path in DECISIONS.glob("0*.md")}
+    cited = {
+        (module.where, int(number))
+        for module in modules()
+        for number in re.findall(r"ADR\s+(\d+)", module.path.read_text("utf-8"))
+    }
+    assert {(where, number) for where, number in cited if number not in numbers} == set()
