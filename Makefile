@@ -148,9 +148,10 @@ coverage: $(STAMP) ## the lines and branches that the fast tier runs, in workers
 
 ##@ Further tests
 
+WORKER_TESTS := tests/integration/worker $(addprefix tests/integration/features/,batches equal_calls output)
 .PHONY: test-as-macos
 test-as-macos: $(STAMP) ## on Linux, the worker's tests with the paths that it takes on macOS (ONLY=crashes for some)
-	PYTHONPATH='$(CURDIR)/tests/support/as_macos' $(RUN_FILES) tests/integration/worker tests/portable $(if $(ONLY),-k '$(ONLY)')
+	PYTHONPATH='$(CURDIR)/tests/support/as_macos' $(RUN_FILES) $(WORKER_TESTS) tests/portable $(if $(ONLY),-k '$(ONLY)')
 
 .PHONY: test-console
 test-console: $(STAMP) ## the web console and the documentation site in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)

@@ -280,6 +280,7 @@ class EndToEnd(SystemTests):
 
 
 class BrokerEndToEnd(EndToEnd):
+    @pytest.mark.never_rerun
     def test_a_killed_worker_loses_nothing_and_its_successor_obeys_delays_and_remote_control(self, running):
         app = running.app
         revoked = running.task("touch", "revoked").delay()
@@ -299,6 +300,7 @@ class BrokerEndToEnd(EndToEnd):
             with pytest.raises(TypeError, match="task_unfit_wait_s"):
                 stage.task("add", 1, 2, 3).delay().get(60 + WAIT_S)
 
+    @pytest.mark.never_rerun
     def test_a_failed_task_is_kept_in_the_state_store_and_runs_again(self, tmp_path):
         with self.stage(tmp_path, state_backend=f"sqlite:///{tmp_path}/state.db", task_keep_failures=True) as stage:
             if not stage.app._celeriac.make_broker().needs_state:
@@ -312,6 +314,7 @@ class BrokerEndToEnd(EndToEnd):
             result.get(WAIT_S)
             assert not stage.app.operations.failures.groups().groups
 
+    @pytest.mark.never_rerun
     def test_a_queue_is_listed_once_and_under_the_name_that_the_app_uses(self, tmp_path):
         with self.stage(tmp_path, task_routes={"jobs.add": {"queue": "Shop.mail"}}) as stage:
             stage.task("add", 1, 2).delay()
@@ -329,6 +332,7 @@ class BrokerEndToEnd(EndToEnd):
 
 
 class StoreEndToEnd(EndToEnd):
+    @pytest.mark.never_rerun
     def test_a_killed_worker_loses_nothing_and_its_successor_stores_failures_groups_and_chords(self, running):
         app, add = running.app, lambda x: running.task("add", x, x)
         self.kill_during_a_chord(running)

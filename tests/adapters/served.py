@@ -88,6 +88,7 @@ class ServerTests:
         with ExitStack() as stack:
             yield Served(self.system, tmp_path, stack)
 
+    @pytest.mark.never_rerun
     def test_a_killed_server_loses_nothing_and_running_tasks_continue(self, served):
         served.start()
         stage = harness.AdapterSite(served.folder, {"broker_url": served.url}, served.stack)
@@ -119,6 +120,7 @@ class ServerTests:
         assert not other.take(["q"], 1, 1.5)
         assert not owner.settle([Settlement(held.receipt, Ack())]).stale
 
+    @pytest.mark.never_rerun
     def test_a_claim_whose_reply_was_lost_is_released_although_the_lease_is_renewed(self, served):
         served.start()
         broker = served.broker()
@@ -138,6 +140,7 @@ class ServerTests:
             served.broker(f"{served.url}/other")
         assert not list(served.folder.iterdir())
 
+    @pytest.mark.never_rerun
     def test_a_server_that_dies_during_the_handshake_has_not_refused_the_password(self, served):
         def die():
             with listener:

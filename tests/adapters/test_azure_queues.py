@@ -133,6 +133,7 @@ def test_the_errors_for_a_large_argument_and_a_missing_result_store_name_setting
         stage.task("add", "x" * 40_000, "").delay()
 
 
+@pytest.mark.never_rerun
 def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may_be(tmp_path):
     given = SYSTEM.fresh(tmp_path)
     with FaultyProxy(("127.0.0.1", catalog.port_of(SYSTEM.server))) as proxy, opened(given) as direct:
@@ -146,6 +147,7 @@ def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may
         assert direct.admin.depth(["jobs"])[0].ready == 2
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_chaos_loses_nothing():
     SYSTEM.require()

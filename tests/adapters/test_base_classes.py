@@ -46,6 +46,7 @@ def test_a_delay_beyond_the_limit_of_the_system_is_never_cut_short(tmp_path):
             assert (got.redelivered, got.crashes) == (False, 0)
 
 
+@pytest.mark.never_rerun
 def test_held_countdowns_are_delivered_by_their_time_and_returned_once_at_a_stop(tmp_path):
     broker = FileBroker(f"filesystem://{tmp_path}", {})
     broker.traits = broker.traits._replace(delay_max_s=0.0)
@@ -66,6 +67,7 @@ def test_a_broker_without_a_state_store_says_what_is_missing(tmp_path):
     assert not FileBroker(f"filesystem://{tmp_path}", {}).notices()
 
 
+@pytest.mark.never_rerun
 def test_a_polled_chord_is_completed_by_one_task_which_gets_the_results_again(tmp_path):
     with opened(FileBackend(tmp_path.as_uri(), {})) as store:
         chords, parts = (
@@ -121,6 +123,7 @@ def test_cleanup_deletes_expired_results_and_keys_and_nothing_else(tmp_path):
         assert sorted(path.name for path in tmp_path.glob("c*")) == ["celeriac-kv-kept", "celery.conf"]
 
 
+@pytest.mark.never_rerun
 def test_a_send_that_failed_may_be_repeated_only_if_it_never_reached_the_server(tmp_path):
     class Relayed(FileBroker):
         def _send(self, queue, messages):

@@ -88,6 +88,7 @@ def is_readable(task_id, app):
         return False
 
 
+@pytest.mark.never_rerun
 def test_results_and_a_half_counted_chord_survive_a_killed_server(tmp_path):
     replace(SYSTEM, server="cassandra_batch").require()
     with closing(catalog.Restartable("cassandra_batch")) as server:

@@ -68,6 +68,7 @@ def test_priority_queues_give_three_levels(system, tmp_path):
         assert [take_one(broker).message.id for _ in range(3)] == ["high", "normal", "low"]
 
 
+@pytest.mark.never_rerun
 @each_system
 def test_a_lost_connection_ends_its_claims_and_is_replaced(system, tmp_path):
     given = system.fresh(tmp_path)
@@ -124,6 +125,7 @@ def tls_in_front_of(target, certificate):
             relay.shutdown()
 
 
+@pytest.mark.never_rerun
 @each_system
 def test_tls_needs_a_trusted_certificate_and_survives_a_lost_connection(system, tmp_path):
     given, authority = system.fresh(tmp_path), Authority(tmp_path)

@@ -35,6 +35,7 @@ def test_a_wrong_token_is_a_configuration_error_that_hides_it(tmp_path):
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.never_rerun
 def test_a_message_too_large_for_a_transaction_is_claimed_once_and_moved(tmp_path):
     with closing(SYSTEM.adapter(SYSTEM.fresh(tmp_path))) as broker:
         broker.open()

@@ -43,6 +43,7 @@ class TestEndToEnd(globals()["TestEndToEnd"]):
         with self.stage(tmp_path, worker_enable_remote_control=False, **own) as stage:
             yield stage
 
+    @pytest.mark.never_rerun
     def test_workers_of_both_libraries_share_a_topic_and_run_each_task_once(self, mixed):
         mixed.task("add", 1, 2).delay()
         mixed.begin("celery")
@@ -138,6 +139,7 @@ def test_a_busy_worker_passes_on_its_partition_and_keeps_its_task_and_its_countd
     eventually(lambda: has_reached(4), 30)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("delayed_each", [3, 5000], ids=["many scattered countdowns", "a long finished run"])
 @pytest.mark.parametrize("delay_topics", [True, False])
 def test_a_successor_repeats_no_finished_task_and_receives_every_countdown(connect, delayed_each, delay_topics):
@@ -225,6 +227,7 @@ def test_a_countdown_leaves_no_lag_outlasts_its_worker_and_is_deleted_when_done(
     assert not stored(connect.topic + DELAYED_SUFFIX)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("delay_topics", [True, False])
 def test_countdowns_in_any_order_run_once_through_a_rebalance_and_a_stop(connect, delay_topics):
     first, second = (connect(delay_topics=delay_topics, num_partitions=2, kafka_consumer_config={}) for _ in range(2))
@@ -299,6 +302,7 @@ def test_the_copy_of_the_offsets_skips_exactly_the_finished_tasks(connect, tmp_p
     assert sorted(ids(take(second, len(expected)))) == expected
 
 
+@pytest.mark.never_rerun
 def test_sends_to_new_topics_are_stored_once(connect):
     broker = connect(num_partitions=4)
     queues = [f"new{number}" for number in range(8)]
@@ -346,6 +350,7 @@ def test_a_dropped_dead_letter_stays_dropped_when_kafka_forgets_the_group(connec
     assert ids(connect().admin.dead(None, 10)) == ["kept"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("setting", "value"),
     [
@@ -409,6 +414,7 @@ print(broker.admin.depth([app.conf.task_default_queue])[0].ready)
     assert done.stdout == b"2\n"
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_chaos_loses_nothing():
     SYSTEM.require()

@@ -42,6 +42,7 @@ def sending(stage):
         thread.join()
 
 
+@pytest.mark.never_rerun
 def test_no_task_is_lost_to_rebalances_killed_workers_or_killed_leaders(tmp_path):
     SYSTEM.require()
     from confluent_kafka import KafkaException

@@ -239,6 +239,7 @@ def test_the_printed_rights_are_enough(tenant, options):
     assert not re.search("denied|refused|cannot", findings + site.logs())
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(("name", "right"), RIGHTS)
 def test_a_missing_right_is_named_and_no_task_is_lost(tenant, name, right):
     site = tenant.deploy()
@@ -280,6 +281,7 @@ def test_a_missing_right_is_named_and_no_task_is_lost(tenant, name, right):
     assert "does not answer" not in site.logs()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("name", ["q", GROUPS])
 def test_a_task_that_ends_while_a_right_is_withdrawn_runs_once(tenant, name):
     site = tenant.deploy()
@@ -329,6 +331,7 @@ def test_the_dead_letters_of_another_app_are_left_alone(tenant):
     assert ids(observer.admin.dead(None, 10)) == ["theirs"]
 
 
+@pytest.mark.never_rerun
 def test_purge_deletes_the_countdowns_of_a_killed_worker(tenant):
     site = tenant.deploy()
     worker = site.begin()

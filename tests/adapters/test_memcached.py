@@ -49,6 +49,7 @@ def error_of_write(store, task_id):
     return None
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("fault", ["refuse", "stall"])
 def test_a_server_is_lost_only_after_the_timeout_and_only_while_another_one_answers(pair, fault):
     given, kept, lost = pair
@@ -68,6 +69,7 @@ def test_a_server_is_lost_only_after_the_timeout_and_only_while_another_one_answ
         eventually(lambda: error_of_write(store, later) is None)
 
 
+@pytest.mark.never_rerun
 def test_a_lost_server_fails_only_its_own_tasks_and_their_workflows(pair, tmp_path, redis_url):
     given, kept, lost = pair
     (first, second, plain, errback), (far,) = ids_on(kept, given, 4), ids_on(lost, given, 1)

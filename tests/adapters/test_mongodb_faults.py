@@ -114,6 +114,7 @@ def test_claims_results_and_state_are_read_on_the_primary_while_a_secondary_lags
                 assert backend.kv.incr("count", 1, None) == "abc".index(name) + 1
 
 
+@pytest.mark.never_rerun
 def test_a_send_is_confirmed_only_when_it_would_survive_a_failover(replicas):
     """Observed on MongoDB 8.3: a write concern with only `j` keeps the server's default of ``w: majority``."""
     url, (_, secondary) = replicas
@@ -150,6 +151,7 @@ def test_clients_and_workers_follow_an_election(replicas, tmp_path):
     assert_runs_once_across(elect, tmp_path, url)
 
 
+@pytest.mark.never_rerun
 def test_a_server_that_is_frozen_beyond_the_lease_kills_and_repeats_no_task(tmp_path):
     SYSTEM.require()
     with catalog.private("mongodb") as (server, port):

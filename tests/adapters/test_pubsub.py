@@ -80,6 +80,7 @@ def test_queues_with_one_binding_and_prefixes_with_one_topic_get_only_their_own_
     assert "kombu-jobs and kombu-mail have the same topic and filter" in caplog.text
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("fields", "warning"),
     [
@@ -124,6 +125,7 @@ def test_a_subscription_with_an_unknown_filter_is_refused(tmp_path):
             broker.publish([message("a")])
 
 
+@pytest.mark.never_rerun
 def test_a_deleted_subscription_is_created_again(tmp_path):
     with opened(SYSTEM.fresh(tmp_path)) as broker:
         assert taken(broker) == []
@@ -153,12 +155,14 @@ def test_missing_credentials_are_a_configuration_error(tmp_path, monkeypatch):
         opened(SYSTEM.fresh(tmp_path), emulator_host=None)
 
 
+@pytest.mark.never_rerun
 def test_without_a_state_store_a_worker_is_told_that_crashes_are_not_counted(tmp_path):
     given = SYSTEM.fresh(tmp_path)
     assert "without limit" in SYSTEM.adapter(given).notices()[-1]
     assert not SYSTEM.adapter(given | {"state_backend": tmp_path.as_uri()}).notices()
 
 
+@pytest.mark.never_rerun
 def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may_be(tmp_path):
     given = SYSTEM.fresh(tmp_path)
     with FaultyProxy(("127.0.0.1", catalog.port_of(SYSTEM.server))) as proxy, opened(given) as direct:
@@ -194,6 +198,7 @@ def test_a_process_that_has_sent_can_fork_and_both_send(tmp_path):
         assert sorted(taken(broker)) == ["after", "before", "child"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_chaos_loses_nothing(tmp_path):
     given = SYSTEM.fresh(tmp_path)

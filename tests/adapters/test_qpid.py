@@ -41,6 +41,7 @@ def test_a_queue_that_the_server_does_not_create_is_refused_and_other_claims_sta
         assert not broker.extend([held.receipt], 30)
 
 
+@pytest.mark.never_rerun
 def test_running_waiting_and_delayed_tasks_survive_a_killed_server(tmp_path):
     SYSTEM.require()
     with (

@@ -156,6 +156,7 @@ def test_hand_backs_do_not_count_towards_the_redrive_policy(system, tmp_path, qu
         assert not moved()
 
 
+@pytest.mark.never_rerun
 def test_without_a_state_store_failures_under_a_redrive_policy_count_no_crash(system, tmp_path):
     with opened(system.fresh(tmp_path)) as broker:
         with_redrive(broker, "q", receives=10)
@@ -166,6 +167,7 @@ def test_without_a_state_store_failures_under_a_redrive_policy_count_no_crash(sy
             broker.settle([Settlement(got.receipt, Release(cause=Cause.REQUEUED))])
 
 
+@pytest.mark.never_rerun
 def test_a_kept_failure_is_neither_redriven_nor_discarded_as_a_duplicate(system, tmp_path):
     with opened(system.fresh(tmp_path) | {"state_backend": f"sqlite:///{tmp_path}/state.db"}) as broker:
         moved = with_redrive(broker, "q.fifo", receives=1)
@@ -200,6 +202,7 @@ def test_without_a_predefined_queue_for_it_a_dead_letter_is_left_to_the_redrive_
         eventually(lambda: not broker.take(["q"], 1, 0.1) and moved())
 
 
+@pytest.mark.never_rerun
 def test_a_fifo_group_runs_in_order_across_a_crash_and_a_rate_limit_while_others_run_beside_it(system, tmp_path):
     limited = {"jobs.step": {"rate_limit": "2/s"}}
     with staged(system, tmp_path, task_default_queue="q.fifo", task_annotations=limited) as stage:
@@ -233,6 +236,7 @@ def count_requests(broker):
     return requests
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(("wait_time_seconds", "requests_max"), [(20, 0), (0, 6)])
 def test_idle_queues_are_long_polled_or_else_polled_once_a_second(system, tmp_path, wait_time_seconds, requests_max):
     given, queues = system.fresh(tmp_path), ["a", "b", "c"]
@@ -265,6 +269,7 @@ def test_a_wait_time_that_sqs_does_not_allow_is_refused(tmp_path, value):
         opened(SYSTEM.fresh(tmp_path), wait_time_seconds=value)
 
 
+@pytest.mark.never_rerun
 def test_a_send_whose_reply_is_lost_is_not_repeated_and_a_refused_connection_may_be(system, tmp_path):
     given = system.fresh(tmp_path)
     port = int(given["broker_url"].rpartition(":")[2])

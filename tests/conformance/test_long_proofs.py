@@ -29,6 +29,7 @@ def test_thousands_of_random_histories_agree_with_the_reference(suite, examples,
     assert outcome.kind == "passed", outcome.why
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("suite", "test"),
     [

@@ -18,6 +18,7 @@ def ending(client: Client, task: str, *args: Any, **options: Any) -> Any:
     return client.play("ending", task=task, args=args, options=options)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("name", "args"),
     [
@@ -112,6 +113,7 @@ def test_a_hard_time_limit_is_a_failure_by_name(client: Client) -> None:
     assert ended["args"] in ([1], [1.0])
 
 
+@pytest.mark.never_rerun
 def test_the_death_of_the_process_that_ran_it_is_a_failure_by_name(client: Client) -> None:
     ended = ending(client, "die")
     assert ended["state"] == "FAILURE"

@@ -59,6 +59,7 @@ def test_a_mixed_fleet_drains_a_queue_while_workers_of_both_are_stopped_and_star
     assert {line.split()[1] for line in stage.notes("counted")} == {OURS, THEIRS}
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @on(BOTH, in_full=REDIS)
 def test_a_mixed_fleet_drains_a_queue_while_workers_of_ours_are_killed(
@@ -191,6 +192,7 @@ def test_keys_with_a_prefix_are_shared_by_both(make_stage: Callable[..., MixedFl
             assert answers == {f"prefixed-{runner}@interop": {"ok": "pong"}}
 
 
+@pytest.mark.never_rerun
 @on(REDIS, in_full=BOTH)
 def test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst(
     make_stage: Callable[..., MixedFleet],

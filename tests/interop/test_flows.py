@@ -103,6 +103,7 @@ def test_our_chords_with_compound_bodies_succeed_on_celery_workers(fleet: MixedF
     assert fleet.client(OURS, THEIRS).play("compound_bodies") == [3, 6, [1], [3]]
 
 
+@pytest.mark.never_rerun
 @on(REDIS, BOTH)
 @pytest.mark.parametrize("side", [OURS, THEIRS])
 def test_a_chord_whose_header_tasks_run_on_workers_of_both_sides_is_counted_once(fleet: MixedFleet, side: str) -> None:
@@ -135,6 +136,7 @@ def test_groups_in_a_header_are_taken_apart_and_come_in_order_from_our_client(fl
         assert sorted(fleet.client(THEIRS, queue).play("groups_in_header")) == [1, 2, 3, 4]
 
 
+@pytest.mark.never_rerun
 @on(REDIS, BOTH)
 def test_header_tasks_of_a_chord_that_retry_are_counted_once(client: Client) -> None:
     assert client.play("chord_with_retries") == 3

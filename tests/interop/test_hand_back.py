@@ -69,6 +69,7 @@ def listed_ids(server, key="celery"):
     return [task_id for task_id in ids if task_id != "celeriac-placeholder"]
 
 
+@pytest.mark.never_rerun
 def test_celery_runs_each_kind_of_task_once_and_no_revoked_or_superseded_one(site, server):
     ours = site.start_worker("-P", "threads", "-c", "3", "-n", "ours@h")
     send(site, "limited", "limited-0").get(timeout=10 * SCALE)
@@ -193,6 +194,7 @@ def test_calls_that_wait_to_share_a_run_stay(site, server):
     assert "owner" in listed_ids(server)
 
 
+@pytest.mark.never_rerun
 def test_a_killed_run_is_completed_by_the_next(site, server):
     with site.app.batch():
         ids = [task(site, "fair").delay("one").id for _ in range(1200)]

@@ -96,6 +96,7 @@ def _envelope(headers: dict[str, Any], body: Any, **others: Any) -> dict[str, An
     }
 
 
+@pytest.mark.never_rerun
 def test_writers_that_give_all_messages_one_delivery_tag_lose_nothing_on_a_worker_of_ours(
     fleet: MixedFleet, server: Any
 ) -> None:
@@ -107,6 +108,7 @@ def test_writers_that_give_all_messages_one_delivery_tag_lose_nothing_on_a_worke
     assert sorted(map(int, fleet.notes("one-tag"))) == list(range(50))
 
 
+@pytest.mark.never_rerun
 def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[..., MixedFleet], stored: Any) -> None:
     stage = make_stage()
     worker = stage.start(OURS, "-c", "1", name="unreadable", queues="unreadable").ready()

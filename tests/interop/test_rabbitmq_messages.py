@@ -116,6 +116,7 @@ def test_messages_from_clients_in_other_languages_are_run(fleet: MixedFleet, sid
 _JSON = {"content_type": "application/json", "content_encoding": "utf-8"}
 
 
+@pytest.mark.never_rerun
 def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[..., MixedFleet]) -> None:
     stage = make_stage()
     worker = stage.start(OURS, "-c", "1", name="unreadable", queues="unreadable").ready()

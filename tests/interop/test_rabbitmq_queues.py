@@ -110,6 +110,7 @@ def test_a_quorum_queue_is_declared_and_served(quorum: tuple[MixedFleet, Client,
     eventually(lambda: len(stage.notes("counted")) == 50)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize(("first", "then"), [(OURS, THEIRS), (THEIRS, OURS)])
 def test_tasks_released_to_a_quorum_queue_run_once_on_the_other_side(
@@ -130,6 +131,7 @@ def test_tasks_released_to_a_quorum_queue_run_once_on_the_other_side(
     assert {line.split()[1] for line in stage.notes("counted")} == {OURS, THEIRS}
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 def test_tasks_of_our_killed_worker_are_run_by_celery(make_stage: Callable[..., MixedFleet], kind: str) -> None:
     stage = make_stage(**(QUORUM if kind == "quorum" else {}))
@@ -153,6 +155,7 @@ def test_an_eta_on_a_quorum_queue_is_honoured(quorum: tuple[MixedFleet, Client, 
     assert client.call("about", countdown=1.2)["retries"] == 0
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_etas_on_a_classic_queue_survive_our_killed_worker_and_run_on_celery(
     make_stage: Callable[..., MixedFleet],

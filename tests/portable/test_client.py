@@ -112,6 +112,7 @@ def test_programs_send_wait_and_administer(project: Project):
         assert worker.wait(WAIT_S) == 0
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("store_url", STORES[1:], indirect=True)
 def test_sending_to_a_server_that_has_gone_silent_fails_and_works_again_later(store_url: str):

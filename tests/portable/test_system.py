@@ -53,6 +53,7 @@ def test_a_lock_excludes_other_locks_but_no_io(opened, held, wanted, conflicts):
     files.lock_file(second, getattr(files, wanted))
 
 
+@pytest.mark.never_rerun
 def test_a_locked_range_can_be_mapped_and_read_and_is_free_when_its_process_dies(opened, tmp_path):
     path, fd = str(tmp_path / "file"), opened()
     files.write_at(fd, bytes(3 * UNIT_BYTES), 0)

@@ -143,6 +143,7 @@ def test_limits_and_terminate_end_a_task_and_a_shutdown_lets_one_finish(site: Po
     assert_all_end(pids)
 
 
+@pytest.mark.never_rerun
 @every_pool_and_store
 def test_a_killed_child_node_or_worker_loses_no_task_and_leaves_no_process(site: PortableSite, pool: str) -> None:
     worker = site.start_pool(pool)
@@ -215,6 +216,7 @@ def test_the_outcomes_of_a_child_that_exits_are_kept(site: PortableSite) -> None
     assert len({each[0] for each in runs}) == 2
 
 
+@pytest.mark.never_rerun
 @costly
 def test_the_failure_hook_of_a_killed_task_waits_for_a_slow_import(site: PortableSite) -> None:
     site.without_fork()
@@ -300,6 +302,7 @@ def test_a_start_that_needs_fork_is_refused_with_advice(
     assert "Traceback" not in site.output()
 
 
+@pytest.mark.never_rerun
 @costly
 def test_chaos_is_refused_without_fork(site: PortableSite) -> None:
     site.without_fork()

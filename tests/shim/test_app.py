@@ -92,6 +92,7 @@ def test_assigning_none_to_a_setting_that_takes_a_string_warns_and_selects_its_d
     """)
 
 
+@pytest.mark.never_rerun
 def test_mistakes_warn_once_and_invalid_signatures_raise_when_they_are_sent(run):
     done = run("""
         import warnings, pytest
@@ -273,6 +274,7 @@ def test_the_names_that_applications_import_do_what_they_need(run):
     """)
 
 
+@pytest.mark.never_rerun
 def test_a_test_worker_has_celerys_name_and_survives_a_tracer_that_fails(run):
     done = run("""
         import logging, os, threading

@@ -118,6 +118,7 @@ def test_a_broker_that_is_down_raises_what_users_of_kombu_catch(project):
     assert orders.run("python", "without_broker.py") == "try later\n"
 
 
+@pytest.mark.never_rerun
 def test_packages_that_keep_a_task_from_being_queued_twice_and_serializers_of_kombu_work(project, redis_url):
     guests = project("guests")
     guests.environment |= {"CELERY_BROKER_URL": redis_url, "CELERY_RESULT_BACKEND": redis_url}

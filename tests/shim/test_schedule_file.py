@@ -36,6 +36,7 @@ scheduler.close()
 """
 
 
+@pytest.mark.never_rerun
 @pytest.mark.skipif(celery_python() is None, reason="no environment with the real Celery")
 def test_a_run_that_is_due_at_a_switch_is_sent_and_a_rollback_does_not_repeat_it(tmp_path):
     def sent_by(python, action):

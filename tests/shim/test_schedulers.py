@@ -26,5 +26,6 @@ def test_django_celery_beat_follows_its_tables_and_its_admin_works(project, opti
     assert (site.folder / "ran-subclass").exists() == bool(options)
 
 
+@pytest.mark.never_rerun
 def test_django_celery_beat_sends_a_due_task_once_while_another_row_is_edited(project):
     assert project("django_beat").run("python", "edits.py").split() == ["1"] * 16

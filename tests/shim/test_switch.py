@@ -17,6 +17,7 @@ def deployment(tmp_path, redis_url, results):
         yield deployment
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(("old", "new", "results"), [(CELERY, SHIM, "django-db"), (SHIM, CELERY, "db+")])
 def test_waiting_work_happens_once_and_revoked_work_never(deployment, old, new):
     check_switch(deployment, old, new, delay_s=4)

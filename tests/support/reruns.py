@@ -25,11 +25,38 @@ RERUNS = 3
 _USES_PROCESSES = re.compile(
     r"tests/(adapters|integration|interop|portable|shim)/|tests/conformance/(?!test_(memory|mutants|port_table)\.py)"
 )
-_STATES_A_GUARANTEE = re.compile(
-    r"_(los(t|s|es?)|(?<!at_)once|twice|again|repeat[a-z]*|duplicate[a-z]*|redeliver[a-z]*"
-    r"|survive[sd]?|kill[a-z]*|crash[a-z]*|dies|deaths?|guarantees|chaos)(?![a-z])"
+
+_BROKER_SUITE = "celeriac_conformance.broker"
+_OTHER_SUITES_NEVER_RERUN = (
+    "test_a_chord_that_has_failed_completes_again_only_once_each_failure_is_withdrawn",
+    "test_a_chord_waits_for_each_added_task_once",
+    "test_a_closed_watch_ends_its_wait_and_closing_again_does_no_harm",
+    "test_a_count_survives_closing_and_opening_if_the_store_is_durable",
+    "test_a_message_is_received_once",
+    "test_a_publish_whose_reply_is_lost_is_stored_once_or_says_that_it_may_be",
+    "test_a_refused_login_is_tried_again",
+    "test_a_repeated_result_completes_a_chord_whose_results_all_came_before_its_size",
+    "test_a_result_added_twice_counts_once",
+    "test_a_scan_gives_each_key_with_the_prefix_once_and_no_other",
+    "test_a_wait_with_a_zero_timeout_reads_once",
+    "test_a_watch_reports_no_record_twice",
+    "test_additions_of_many_threads_are_all_counted_once",
+    "test_an_added_task_is_waited_for_once_after_its_failure_is_withdrawn",
+    "test_an_expired_key_can_be_set_again",
+    "test_an_open_chord_waits_again_for_a_withdrawn_failure_but_keeps_a_success",
+    "test_each_chord_completes_once_when_results_are_added_again_after_the_death_of_a_writer",
+    "test_many_threads_lose_no_record",
+    "test_only_the_completing_task_receives_the_results_again",
+    "test_opening_and_closing_twice_do_nothing_more_and_open_works_again",
+    "test_overlapping_topics_deliver_each_message_once",
+    "test_registering_a_chord_again_changes_nothing",
+    "test_swaps_of_many_threads_lose_none",
+    "test_the_death_of_a_publisher_does_not_affect_subscribers",
+    "test_the_death_of_a_writer_loses_nothing_that_was_confirmed",
+    "test_the_results_of_a_completed_chord_expire_and_no_repeated_result_completes_it_again",
+    "test_writers_in_other_processes_lose_no_record",
 )
-"""Words in the name of a test or its file. In such a test even a timeout may mean that a task was lost."""
+"""The shipped suites cannot use our marks. These of their tests get `never_rerun`, as do all of the brokers' suite."""
 
 
 class LostOrRepeated(AssertionError):
@@ -54,10 +81,20 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line(
+        "markers", "never_rerun: checks that no task is lost or repeated, so even a timeout is never taken for chance"
+    )
     folder = config.getoption("flaky_dir")
     is_xdist_worker = hasattr(config, "workerinput")
     if folder is not None and not is_xdist_worker:
         config.pluginmanager.register(_Reruns(config, folder))
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if not isinstance(item, pytest.Function):
+        return
+    if item.function.__module__.startswith(_BROKER_SUITE) or item.originalname in _OTHER_SUITES_NEVER_RERUN:
+        item.add_marker(pytest.mark.never_rerun)
 
 
 def pytest_runtest_logstart() -> None:
@@ -78,13 +115,11 @@ def pytest_runtest_makereport(
 
 def _refusal(item: pytest.Item, call: pytest.CallInfo[None]) -> str:
     """Return why a failed test must not run again, or an empty string."""
-    name = item.nodeid.partition("[")[0]
-    if not _USES_PROCESSES.match(name):
+    if not _USES_PROCESSES.match(item.nodeid):
         return "uses no process or server"
     if call.excinfo is not None and _includes_loss(call.excinfo.value):
         return "lost or repeated a task"
-    is_of_broker_suite = item.function.__module__.startswith("celeriac_conformance.broker")
-    if call.when != "setup" and (is_of_broker_suite or _STATES_A_GUARANTEE.search(name)):
+    if call.when != "setup" and item.get_closest_marker("never_rerun"):
         return "checks that no task is lost or repeated"
     return ""
 

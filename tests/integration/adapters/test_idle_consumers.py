@@ -315,6 +315,7 @@ def test_a_consumer_that_withdraws_passes_on_its_unread_wakeup(store, lane_fleet
     eventually(lambda: any(node.has(sent) for node in lane_fleet))
 
 
+@pytest.mark.never_rerun
 @on_redis
 def test_a_sweep_repeats_the_wakeup_that_went_to_a_frozen_consumer(store, lane_fleet):
     (alive,) = deliver(store, lane_fleet, lane="fair:a")
@@ -444,6 +445,7 @@ def test_a_consumer_that_freezes_while_it_leaves_the_rotation_holds_no_lock(stor
     assert not any(held)
 
 
+@pytest.mark.never_rerun
 @on_postgres
 def test_a_dead_consumer_loses_its_turns_although_no_probe_finds_a_message(store, fleet):
     alive, dead = (node.broker.wakeups for node in fleet[:2])

@@ -57,6 +57,7 @@ def test_a_worker_with_beat_runs_periodic_tasks_and_restarts_its_scheduler(site,
     assert not is_alive(int(here.lines("signals")[-1].split()[1]))
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("broker", ["sqlite", "redis", pytest.param("rabbit", marks=pytest.mark.proof)])
 def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, broker, request):
     urls = {"sqlite": [], "redis": ["redis_url"], "rabbit": ["rabbit_url", "redis_url"]}[broker]
@@ -81,6 +82,7 @@ def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, b
     assert not (here.folder / "beat.pid").exists()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("broker", "task"),
     [("sqlite", "unique_tick"), ("redis", "tick"), pytest.param("rabbit", "tick", marks=pytest.mark.proof)],
@@ -103,6 +105,7 @@ def test_an_entry_with_a_fixed_id_runs_once_for_each_due_time(site, broker, task
     assert entry.last_task_id == "nightly"
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("command", "environment", "reason"),
     [
@@ -147,6 +150,7 @@ def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
             assert list(dict.fromkeys(here.lines(task))) == [running.id, following.id]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.filterwarnings("ignore:.*not registered")
 @pytest.mark.parametrize("ending", ["child killed", "grace period ended", "cold shutdown"])
 def test_a_killed_run_frees_its_overlap_key_although_its_message_is_never_run_again(site, ending):
@@ -210,6 +214,7 @@ def test_on_rabbitmq_alone_the_state_is_a_local_file_and_the_start_says_so(site,
     assert (here.folder / "state.sqlite3").exists()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("broker", ["sqlite", "redis"])
 def test_three_schedulers_of_which_one_is_killed_every_two_seconds_neither_skip_nor_repeat_a_run(site, broker, request):

@@ -211,6 +211,7 @@ def test_one_warning_about_a_new_broker_or_namespace_names_the_setting_that_take
     assert "stored" in entry_names(world.app(url, state_namespace=warning.args[-1]))
 
 
+@pytest.mark.never_rerun
 def test_processes_agree_again_after_the_store_was_emptied(world, monkeypatch):
     monkeypatch.setattr(scope, "RECHECK_S", 0.0)
     north = world.app(world.url())
@@ -281,6 +282,7 @@ def test_a_renamed_app_continues_its_schedules(world, last_name):
     assert sorted(names) == ["once"] + ["slow"] * 2 + ["stored"] * 6
 
 
+@pytest.mark.never_rerun
 def test_differently_named_apps_have_their_own_locks_and_send_a_stored_entry_once(world):
     apps = [world.app(world.store, name) for name in ("shop", "billing")]
     apps[0].schedules.add("stored", "plain", MINUTE_S, overlap="skip")

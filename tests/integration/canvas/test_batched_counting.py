@@ -36,6 +36,7 @@ def store(flows):
     return flows.app._celeriac.result_consumer.chord_store()
 
 
+@pytest.mark.never_rerun
 @on_stores
 def test_a_batch_is_counted_once_and_leaves_the_last_result_to_add_result(store):
     store.register_chords([ChordHeader("g", 1200, b"", 3600.0)])
@@ -76,6 +77,7 @@ def test_a_child_completes_the_chord_although_its_node_has_not_counted_yet(flows
     assert [one.verdict for one in settlements] == [Ack()] * 3
 
 
+@pytest.mark.never_rerun
 @on_stores
 def test_a_deferred_result_that_turns_out_to_be_the_last_is_run_again(store):
     store.register_chords([ChordHeader("g", 2, b"", 3600.0)])
@@ -96,6 +98,7 @@ def refuse(folder, *events: str) -> None:
             conn.execute(f"create trigger refuse{at} before {event} begin select zeroblob(1 << 40); end")
 
 
+@pytest.mark.never_rerun
 def test_a_batch_that_the_store_refuses_is_run_again(flows, store, folder):
     store.register_chords([ChordHeader("g", 3, b"", 3600.0)])
     refuse(folder, "insert on chord_part when new.task_id = 't0'")
@@ -135,6 +138,7 @@ def test_a_chord_that_the_store_refuses_fails_and_calls_its_error_callbacks(flow
         assert sorted(line.split()[1] for line in lines(folder / "refunds")) == ["1", "2", "3"]
 
 
+@pytest.mark.never_rerun
 @on_stores
 def test_each_task_of_wide_chords_runs_once(flows, start, folder):
     results = [chord(flows.keep.s(number, index) for index in range(60))(flows.keep.s()) for number in range(3)]
@@ -144,6 +148,7 @@ def test_each_task_of_wide_chords_runs_once(flows, start, folder):
     assert len(lines(folder / "kept")) == 3 * 61
 
 
+@pytest.mark.never_rerun
 @on_stores
 @pytest.mark.proof
 @pytest.mark.timeout(240)

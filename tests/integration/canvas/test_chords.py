@@ -23,6 +23,7 @@ def test_chained_and_nested_chords_complete(flows, start):
     assert many.get(timeout=WAIT_S) == [[[2 * i, i + 1] for i in range(20)]]
 
 
+@pytest.mark.never_rerun
 def test_a_header_task_that_is_killed_again_and_again_or_revoked_fails_the_chord(flows, start):
     dying = chord([flows.add.s(1, 1), flows.die.s()])(flows.total.s())
     revoked = chord([flows.add.s(1, 1), flows.add.s(1, 1) | flows.add.s(1)])(flows.total.s())
@@ -35,6 +36,7 @@ def test_a_header_task_that_is_killed_again_and_again_or_revoked_fails_the_chord
             result.get(timeout=WAIT_S)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.timeout(240)
 @on_stores

@@ -15,6 +15,8 @@ from support.waiting import SCALE, eventually
 from support.workers import children_of, lines, stop_well
 from support.workflows import on_stores
 
+pytestmark = pytest.mark.never_rerun
+
 CHAINS = 80
 STEPS = 5
 KILLS = 4

@@ -37,6 +37,7 @@ def test_large_header_results_stay_out_of_the_result_store(app, redis_url):
         assert server.info("stats")["total_net_input_bytes"] - before < PAGE_BYTES
 
 
+@pytest.mark.never_rerun
 def test_a_header_result_that_the_blob_store_has_lost_fails_the_body(app):
     with pytest.raises(ChordError, match="cannot be found in the blob store"):
         join(app, app.signature("render", ("a", PAGE_BYTES)), app.signature("clear"))

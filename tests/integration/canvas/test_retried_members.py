@@ -14,6 +14,7 @@ SIZE = 520
 """More than one step of a retry, and enough for the node to count in batches."""
 
 
+@pytest.mark.never_rerun
 @on_stores
 @pytest.mark.parametrize(
     "pool", ["prefork", *(pytest.param(name, marks=pytest.mark.proof) for name in ("threads", "asyncio"))]

@@ -40,6 +40,7 @@ def test_a_workflow_sent_from_a_task_is_found_from_its_result(flows, start):
     assert first.children[0].get(timeout=WAIT_S) == 10
 
 
+@pytest.mark.never_rerun
 def test_a_failure_fails_the_chain_and_runs_its_error_callbacks_once(flows, start, folder):
     start()
     work = flows.add.s(1, 2) | flows.fail.s("why") | flows.add.s(1) | flows.mul.s(2)
@@ -80,6 +81,7 @@ def test_an_error_callback_that_overruns_the_limit_of_its_task_is_given_up(flows
     assert "giving up" in worker.log.read_text()
 
 
+@pytest.mark.never_rerun
 def test_a_step_whose_process_dies_is_run_again_and_the_chain_goes_on(flows, start, folder):
     start("-c", "2")
     result = (flows.add.s(1, 1) | flows.die_once.s("tries") | flows.mul.s(10)).delay()

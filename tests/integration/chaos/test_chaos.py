@@ -24,6 +24,8 @@ from support.paths import BROKEN_WORKER
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.never_rerun
+
 _SMALL = ("--workers", "2", "--kill-each", "0.3s", "--task-time", "30ms")
 _RECOVERY_MAX_S = 10 * SCALE
 

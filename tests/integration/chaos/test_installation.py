@@ -7,6 +7,8 @@ import sys
 import sysconfig
 from pathlib import Path
 
+import pytest
+
 from support.paths import ROOT
 
 PRINT_MODULES = "import sys; from celeriac.cli import main; code = main(); print(*sys.modules); sys.exit(code)"
@@ -17,6 +19,7 @@ def run_python(folder: Path, *arguments: str, **environment: str) -> subprocess.
     return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.never_rerun
 def test_without_the_distribution_chaos_says_how_to_install_it(tmp_path: Path) -> None:
     for entry in Path(sysconfig.get_path("purelib")).iterdir():
         if "celeriac_conformance" not in entry.name:
@@ -29,12 +32,14 @@ def test_without_the_distribution_chaos_says_how_to_install_it(tmp_path: Path) -
     assert process.returncode == 78
 
 
+@pytest.mark.never_rerun
 def test_the_help_lists_chaos_without_importing_it(tmp_path: Path) -> None:
     words = run_python(tmp_path, "-c", PRINT_MODULES, "--help").stdout.split()
     assert {"chaos", "celeriac.cli.program"} <= set(words)
     assert "celeriac_conformance" not in words
 
 
+@pytest.mark.never_rerun
 def test_chaos_imports_neither_test_libraries_nor_the_app_of_the_environment(tmp_path: Path) -> None:
     process = run_python(tmp_path, "-c", PRINT_MODULES, "chaos", "--help", CELERY_APP="does_not_exist")
     words = set(process.stdout.split())

@@ -143,6 +143,7 @@ def test_help_imports_no_command_module_rich_or_driver(folder: Path):
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.never_rerun
 @pytest.mark.clean_store("lists all queues")
 def test_crashed_tasks_are_listed_searched_revived_and_dropped(celeriac: Program, worker: Any, folder: Path):
     worker("-c", "1")
@@ -173,6 +174,7 @@ def test_crashed_tasks_are_listed_searched_revived_and_dropped(celeriac: Program
     assert dead() == []
 
 
+@pytest.mark.never_rerun
 def test_steps_behind_a_revived_task_are_pending_again(celeriac: Program, folder: Path):
     chain = """
 from proj import add, app, die

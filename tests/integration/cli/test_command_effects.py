@@ -58,6 +58,7 @@ def test_a_command_changes_the_queue_that_has_the_alias(app, command, field, exp
     assert (counts.queue, getattr(counts, field)) == (NAME, expected)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("broker", ["sqlite", "redis", "rabbit"])
 @pytest.mark.parametrize(
     "command", ["queues {} mail", "queues {} unused", "queues {} --task divide", "schedule {} tick"]

@@ -141,6 +141,7 @@ def test_an_error_that_only_looks_like_a_retried_one_is_explained(caplog, listed
     assert (caplog.text.count("was not retried"), caplog.text.count(hint)) == (hints, hints)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     "wait",
     [

@@ -127,6 +127,7 @@ def test_the_options_select_and_rename_and_a_move_reports_delayed_tasks(urls, ca
         assert "source and destination are the same" in capsys.readouterr().err
 
 
+@pytest.mark.never_rerun
 def test_a_failure_of_the_destination_loses_and_repeats_nothing(urls):
     def two_only(producer, body, message, queues):
         if body["args"][0] == 2:

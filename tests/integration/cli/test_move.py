@@ -143,6 +143,7 @@ def check_filled(old, new):
     assert chords.add_result(HeaderResult("failed", "b", 1, b"repaired")).entries == (b"a", b"repaired")
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(("source", "destination"), PAIRS)
 def test_everything_is_moved_once(store, source, destination):
     old, new = store(source), store(destination)
@@ -155,6 +156,7 @@ def test_everything_is_moved_once(store, source, destination):
     assert (new.drain(), new.backend.kv.get_many(["key"])) == ([], [None])
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("kind", ["redis", pytest.param("postgres", marks=pytest.mark.proof)])
 def test_the_claims_of_a_lost_worker_are_moved_in_their_places(store, kind):
     old, new = store(kind, worker_lease_s=0.2), store()
@@ -191,6 +193,7 @@ def interrupted(move, writes):
     return False
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("kind", "step"),
     [("sqlite", 5), *(pytest.param(kind, 1, marks=pytest.mark.proof) for kind in ("sqlite", "postgres"))],

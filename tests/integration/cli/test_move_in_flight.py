@@ -6,6 +6,8 @@ import signal
 from contextlib import closing
 from datetime import datetime, timedelta, timezone
 
+import pytest
+
 from celeriac._core.monitoring.worker_registry import WorkerRegistry
 from support.paths import APPS
 from support.processes import run_python
@@ -67,6 +69,7 @@ def start_work(site):
     return unique_id
 
 
+@pytest.mark.never_rerun
 def test_every_effect_happens_once_from_sqlite_through_postgresql_to_redis(tmp_path, postgres_url, redis_url):
     module = APPS / "moving_shop.py"
     with (

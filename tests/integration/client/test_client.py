@@ -81,6 +81,7 @@ def test_without_configuration_messages_are_in_a_file_of_the_working_directory(t
     app.close()
 
 
+@pytest.mark.never_rerun
 def test_a_process_that_exits_at_once_after_delay_loses_nothing(app, tmp_path):
     program = f"""
         import os
@@ -115,6 +116,7 @@ def test_many_threads_send_and_wait(app):
     assert sorted(value for _, value in results) == sorted(2 * (a * 100 + b) for a in range(6) for b in range(10))
 
 
+@pytest.mark.never_rerun
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_a_used_client_survives_four_forks_that_all_send_and_wait(tmp_path):
     program = f"""

@@ -66,6 +66,7 @@ def all_pages(app: Celeriac, limit: int, **conditions) -> list[TaskRun]:
     raise AssertionError("the pages do not end")
 
 
+@pytest.mark.never_rerun
 def test_pages_list_each_matching_run_of_several_workers_once_and_newest_first(app):
     runs = [run for seed in (1, 2) for run in some_runs(150, seed, span_s=8)]
     record(app, runs[:150])
@@ -112,6 +113,7 @@ def test_the_oldest_runs_beyond_the_limits_are_deleted_with_their_indexes(app):
     assert app.history.store().scan_sorted(EVERYTHING, 10) == []
 
 
+@pytest.mark.never_rerun
 def test_a_history_that_was_emptied_by_hand_fills_up_again(app):
     store = app.history.store()
     record(app, some_runs(20, seed=4))

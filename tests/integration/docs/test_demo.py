@@ -24,6 +24,7 @@ def _demo(*arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=RUN_S, check=False)
 
 
+@pytest.mark.never_rerun
 def test_every_file_is_counted_once_although_a_process_is_killed(tmp_path: Path):
     for number in range(200):
         (tmp_path / f"{number}.py").write_text("a line of words\n" * number)

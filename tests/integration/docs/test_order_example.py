@@ -48,6 +48,7 @@ def arguments(request, tmp_path, monkeypatch):
     return ["django://"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("arguments", ["sqlite", "redis", "postgres", "django"], indirect=True)
 def test_each_effect_of_the_orders_happens_once(arguments, tmp_path):
     assert run_python(tmp_path, ROOT / "examples" / "order.py", *arguments).endswith(ENDING)

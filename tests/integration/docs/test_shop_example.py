@@ -251,6 +251,7 @@ def receipts_and_paid_orders(logs, expected):
     return receipts, sorted(order_id for order_id, outcome in expected.items() if outcome != "declined")
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_a_rolling_restart_loses_and_repeats_nothing_of_any_order(site, provider, database):
     port = open_shop(site, database)
@@ -346,6 +347,7 @@ def usage(site, names):
     return tuple(map(min, zip(*samples, strict=True)))
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.timeout(3600)
 def test_half_an_hour_of_deploys_kills_and_a_crash_of_postgresql(site, provider, database, postgres_server, capsys):

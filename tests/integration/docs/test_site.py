@@ -36,6 +36,7 @@ def test_the_home_page_is_the_readme(site):
     assert _LINK.sub("", home) == _LINK.sub("", (ROOT / "README.md").read_text(encoding="utf-8"))
 
 
+@pytest.mark.never_rerun
 def test_the_navigation_has_every_guide_and_reference_once(site):
     listed = _paths(site.navigation)
     assert len(listed) == len(set(listed))

@@ -92,6 +92,7 @@ def aftermath(request, tmp_path_factory) -> Iterator[Aftermath]:
         yield Aftermath(app, metrics)
 
 
+@pytest.mark.never_rerun
 def test_each_discarded_call_is_counted_once_and_not_as_a_run(aftermath):
     tasks = aftermath.app.operations.stats.list()
     assert {task.name: task.discarded_by_reason for task in tasks if task.discarded} == DISCARDED

@@ -54,6 +54,7 @@ def app(request, tmp_path) -> Iterator[Celeriac]:
         yield app
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("way", ["python", "command", "console"])
 def test_the_steps_are_shown_and_the_event_is_sent_once(app, drain, capsys, caplog, way):
     result = app.tasks["fulfil"].delay()
@@ -186,6 +187,7 @@ def start(app, drain, task, *args, events=(), **options):
     return result
 
 
+@pytest.mark.never_rerun
 def test_each_unfinished_task_is_listed_once_with_its_wait(app, drain, capsys):
     expense = add_expense(app)
     start(app, drain, expense, events=["manager", "finance"], task_id="done")
@@ -218,6 +220,7 @@ def test_each_unfinished_task_is_listed_once_with_its_wait(app, drain, capsys):
     assert (found["id"], found["waits_for"]) == ("second", "event finance or rejected")
 
 
+@pytest.mark.never_rerun
 @on_sqlite
 def test_the_pages_of_the_list_have_each_task_once(app, drain, monkeypatch):
     monkeypatch.setattr(durable_operations, "STEP_SIZE", 2)
@@ -513,6 +516,7 @@ def add_order(app, ran):
     return order
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("way", ["python", "command", "console"])
 def test_a_retry_from_a_step_repeats_it_and_the_later_ones_with_the_same_keys(app, drain, capsys, way):
     ran = []

@@ -72,6 +72,7 @@ def test_each_fault_is_reported_in_python_by_status_and_in_the_console(url, tmp_
         assert client.post("/api/workers/dismiss", json={"name": NODE}).status_code == 404
 
 
+@pytest.mark.never_rerun
 def test_a_worker_is_changed_and_stopped_from_the_console_and_is_not_lost(tmp_path, monkeypatch, caplog):
     caplog.set_level(logging.INFO, "celeriac.console")
     with shop_on(tmp_path, f"sqlite:///{tmp_path}/q.db") as (app, _):
@@ -99,6 +100,7 @@ def test_a_worker_is_changed_and_stopped_from_the_console_and_is_not_lost(tmp_pa
     assert "7102" not in "".join(lines)
 
 
+@pytest.mark.never_rerun
 def test_a_new_worker_replaces_one_lost_worker_that_differs_only_in_its_host(tmp_path):
     with make_app(broker=f"sqlite:///{tmp_path}/q.db") as app:
         for name, queue in (("web@a", "mail"), ("web@b", "mail"), ("web@0", "other"), ("batch@a", "mail")):

@@ -32,6 +32,7 @@ CASES = [
 ]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(("broker", "letter", "signum"), CASES)
 @pytest.mark.clean_store("retries all failures")
 def test_a_second_retry_repeats_no_task_in_silence(request, redis_url, tmp_path, broker, letter, signum):

@@ -150,6 +150,7 @@ def test_a_redis_that_fills_up_is_announced_before_and_while_it_refuses_tasks(ma
     watched.expect_end("store_full", "broker")
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("setting", "name"), [("broker", "broker"), ("backend", "result store"), ("state_backend", "state store")]
 )
@@ -248,6 +249,7 @@ def test_a_redis_that_has_evicted_keys_is_reported_although_it_has_room(make_red
         assert broker.probe() is None
 
 
+@pytest.mark.never_rerun
 def test_a_worker_that_has_lost_a_right_is_named(make_redis, tmp_path):
     def failing() -> list:
         send(app, "render", 1)

@@ -48,6 +48,7 @@ def test_a_retry_resets_and_resumes_every_chord_around_the_task(shop):
     assert shop.succeeded == Counter("abcdefg")
 
 
+@pytest.mark.never_rerun
 @on_all_stores
 def test_the_body_stays_failed_until_each_member_is_retried_and_its_errbacks_run_once_for_each_failure(shop):
     result = shop.start(chord(map(shop.s, "abc"), shop.s("body").on_error(shop.refund.s())), "a", "a", "b", "b")
@@ -167,6 +168,7 @@ def test_a_failed_chord_and_the_chord_around_it_last_as_long_as_the_failure_is_k
         assert (result.state, [days_left(each.id) for each in groups]) == ("FAILURE", [days, days])
 
 
+@pytest.mark.never_rerun
 def test_failed_chords_stay_within_the_limits_on_failures_and_their_loss_is_logged(shop, caplog):
     shop.app.conf.task_failure_count_max = 2
     for name in "abc":
@@ -206,6 +208,7 @@ def test_the_warning_about_other_members_covers_the_whole_selection(shop, monkey
     assert (result.state, shop.refunds) == ("FAILURE", ["end"])
 
 
+@pytest.mark.never_rerun
 def test_a_chord_on_a_store_that_cannot_count_again_says_so(shop, tmp_path):
     (tmp_path / "results").mkdir()
     shop.app.conf.update(result_backend=f"file://{tmp_path}/results")

@@ -71,6 +71,7 @@ def in_steps(client, path: str, body: dict[str, Any], cursor: str | None, dry_ru
     return sum(each["count"] for each in answers), answers[0]["start"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("store", STORES)
 def test_the_failures_of_a_deploy_are_grouped_and_each_runs_again_once(request, tmp_path, capsys, store):
     with deployed(tmp_path, broker_url=url_of(request, store, tmp_path)) as app, serving(console_app(app)) as client:
@@ -109,6 +110,7 @@ def test_the_failures_of_a_deploy_are_grouped_and_each_runs_again_once(request, 
         assert command(app, capsys, "failures")["groups"] == []
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("kind", ["separate results", "signed"])
 def test_a_retried_task_runs_again_and_get_waits_for_it(request, tmp_path, kind):
     settings: dict[str, Any] = {"broker_url": f"sqlite:///{tmp_path}/broker.db"}
@@ -241,6 +243,7 @@ def test_an_action_leaves_out_what_fails_after_its_preview(app, monkeypatch):
     assert app.operations.failures.groups().totals.count == 6
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("store", ["redis", *(pytest.param(each, marks=pytest.mark.proof) for each in SQL_STORES)])
 def test_two_operators_at_once_run_each_task_once_although_it_fails_again(request, tmp_path, monkeypatch, store):
     monkeypatch.setattr(letter_actions, "STEP_SIZE", 7)
@@ -254,6 +257,7 @@ def test_two_operators_at_once_run_each_task_once_although_it_fails_again(reques
         assert {app.AsyncResult(f"order-{order}").state for order in range(100)} == {"FAILURE"}
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGKILL])
 @pytest.mark.parametrize("app", STORES, indirect=True)

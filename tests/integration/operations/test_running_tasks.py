@@ -330,6 +330,7 @@ def test_a_task_that_is_terminated_and_kept_can_be_retried_and_its_chain_goes_on
     assert [run.state for run in runs_of(site.app, task_id, 2)] == ["FAILURE", "SUCCESS"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("store", ["sqlite", "redis", pytest.param("rabbit", marks=proof)])
 def test_only_a_task_that_cannot_be_stored_again_is_refused_to_be_kept(request, tmp_path, capsys, store):
     url = "" if store == "sqlite" else url_of(request, store, tmp_path)

@@ -156,6 +156,7 @@ def test_failures_expire_without_holding_up_the_thread_that_renews_leases(redis_
             await_failures(app, 0)
 
 
+@pytest.mark.never_rerun
 def test_failures_are_kept_after_the_state_store_has_lost_its_data(redis_server, redis_url, tmp_path):
     with app_on_files(tmp_path, redis_url) as app, redis_server.client() as client:
         seed_failures(app, range(1))

@@ -198,6 +198,7 @@ def test_deleting_ends_the_wait_for_a_task_its_chain_and_its_chord(app, drain):
             result.get(WAIT_S)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("by_id", [False, True])
 def test_a_deletion_that_is_killed_before_it_stores_the_states_is_completed_by_repeating_it(app, capsys, by_id):
     if app.conf.broker_url.startswith("memory"):
@@ -215,6 +216,7 @@ def test_a_deletion_that_is_killed_before_it_stores_the_states_is_completed_by_r
     assert app.tasks["once"].delay().id not in ids
 
 
+@pytest.mark.never_rerun
 def test_a_unique_task_is_free_again_once_it_is_deleted_but_not_once_it_is_moved(app):
     once, operations = app.tasks["once"], app.operations.queues
     first = once.delay().id
@@ -405,6 +407,7 @@ def test_the_count_of_a_long_queue_is_reused_and_marked_but_hides_no_other_chang
     assert counts()[0] == (1, 0, False)
 
 
+@pytest.mark.never_rerun
 @on_sqlite
 def test_a_long_queue_is_counted_again_after_a_part_of_it_is_deleted(app, monkeypatch):
     for name, value in {"LONG_FROM": 5, "_CHECKED_MAX": 2, "_PERIODIC_ROWS_PER_S": 1e-3}.items():

@@ -52,6 +52,7 @@ def warned(app, kind: str) -> list[str]:
     return [name for each in app.operations.health.warnings() if each.kind == kind for name in each.names]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("store", ["sqlite", "redis", "rabbit", pytest.param("postgres", marks=pytest.mark.proof)])
 def test_a_worker_and_two_consoles_announce_a_late_queue_a_long_run_and_their_ends_once(
     store, request, tmp_path, webhook
@@ -89,6 +90,7 @@ def test_a_run_is_long_beside_the_usual_time_of_its_task(tmp_path):
         assert warned(app, "long_run") == []
 
 
+@pytest.mark.never_rerun
 def test_a_queue_stays_without_a_consumer_when_the_worker_of_another_is_killed(tmp_path, postgres_url):
     with shop_on(tmp_path, postgres_url) as (app, worker):
         app.send_task("add", (1, 2), queue="unserved")
@@ -124,6 +126,7 @@ def test_a_mounted_console_announces_from_its_first_request_until_it_is_collecte
     eventually(lambda: monitors() <= others, WAIT_S)
 
 
+@pytest.mark.never_rerun
 def test_a_successor_repeats_nothing_and_announces_further_names_and_the_end(app, webhook):
     app.send_task("add", (1, 2), queue="a")
     with monitor_of(app) as second:
@@ -139,6 +142,7 @@ def test_a_successor_repeats_nothing_and_announces_further_names_and_the_end(app
     assert len({body["id"] for body in webhook.bodies}) == len(webhook.bodies)
 
 
+@pytest.mark.never_rerun
 def test_a_warning_that_comes_and_goes_between_checks_is_not_repeated(app, webhook):
     app.send_task("add", (1, 2))
     with monitor_of(app) as monitor:
@@ -151,6 +155,7 @@ def test_a_warning_that_comes_and_goes_between_checks_is_not_repeated(app, webho
             assert webhook.told("late_queue") == expected
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("status", [302, 404, 503])
 def test_a_refused_message_is_sent_again_with_its_id_and_holds_up_no_mail(app, webhook, status, caplog):
     webhook.status = status

@@ -36,6 +36,7 @@ def test_a_signal_to_the_new_group_gives_a_negative_exit_code(tmp_path):
     assert process.wait() == -signal.SIGTERM
 
 
+@pytest.mark.never_rerun
 def test_a_forked_process_ends_when_the_test_process_is_killed(tmp_path):
     program = """
 import os, pathlib

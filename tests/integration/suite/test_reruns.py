@@ -18,8 +18,9 @@ from support.processes import start_python
 from support.reruns import LostOrRepeated, never_rerun
 
 
+{mark}
 @pytest.mark.parametrize("number", range({count}))
-def test_{name}(number, tmp_path):
+def test_a_task_runs_once(number, tmp_path):
     runs = Path(f"runs-{{number}}")
     with runs.open("a") as file:
         print(os.getpid(), file=file)
@@ -30,10 +31,10 @@ def test_{name}(number, tmp_path):
 FIRST_RUN_FAILS = "assert run > 1"
 
 
-def run_planted(root: Path, *options, folder="integration", name="adds", count=1, check=FIRST_RUN_FAILS):
+def run_planted(root: Path, *options, folder="integration", mark="", count=1, check=FIRST_RUN_FAILS):
     file = root / "tests" / folder / "test_planted.py"
     file.parent.mkdir(parents=True)
-    file.write_text(PLANTED.format(name=name, count=count, check=check))
+    file.write_text(PLANTED.format(mark=mark, count=count, check=check))
     (root / "pytest.ini").write_text("[pytest]\naddopts = -p support.reruns\n")
     env = {**os.environ, "PYTHONPATH": str(ROOT / "tests"), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return run_python(["-m", "pytest", "--flaky-dir=flaky", *options], cwd=root, env=env)
@@ -62,7 +63,7 @@ RED = {
     "simulation": ({"folder": "simulation"}, 1, "uses no process"),
     "assertion": ({"check": "with never_rerun(): assert run > 1"}, 1, "lost or repeated"),
     "clean-up": ({"check": "try: raise LostOrRepeated\n    finally: raise TimeoutError"}, 1, "lost or repeated"),
-    "name": ({"name": "a_task_runs_once"}, 1, "lost or repeated"),
+    "mark": ({"mark": "@pytest.mark.never_rerun"}, 1, "lost or repeated"),
 }
 
 

@@ -187,6 +187,7 @@ def test_a_read_only_gateway_only_reads(method, path, status):
     assert ask_mounted(small_app(), method, path, access=Access(read_only=True)).status_code == status
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("server", ["redis", "rabbit"])
 def test_a_result_is_awaited_and_read_again_on_other_brokers(tmp_path, request, server):

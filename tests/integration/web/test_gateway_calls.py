@@ -190,6 +190,7 @@ ask(make_app(sys.argv[1]), ["charge", {"args": [1]}, "key"])
 """
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(("moment", "messages"), [("before_task_publish", 1), ("after_task_publish", 2)])
 @pytest.mark.parametrize(
     "url",

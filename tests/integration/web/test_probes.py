@@ -41,6 +41,7 @@ def test_the_probes_answer_while_every_slot_is_busy_and_messages_wait(site, held
     eventually(lambda: metric(site, "celeriac_queue_age_seconds") == metric(site, "celeriac_slots_busy") == 0)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("task", "args", "options", "state"),
     [

@@ -110,6 +110,7 @@ def test_an_empty_timeout_selects_the_default(hook, webhooks):
     assert webhooks.HttpDispatch(f"{hook.url}/echo", "POST", {}, app=app).dispatch()["method"] == "POST"
 
 
+@pytest.mark.never_rerun
 def test_a_caller_may_repeat_the_fixed_values(site, hook):
     assert site.app.send_task("hooks.signed", [f"{hook.url}/echo", "post"]).get(WAIT_S)["method"] == "POST"
 

@@ -33,6 +33,7 @@ def test_an_exception_without_pickle_or_text_is_a_failure_like_any_other(jobs: M
     assert works(jobs)
 
 
+@pytest.mark.never_rerun
 def test_a_task_that_ends_its_process_is_a_lost_worker(jobs: ModuleType, start: Start) -> None:
     start()
     with pytest.raises(WorkerLostError, match="exit code 3"):
@@ -40,6 +41,7 @@ def test_a_task_that_ends_its_process_is_a_lost_worker(jobs: ModuleType, start: 
     assert works(jobs)
 
 
+@pytest.mark.never_rerun
 def test_a_segmentation_fault_is_a_lost_worker(jobs: ModuleType, start: Start) -> None:
     start()
     with pytest.raises(WorkerLostError, match="SIGSEGV"):
@@ -54,6 +56,7 @@ def test_a_task_may_close_its_stdout(jobs: ModuleType, start: Start) -> None:
     assert jobs.close_stdout.delay().get(timeout=10) == "closed"
 
 
+@pytest.mark.never_rerun
 def test_a_task_that_forks_is_answered_once(jobs: ModuleType, start: Start) -> None:
     start("-c", "1")
     assert jobs.fork_and_return.delay().get(timeout=10) == "forked"
@@ -108,6 +111,7 @@ def test_a_hard_limit_per_call_overrides_the_tasks(jobs: ModuleType, start: Star
         jobs.sleep.apply_async((60,), time_limit=0.3).get(timeout=10)
 
 
+@pytest.mark.never_rerun
 def test_a_task_that_ignores_term_is_killed_when_terminated(jobs: ModuleType, start: Start, folder: Path) -> None:
     start("-c", "1")
     result = jobs.ignore_term.delay(60, "trace")
@@ -145,6 +149,7 @@ def test_a_corrupt_message_is_a_dead_letter_and_the_worker_goes_on(
     broker.close()
 
 
+@pytest.mark.never_rerun
 def test_hostile_headers_become_dead_letters_and_the_node_survives(
     jobs: ModuleType, start: Start, folder: Path
 ) -> None:

@@ -223,6 +223,7 @@ def test_user_code_that_hangs_does_not_keep_the_worker_from_stopping(tmp_path):
         assert "the remote command block is running" in site.worker.output()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_a_message_of_a_killed_consumer_is_delivered_again(tmp_path, broker_url):
     with started(tmp_path, "-c", "1", url=broker_url) as site:

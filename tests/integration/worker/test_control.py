@@ -395,6 +395,7 @@ def threads_of(pid: int) -> list[str]:
     return []
 
 
+@pytest.mark.never_rerun
 def test_a_killed_worker_is_not_waited_for(pair: Pair, control: Control) -> None:
     tree = pair[0].tree()
     pair[0].kill_all()
@@ -442,6 +443,7 @@ for number in range({ASKERS}):
 """Programs that ask, each killed in the midst of it."""
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_subscriptions_and_replies_of_killed_requesters_expire_from_the_store(
     start: Start, control: Control, folder: Path

@@ -18,6 +18,8 @@ from celeriac.exceptions import WorkerLostError
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Worker, is_alive, lines, require_proc, stop_between_writes
 
+pytestmark = pytest.mark.never_rerun
+
 Start = Callable[..., Worker]
 
 

@@ -149,6 +149,7 @@ def test_a_worker_that_may_not_wait_for_its_broker_exits(folder: Path) -> None:
     assert (done.returncode, "broker_connection_retry_on_startup" in done.stderr) == (69, True)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     "options",
     [
@@ -218,6 +219,7 @@ def test_inspect_says_that_rabbitmq_cannot_list_delayed_tasks(folder: Path, rabb
     assert (done.returncode, "cannot list the delayed tasks" in done.stderr) == (0, True), done.stderr
 
 
+@pytest.mark.never_rerun
 def test_the_state_file_keeps_a_revocation_when_the_worker_is_killed(folder: Path, rabbit_url: str) -> None:
     options = ("-c", "1", "-n", "w1@%h", "--statedb=%n.state")
     with running(folder, *options, url=rabbit_url) as (app, _):

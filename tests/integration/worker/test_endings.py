@@ -366,6 +366,7 @@ def test_a_task_ends_as_the_table_says(ours: EndingSite, cell: Cell) -> None:
             again.get(WAIT_S)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("pool", "body"),
     [

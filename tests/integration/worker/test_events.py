@@ -104,6 +104,7 @@ def test_a_failure_says_its_exception_and_traceback(worker: Worker, tasks: Modul
     assert "event_jobs.py" in failed["traceback"]
 
 
+@pytest.mark.never_rerun
 def test_a_retry_says_why_and_the_task_comes_again(worker: Worker, tasks: ModuleType, listener: Listener):
     result = tasks.again.delay()
     listener.the("task-succeeded", result.id)
@@ -121,6 +122,7 @@ def test_a_task_over_its_hard_limit_fails(worker: Worker, tasks: ModuleType, lis
     assert len(listener.of("task-failed", result.id)) == 1
 
 
+@pytest.mark.never_rerun
 def test_a_lost_process_is_a_failure_with_a_reason(worker: Worker, tasks: ModuleType, listener: Listener):
     result = tasks.crash.delay()
     failed = eventually(lambda: listener.of("task-failed", result.id), 30)[0]

@@ -65,6 +65,7 @@ def working(folder: Path, url: str, *options: str, **settings: Any) -> Iterator[
         worker.kill_all()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("store", "pool"),
     [
@@ -192,6 +193,7 @@ def test_failures_leave_room_for_tasks_on_a_full_redis(tmp_path, make_redis):
         assert app.send_task("late", ["raise"], ignore_result=False).get(limit_s(30)) == "raise"
 
 
+@pytest.mark.never_rerun
 def test_reading_repairs_the_index_after_redis_has_lost_a_dead_letter(request, tmp_path):
     url = url_of(request, "redis", tmp_path)
     with (

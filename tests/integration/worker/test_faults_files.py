@@ -19,6 +19,7 @@ def test_work_resumes_after_a_file_size_limit_is_lifted(stage: Stage) -> None:
     faults.a_file_size_limit_is_waited_out(stage, tasks=20)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.clean_store("damages the store")
 def test_a_running_worker_logs_database_damage_and_survives_it(stage: Stage) -> None:
     faults.damage_under_a_running_worker_is_logged(stage)

@@ -11,10 +11,12 @@ from support.waiting import SCALE
 __all__ = ["empty_stage", "inspector"]
 
 
+@pytest.mark.never_rerun
 def test_a_leaking_task_that_the_kernel_kills_is_buried_alone(stage: Stage) -> None:
     faults.the_kernel_kills_the_leaking_child(stage, room_mb=150)
 
 
+@pytest.mark.never_rerun
 def test_a_leaking_task_that_a_watcher_kills_is_buried_alone(stage: Stage) -> None:
     faults.a_watcher_kills_the_leaking_child(stage, size_mb=150)
 
@@ -33,6 +35,7 @@ def test_leases_are_renewed_across_jumps_of_the_wall_clock(stage: Stage) -> None
     faults.clock_jumps_do_no_harm(stage, jumps=[7200, -7200, 43200], lease_s=1, task_s=1.5 * SCALE)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("loaded", [False, True], ids=["idle", "loaded"])
 @pytest.mark.parametrize("victim", ["child", "node", "main", "all"])
 def test_any_death_at_any_moment_is_survived(stage: Stage, victim: str, loaded: bool) -> None:

@@ -108,6 +108,7 @@ def test_sigterm_to_the_process_group_causes_a_warm_shutdown(jobs: ModuleType, s
         assert lines(folder / "trace") == ["begin", "end"]
 
 
+@pytest.mark.never_rerun
 def test_repeated_signals_do_not_postpone_the_end_of_a_stuck_node(jobs: ModuleType, start: Start) -> None:
     worker = start("-c", "1", "--grace", "1")
     os.kill(worker.node, signal.SIGSTOP)
@@ -127,6 +128,7 @@ def test_no_process_of_a_stopped_worker_stays(jobs: ModuleType, start: Start) ->
     assert not any(Path(f"/proc/{pid}").exists() for pid in tree)
 
 
+@pytest.mark.never_rerun
 def test_children_die_with_a_killed_main_process(jobs: ModuleType, start: Start, folder: Path) -> None:
     worker = start("-c", "1")
     jobs.busy.delay(60, "trace")
@@ -144,6 +146,7 @@ def test_children_are_replaced_after_their_share_of_tasks(jobs: ModuleType, star
     assert len(set(pids)) == 3
 
 
+@pytest.mark.never_rerun
 @pytest.mark.clean_store("counts all delayed tasks")
 def test_delayed_tasks_stay_in_the_store_and_survive_restarts(jobs: ModuleType, start: Start, folder: Path) -> None:
     with jobs.app.batch():
@@ -159,6 +162,7 @@ def test_delayed_tasks_stay_in_the_store_and_survive_restarts(jobs: ModuleType, 
     assert sorted(lines(folder / "trace"), key=int) == [str(n) for n in range(50)]
 
 
+@pytest.mark.never_rerun
 def test_pause_survives_restarts_and_resume_acts_at_once(jobs: ModuleType, start: Start, folder: Path) -> None:
     broker = jobs.app._celeriac.make_broker()
     broker.open()

@@ -117,6 +117,7 @@ def test_coroutines_get_a_child_of_their_own(shared):
     assert send(app, "pid").get(WAIT_S) not in {result.get(WAIT_S) for result in results}
 
 
+@pytest.mark.never_rerun
 def test_the_task_of_a_killed_child_runs_again(shared):
     _, app, worker = shared
     result = send(app, "hold", "killed")

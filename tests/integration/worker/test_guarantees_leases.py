@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from support.scenarios import leases
 from support.scenarios.stage import Stage, empty_stage, inspector, on_all_stores
+
+pytestmark = pytest.mark.never_rerun
 
 __all__ = ["empty_stage", "inspector"]
 

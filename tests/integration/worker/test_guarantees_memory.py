@@ -7,6 +7,8 @@ import pytest
 from support.scenarios import memory
 from support.scenarios.stage import Stage, empty_stage, inspector
 
+pytestmark = pytest.mark.never_rerun
+
 __all__ = ["empty_stage", "inspector"]
 
 _TASKS = 100_000

@@ -55,6 +55,7 @@ def in_turn(numbers):
     return [f"{sign}{n}" for n in numbers for sign in "+-"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("cluster", STORES, indirect=True)
 def test_a_retry_with_backoff_is_not_overtaken_after_a_kill_and_delays_no_other_key(cluster, tmp_path):
     jobs, start = cluster

@@ -127,6 +127,7 @@ def test_a_worker_without_a_state_store_says_what_is_missing(tmp_path):
     assert "set state_backend" in worker.output()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_the_permits_of_a_killed_worker_come_back(cluster, tmp_path):
     jobs, start = cluster
@@ -188,6 +189,7 @@ def test_ten_workers_together_start_fifty_a_second(cluster, tmp_path):
     assert rate == pytest.approx(50, rel=0.02)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.alone
 def test_two_workers_start_twice_the_rate_of_one(cluster, tmp_path):

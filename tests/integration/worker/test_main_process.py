@@ -98,6 +98,7 @@ def test_a_task_in_a_child_can_ask_whether_its_worker_is_stopping(app, start, po
     assert waiting.get(WAIT_S) is True
 
 
+@pytest.mark.never_rerun
 @pools("threads")
 @in_main
 def test_a_segmentation_fault_is_survived_and_counted(app, start, pool):
@@ -169,6 +170,7 @@ def test_a_restart_does_not_wait_for_the_threads_of_the_app(start, is_program):
     eventually(lambda: worker.output().count("ready for tasks") == 2, 20)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @in_main
 def test_without_a_launcher_a_crash_ends_the_worker_and_is_counted(app, start):
@@ -184,6 +186,7 @@ def test_without_a_launcher_a_crash_ends_the_worker_and_is_counted(app, start):
     assert [line.split()[0] for line in lines(Path("errors"))] == ["WorkerLostError"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize(("cause", "code"), [("hard limit", 70), ("SIGHUP", 0)])
 @in_main
@@ -215,6 +218,7 @@ def test_programs_that_a_replacement_starts_at_import_end_with_it(app, start):
     eventually(lambda: not is_alive(second))
 
 
+@pytest.mark.never_rerun
 def test_a_replacement_that_cannot_import_the_app_is_tried_again(app, start):
     worker = start("threads").ready()
     pid = send(app, "publish", "before").get(WAIT_S)
@@ -240,6 +244,7 @@ def test_the_whole_worker_restarts_if_no_replacement_starts_and_exits_if_that_fa
     assert waiting.crashes == 1
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("victim", "is_program"),
     [

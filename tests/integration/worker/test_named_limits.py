@@ -39,6 +39,7 @@ def most_at_once(notes):
     return max(accumulate(1 if note.startswith("+") else -1 for note in notes))
 
 
+@pytest.mark.never_rerun
 def test_limits_are_shared_explained_changed_and_outlast_a_kill(cluster, tmp_path):
     jobs, start = cluster
     operations = jobs.app.operations

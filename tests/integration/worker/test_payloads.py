@@ -185,6 +185,7 @@ def test_large_arguments_and_results_go_by_way_of_their_own_store(
     assert app.send_task("t.same", ["small"]).get(timeout=10) == "small"
 
 
+@pytest.mark.never_rerun
 def test_a_blob_outlasts_a_retry_a_killed_worker_and_a_kept_failure_and_then_expires(
     make_site: Callable[..., Site], redis_url: str, tmp_path: Path
 ) -> None:

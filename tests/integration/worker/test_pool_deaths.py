@@ -12,6 +12,8 @@ from celeriac.exceptions import WorkerLostError
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, is_alive, lines
 
+pytestmark = pytest.mark.never_rerun
+
 
 def test_tasks_of_a_killed_asyncio_child_complete_in_another_child(site: Site) -> None:
     site.start_worker("-c", "1", "--async-slots", "200")

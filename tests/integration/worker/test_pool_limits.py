@@ -157,6 +157,7 @@ def test_a_running_task_that_sleeps_is_terminated(played: Played) -> None:
     are_intact(neighbours, played)
 
 
+@pytest.mark.never_rerun
 def test_a_task_killed_with_a_neighbours_process_runs_again(played: Played) -> None:
     if not played.mode.neighbours:
         pytest.skip("one task at a time: there are no neighbours")

@@ -73,6 +73,7 @@ def test_a_parent_that_waits_is_terminated(site: Site, options: tuple[str, ...],
     assert site.send("add", 1, 1).get(timeout=WAIT_S) == 2
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("options", ONE_SLOT)
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_a_shutdown_releases_a_waiting_parent_without_a_crash_count(
@@ -87,6 +88,7 @@ def test_a_shutdown_releases_a_waiting_parent_without_a_crash_count(
     assert len(lines(site.folder / "waiting")) == 2
 
 
+@pytest.mark.never_rerun
 def test_a_waiting_parent_whose_process_is_killed_runs_again(site: Site) -> None:
     site.start_worker("-P", "prefork", "-c", "1")
     parent = site.send("waits_for_sync", "elsewhere", "waiting")

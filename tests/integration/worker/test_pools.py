@@ -198,6 +198,7 @@ def test_a_crowd_of_functions_does_not_keep_coroutines_waiting(site: Site) -> No
     assert [result.get(timeout=60 * SCALE)[0] for result in crowd] == list(range(300))
 
 
+@pytest.mark.never_rerun
 def test_a_coroutine_behind_a_backlog_of_functions_runs_and_each_task_is_logged_once(site: Site) -> None:
     worker = site.start_worker("-c", "1")
     long = site.send("neighbour_sync", 0, 60.0, "long")

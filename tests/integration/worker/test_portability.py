@@ -58,6 +58,7 @@ def hiding(folder: Path, program: str) -> dict[str, str]:
     return with_sitecustomize(folder, program, keeps_system=False)
 
 
+@pytest.mark.never_rerun
 def test_without_linux_a_killed_worker_ends_and_its_task_runs_again(tmp_path: Path, broker_url: str) -> None:
     environment = hiding(tmp_path, SITECUSTOMIZE + NOT_LINUX)
     options = ("-c", "1", "--max-memory-per-child", "9999999")
@@ -88,6 +89,7 @@ def test_a_worker_runs_without_optional_names(tmp_path: Path, broker_url: str, p
         assert "Traceback" not in worker.output()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_without_psutil_a_worker_says_so_and_a_kill_loses_no_task(tmp_path: Path, pool: str) -> None:
     environment = with_sitecustomize(tmp_path, NO_PSUTIL)

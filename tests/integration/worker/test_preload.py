@@ -46,6 +46,7 @@ _APART = (["enter:session", "leave:session"], ["enter:pool", "enter:far", "leave
 _TOGETHER = ["enter:session", "enter:pool", "enter:far", "leave:far", "leave:pool", "leave:session"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("options", "of_plain", "of_awaited"),
     [
@@ -76,6 +77,7 @@ def test_a_preload_is_entered_once_in_the_pool_of_its_task_and_left_at_the_end(s
     assert not site.pids("loading:model")
 
 
+@pytest.mark.never_rerun
 def test_a_worker_is_ready_once_the_process_of_a_batch_task_alone_has_loaded_its_model(site):
     (site.folder / "hold-model").touch()
     worker = site.start_worker("-c", "4", "-Q", "texts,gpu", "--http-port", "0", is_awaited=False)
@@ -110,6 +112,7 @@ def test_a_worker_whose_only_preload_fails_takes_no_task_and_exits(site, pool):
     assert result.state == "PENDING"
 
 
+@pytest.mark.never_rerun
 def test_a_pool_whose_preload_fails_tries_again_while_another_is_still_loading(site):
     (site.folder / "break-model").touch()
     (site.folder / "hold-session").touch()

@@ -53,6 +53,7 @@ def program_of(worker: Worker, name: str) -> int:
     return int(eventually(lambda: lines(worker.folder / name))[0])
 
 
+@pytest.mark.never_rerun
 def test_a_hard_limit_kills_the_programs_of_the_task(prefork: Running) -> None:
     app, worker = prefork
     result = app.send_task("process_jobs.run_program", ("limited",), time_limit=SCALE)
@@ -62,6 +63,7 @@ def test_a_hard_limit_kills_the_programs_of_the_task(prefork: Running) -> None:
     eventually(lambda: not is_alive(program))
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("task", ["run_program", "run_program_async", "run_program_with_failing_cleanup"])
 def test_terminate_unwinds_the_task_and_kills_its_programs(prefork: Running, task: str) -> None:
     (app, worker), name = prefork, uuid.uuid4().hex
@@ -132,6 +134,7 @@ def test_the_solo_pool_reaps_orphans_and_logs_stacks_on_usr1(tmp_path: Path, has
         check_orphans_and_stacks(*pair)
 
 
+@pytest.mark.never_rerun
 def test_the_programs_of_a_task_end_with_a_killed_worker(tmp_path: Path) -> None:
     with running(tmp_path, "-c", "1") as (app, worker):
         app.send_task("process_jobs.run_program", ("program",))
@@ -155,6 +158,7 @@ def by_exec(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Running]:
         yield pair
 
 
+@pytest.mark.never_rerun
 def test_a_child_started_by_exec_is_killed_with_its_programs_and_replaced(by_exec: Running) -> None:
     app, worker = by_exec
     result = app.send_task("process_jobs.run_program", ("limited",), time_limit=SCALE)
@@ -181,6 +185,7 @@ def test_terminate_unwinds_a_task_in_a_child_started_by_exec(by_exec: Running) -
     eventually(lambda: not is_alive(program))
 
 
+@pytest.mark.never_rerun
 def test_the_programs_of_a_child_started_by_exec_end_with_a_killed_worker(tmp_path: Path) -> None:
     with running(tmp_path, "-c", "1", "--", "worker_start=exec") as (app, worker):
         app.send_task("process_jobs.run_program", ("program",))

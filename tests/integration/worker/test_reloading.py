@@ -46,6 +46,7 @@ def changing(folder: Path, *options: str) -> Iterator[tuple[Celeriac, Worker, Pa
         app.close()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.skipif(importlib.util.find_spec("watchfiles") is None, reason="watchfiles is not installed")
 @pytest.mark.parametrize(
     "pool", ["prefork", *(pytest.param(name, marks=pytest.mark.proof) for name in ("solo", "gevent", "eventlet"))]

@@ -25,6 +25,8 @@ from support.servers.vhosts import vhosts_of
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, lines, stop_between_writes
 
+pytestmark = pytest.mark.never_rerun
+
 
 class RepeatSite(Site):
     """A folder, a broker and workers that run `repeat_jobs`."""

@@ -79,6 +79,7 @@ def assert_ran_once(site, *names):
         assert Counter(site.lines("runs")) == Counter(["first", *names])
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("broker", "fault"),
     [
@@ -134,6 +135,7 @@ def test_a_silent_store_costs_no_timeout_for_each_task(deploy, store, broker):
     assert time.monotonic() - began_at < 5
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("broker", ["classic", pytest.param("quorum", marks=proof)])
 def test_relayed_and_returned_tasks_run_once_and_possible_duplicates_wait(deploy, store, broker, rabbit_vhost):
     site = deploy(broker, broker_transport_options={"amqp_relay_s": 0.3})
@@ -265,6 +267,7 @@ def test_a_step_starts_its_chord_after_the_outage(deploy, store):
     assert_ran_once(site, "step", "a", "b", "body")
 
 
+@pytest.mark.never_rerun
 @proof
 def test_a_task_whose_outcome_waits_runs_again_if_its_worker_stops(deploy, store):
     site = deploy("classic", broker_transport_options={"amqp_relay_s": 0.3})

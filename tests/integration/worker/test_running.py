@@ -202,6 +202,7 @@ def test_logs_are_json_lines_on_request(jobs: ModuleType, start: Start) -> None:
     eventually(lambda: any("succeeded" in record.get("message", "") for record in records()))
 
 
+@pytest.mark.never_rerun
 def test_solo_restarts_when_its_node_fails_and_does_not_purge_again(
     jobs: ModuleType, start: Start, folder: Path
 ) -> None:
@@ -217,6 +218,7 @@ def test_solo_restarts_when_its_node_fails_and_does_not_purge_again(
     assert worker.stop() == 0
 
 
+@pytest.mark.never_rerun
 @pytest.mark.not_macos("solo runs in a child there, so a crash does not end the worker")
 def test_a_task_that_kills_a_solo_worker_without_a_launcher_is_a_dead_letter_after_three_workers(
     jobs: ModuleType, start: Start, folder: Path

@@ -27,6 +27,7 @@ def unsettled(site):
         return database.execute(query, [LEFTOVER_QUEUE]).fetchone()[0]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("pool", "event"),
     [

@@ -65,6 +65,7 @@ def test_hup_restarts_it_and_int_lets_the_task_finish_with_the_signals_of_solo(s
     assert site.lines("life") == 2 * [f"{name} {worker.process.pid}" for name in LIFE]
 
 
+@pytest.mark.never_rerun
 def test_a_task_that_resists_quit_does_not_keep_the_process_and_is_not_lost(site: Site) -> None:
     worker = site.start_worker(OPTION)
     site.send("stuck")
@@ -133,6 +134,7 @@ def test_term_ends_the_wait_for_the_broker(tmp_path: Path) -> None:
         assert worker.stop() == 0
 
 
+@pytest.mark.never_rerun
 def test_no_task_is_lost_when_it_is_killed(tmp_path: Path, broker_url: str) -> None:
     with closing(Site(tmp_path, APPS / "process_jobs.py", broker_url)) as site:
         before = [site.send("add", number, 0) for number in range(10)]
@@ -147,6 +149,7 @@ def test_no_task_is_lost_when_it_is_killed(tmp_path: Path, broker_url: str) -> N
             assert [result.get(WAIT_S) for result in (*before, *after, interrupted)] == [*range(20), "done"]
 
 
+@pytest.mark.never_rerun
 def test_a_task_that_crashes_it_at_its_start_does_not_end_every_worker(tmp_path: Path, broker_url: str) -> None:
     with closing(Site(tmp_path, APPS / "main_jobs.py", broker_url)) as site:
         result = site.send("crash", 100)

@@ -38,6 +38,7 @@ def test_a_stop_interrupts_the_pause_between_node_restarts(start: Start) -> None
     assert time.monotonic() - told_at < 2.5, "the pause was slept through"
 
 
+@pytest.mark.never_rerun
 def test_a_worker_whose_node_cannot_connect_exits_cleanly_on_repeated_sigterm(folder: Path, jobs: ModuleType) -> None:
     jobs.add.delay(1, 1)
     jobs.app.close()
@@ -105,6 +106,7 @@ def test_a_worker_that_starts_while_the_database_is_locked_waits_for_it(
             worker.kill_all()
 
 
+@pytest.mark.never_rerun
 def test_a_node_that_dies_while_its_store_is_down_is_replaced_when_the_store_is_back(
     folder: Path, jobs: ModuleType, start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -122,6 +124,7 @@ def test_a_node_that_dies_while_its_store_is_down_is_replaced_when_the_store_is_
     assert worker.stop() == 0
 
 
+@pytest.mark.never_rerun
 def test_a_worker_that_can_create_no_wakeup_files_says_so_once_and_polls(jobs: ModuleType, start: Start) -> None:
     queues = ",".join(["celery", *(f"queue-{number}" for number in range(120))])
     worker = start("-c", "1", "-Q", queues, environment={"JOBS_FILES_MAX": "90"})

@@ -164,6 +164,7 @@ def test_in_the_sandbox_an_unfit_call_is_not_parked(site):
         site.send("plain", "ann").get(WAIT_S)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("site", "is_race"),
     [

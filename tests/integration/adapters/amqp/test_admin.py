@@ -114,6 +114,7 @@ def test_dead_letters_are_kept_as_long_as_is_configured(opened: Open):
     assert dead(lasting) == ["b"], "the server knows no such long lifetimes, so it is kept for good"
 
 
+@pytest.mark.never_rerun
 def test_reviving_a_dead_letter_declares_its_deleted_queue_again(opened: Open, rabbit_vhost: Vhost):
     broker = opened()
     ended(broker, Bury("why"), "a")
@@ -280,6 +281,7 @@ def test_a_pause_is_known_under_every_address_of_the_server(rabbit_vhost: Vhost,
             broker.close()
 
 
+@pytest.mark.never_rerun
 def test_a_redelivered_original_and_its_copy_are_delivered_only_once(opened: Open, tmp_path: Path):
     """The consumer dies after publishing the copy and before acknowledging the original."""
 

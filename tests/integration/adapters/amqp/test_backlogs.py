@@ -104,6 +104,7 @@ def test_the_task_of_a_dead_node_passes_the_backlog(opened: Opened) -> None:
     assert found_before_the_end(opened(), "first").crashes == 1
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("is_deleted", [False, True], ids=["nobody looks", "it was deleted"])
 def test_a_crashed_message_is_not_lost_when_the_front_queue_is_unconsumed_or_deleted(
     opened: Opened, rabbit_vhost: Vhost, is_deleted: bool
@@ -120,6 +121,7 @@ def test_a_crashed_message_is_not_lost_when_the_front_queue_is_unconsumed_or_del
     assert {queued.properties["correlation_id"] for queued in rabbit_vhost.take("q")} == {"first", *BACKLOG}
 
 
+@pytest.mark.never_rerun
 def test_only_the_started_suspect_counts_a_crash_when_its_node_dies(opened: Opened) -> None:
     first, second = opened(), opened()
     send(first, "abc")
@@ -175,6 +177,7 @@ def test_surplus_messages_of_a_priority_queue_are_requeued(rabbit_vhost: Vhost, 
     eventually(lambda: list(node._table.held) == [running.receipt.key], 15)
 
 
+@pytest.mark.never_rerun
 def test_an_unusable_front_queue_is_logged_and_crashed_messages_are_still_redelivered(
     opened: Opened, rabbit_vhost: Vhost, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -198,6 +201,7 @@ def test_a_node_that_settles_nothing_is_sent_little_more_than_it_asks_for(opened
         time.sleep(0.02)
 
 
+@pytest.mark.never_rerun
 def test_an_unstarted_message_is_not_lost_after_more_node_deaths_than_the_delivery_limit(
     rabbit_vhost: Vhost, open_broker: Opened
 ) -> None:

@@ -171,6 +171,7 @@ def test_a_requester_uses_another_reply_queue_if_its_name_is_taken(rabbit_vhost:
 # Faults
 
 
+@pytest.mark.never_rerun
 def test_a_lost_connection_raises_in_the_subscriber_and_a_new_subscription_works(
     rabbit_vhost: Vhost, proxy: FaultyProxy
 ) -> None:
@@ -228,6 +229,7 @@ def test_a_subscriber_does_not_read_a_connection_that_the_node_reads(broker: Amq
     assert list(call.result(WAIT_S)) == [("t", b"1")]
 
 
+@pytest.mark.never_rerun
 def test_a_slow_subscriber_loses_the_oldest_broadcasts_and_the_loss_is_logged(
     broker: AmqpBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

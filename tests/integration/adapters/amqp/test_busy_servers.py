@@ -113,6 +113,7 @@ def test_a_task_queue_without_a_leader_does_not_block_other_queues(
     assert broker.consume_connection.epoch == 1
 
 
+@pytest.mark.never_rerun
 def test_acknowledged_messages_are_not_delivered_twice_after_the_broker_closes(
     vhost: Vhost, opened: Callable[..., AmqpBroker]
 ) -> None:

@@ -16,6 +16,8 @@ from support.paths import BROKEN_WORKER
 from support.servers.rabbit import Vhost
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.never_rerun
+
 
 def prove(folder: Path, url: str, *words: str) -> tuple[int, dict[str, Any]]:
     """Run a small chaos test, and return its exit code and report."""

@@ -87,6 +87,7 @@ def errors(server: RabbitServer, vhost: Vhost) -> list[str]:
     return [*told("[error]"), *told("[warning]")]
 
 
+@pytest.mark.never_rerun
 def test_closing_deletes_settled_hold_queues_and_no_task_is_repeated(
     opened: Callable[[], AmqpBroker], rabbit_of_stages: RabbitServer, vhost: Vhost
 ) -> None:
@@ -101,6 +102,7 @@ def test_closing_deletes_settled_hold_queues_and_no_task_is_repeated(
     assert not opened().take(QUEUES, 10, 1.5 * TTL_S), "what was settled is gone"
 
 
+@pytest.mark.never_rerun
 def test_unsettled_messages_are_not_lost_when_the_broker_closes(
     opened: Callable[[], AmqpBroker], rabbit_of_stages: RabbitServer, vhost: Vhost
 ) -> None:
@@ -117,6 +119,7 @@ def test_unsettled_messages_are_not_lost_when_the_broker_closes(
     assert [delivery.message.id for delivery in taken(opened(), 1)] == ["of-q"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("are_late", [False, True], ids=["they come", "they are late"])
 def test_each_message_is_delivered_once_after_closing_during_a_move_to_the_hold_queue(
@@ -153,6 +156,7 @@ def test_each_message_is_delivered_once_after_closing_during_a_move_to_the_hold_
     assert sorted(received_ids) == sorted(ids)
 
 
+@pytest.mark.never_rerun
 def test_closing_loses_no_message_that_was_requeued_to_a_hold_queue(
     opened: Callable[[], AmqpBroker], vhost: Vhost
 ) -> None:

@@ -16,6 +16,7 @@ from support.workers import folder, jobs
 __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.timeout(600)
 def test_no_task_is_lost_when_the_nodes_of_the_client_and_of_a_worker_are_killed_in_turn(stage: Stage) -> None:

@@ -364,6 +364,7 @@ def test_the_descriptor_is_readable_after_another_thread_has_read_an_event(link:
     assert not is_readable(fd)
 
 
+@pytest.mark.never_rerun
 def test_the_descriptor_stays_when_the_connection_is_lost_and_comes_back(
     proxied: SharedAmqpConnection, proxy: FaultyProxy
 ) -> None:
@@ -449,6 +450,7 @@ def test_a_conflicting_queue_declaration_is_refused_with_its_reply_code(
     assert refused.value.code == code
 
 
+@pytest.mark.never_rerun
 def test_a_lost_connection_fails_every_waiting_call_and_ends_each_channel_once(
     proxied: SharedAmqpConnection, proxy: FaultyProxy
 ) -> None:
@@ -745,6 +747,7 @@ def test_a_silent_server_leaves_time_to_connect_to_the_next_one(
     link.close()
 
 
+@pytest.mark.never_rerun
 def test_after_a_loss_the_next_server_is_tried_first(rabbit_vhost: Vhost, rabbit_server: Rabbit) -> None:
     target = ("127.0.0.1", rabbit_server.port)
     with FaultyProxy(target) as one, FaultyProxy(target) as two:
@@ -772,6 +775,7 @@ def test_the_error_names_the_last_server_when_none_is_reachable(rabbit_vhost: Vh
     assert failed.value.maybe_done is False
 
 
+@pytest.mark.never_rerun
 def test_a_message_fetched_after_basic_get_timed_out_is_not_lost(
     proxied: SharedAmqpConnection, proxy: FaultyProxy, link: SharedAmqpConnection
 ) -> None:
@@ -989,6 +993,7 @@ def test_a_channel_opens_although_the_socket_is_taken_over_just_before(
     assert (first.epoch, second.epoch) == (2, 1)
 
 
+@pytest.mark.never_rerun
 def test_a_lost_connection_is_not_taken_over(
     pair: tuple[SharedAmqpConnection, SharedAmqpConnection], proxy: FaultyProxy
 ) -> None:

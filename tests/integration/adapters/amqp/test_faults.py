@@ -83,6 +83,7 @@ def resumed(stage: Stage) -> None:
     eventually(lambda: any(run.at > now for task_runs in stage.runs().values() for run in task_runs[-1:]), RESUME_S)
 
 
+@pytest.mark.never_rerun
 @on_rabbitmq_with_rpc
 def test_no_task_is_lost_when_the_server_closes_consumer_channels(stage: Stage):
     with busy(stage):
@@ -91,6 +92,7 @@ def test_no_task_is_lost_when_the_server_closes_consumer_channels(stage: Stage):
             resumed(stage)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @on_rabbitmq_with_rpc
 def test_no_task_is_lost_when_an_administrator_closes_connections(stage: Stage):
@@ -103,6 +105,7 @@ def test_no_task_is_lost_when_an_administrator_closes_connections(stage: Stage):
         assert closed >= 3
 
 
+@pytest.mark.never_rerun
 @on_rabbitmq_with_redis
 def test_a_deleted_queue_is_declared_again_and_consumed(stage: Stage):
     inspector = rabbit(stage)
@@ -168,6 +171,7 @@ def _sent(stage: Stage) -> Any:
         return None
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @on_rabbitmq_with_rpc
 def test_an_alarm_that_comes_and_goes_loses_nothing(stage: Stage):
@@ -179,6 +183,7 @@ def test_an_alarm_that_comes_and_goes_loses_nothing(stage: Stage):
             resumed(stage)
 
 
+@pytest.mark.never_rerun
 @on_rabbitmq_with_redis
 def test_redelivered_messages_are_processed_during_a_memory_alarm(stage: Stage):
     """The alarm blocks copies to hold queues, and after a server crash the whole backlog may be redelivered."""

@@ -104,6 +104,7 @@ def state(tmp_path):
     return SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})
 
 
+@pytest.mark.never_rerun
 def test_a_batch_is_one_publish_and_its_follow_ups_run_once_if_the_parents_run_again(
     rabbit_vhost, make_state, open_broker, monkeypatch
 ):
@@ -120,6 +121,7 @@ def test_a_batch_is_one_publish_and_its_follow_ups_run_once_if_the_parents_run_a
     assert runs(second) == Counter(CHILDREN)
 
 
+@pytest.mark.never_rerun
 def test_parents_that_are_sent_again_on_purpose_have_their_follow_ups_run_again(rabbit_url, make_state, open_broker):
     for _ in range(2):
         broker = open_broker(rabbit_url, state=make_state())
@@ -128,6 +130,7 @@ def test_parents_that_are_sent_again_on_purpose_have_their_follow_ups_run_again(
     assert runs(open_broker(rabbit_url, state=make_state())) == Counter(CHILDREN * 2)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("confirm_publish", [True, False])
 @pytest.mark.parametrize("interruption", ["release", "lost consumer"])
 @pytest.mark.parametrize("make_state", ["sqlite"], indirect=True)
@@ -158,6 +161,7 @@ def test_a_callers_app_id_is_sent_as_given_with_a_state_store(rabbit_vhost, stat
     assert [queued.properties["app_id"] for queued in rabbit_vhost.look("q")] == ["shop"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("has_store", [True, False])
 def test_a_lost_confirm_doubles_no_follow_up_with_a_state_store_and_those_of_one_parent_without(
     rabbit_vhost, state, open_broker, monkeypatch, has_store
@@ -176,6 +180,7 @@ def test_a_lost_confirm_doubles_no_follow_up_with_a_state_store_and_those_of_one
     assert runs(broker) == Counter(CHILDREN if has_store else [*CHILDREN, "child-0"])
 
 
+@pytest.mark.never_rerun
 def test_a_full_queue_does_not_make_other_parents_publish_twice(rabbit_vhost, state, open_broker):
     rabbit_vhost.declare("full", x_max_length=1, x_overflow="reject-publish")
     broker = open_broker(rabbit_vhost.url(), state=state)
@@ -192,6 +197,7 @@ def test_a_full_queue_does_not_make_other_parents_publish_twice(rabbit_vhost, st
     assert runs(broker) == Counter(CHILDREN)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("has_store", [True, False])
 def test_more_follow_ups_than_a_queue_holds_each_arrive_once(rabbit_vhost, state, open_broker, has_store):
     rabbit_vhost.declare("full", x_max_length=2, x_overflow="reject-publish")
@@ -207,6 +213,7 @@ def test_more_follow_ups_than_a_queue_holds_each_arrive_once(rabbit_vhost, state
     assert runs(broker) == Counter(CHILDREN)
 
 
+@pytest.mark.never_rerun
 def test_no_follow_up_with_a_shared_id_is_lost_after_a_full_queue_refuses_one(rabbit_vhost, state, open_broker):
     rabbit_vhost.declare("full", x_max_length=2, x_overflow="reject-publish")
     broker, other = (open_broker(rabbit_vhost.url(), state=state) for _ in range(2))
@@ -218,6 +225,7 @@ def test_no_follow_up_with_a_shared_id_is_lost_after_a_full_queue_refuses_one(ra
     take(other, "full", lambda ids: ids == ["twin"])
 
 
+@pytest.mark.never_rerun
 def test_a_full_queue_that_is_found_while_a_deleted_one_is_declared_again_loses_nothing(
     rabbit_vhost, state, open_broker
 ):
@@ -232,6 +240,7 @@ def test_a_full_queue_that_is_found_while_a_deleted_one_is_declared_again_loses_
     assert [follow_up.id for _, left in follow_ups for follow_up in left] == ["late"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("fault", ["no binding", "no exchange", "closed channel", "invalid priority"])
 def test_a_refused_follow_up_fails_only_its_parent_and_the_others_are_delivered_once(
     rabbit_vhost, state, open_broker, fault
@@ -254,6 +263,7 @@ def test_a_refused_follow_up_fails_only_its_parent_and_the_others_are_delivered_
         assert stored(rabbit_vhost) == Counter(CHILDREN)
 
 
+@pytest.mark.never_rerun
 def test_follow_ups_are_published_once_and_only_after_the_state_store_has_the_batch(
     rabbit_vhost, state, open_broker, monkeypatch
 ):

@@ -17,6 +17,8 @@ from support.scenarios.stage import (
 )
 from support.workers import folder, jobs
 
+pytestmark = pytest.mark.never_rerun
+
 __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 

@@ -289,6 +289,7 @@ MALFORMED: Mapping[str, Properties] = {
 }
 
 
+@pytest.mark.never_rerun
 @pytest.mark.usefixtures("slow_holds")
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 def test_malformed_foreign_messages_are_delivered_once_and_block_no_other_message(
@@ -333,6 +334,7 @@ def test_a_queue_that_is_a_stream_is_refused_by_name(rabbit_vhost: Vhost) -> Non
     broker.close()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -363,6 +365,7 @@ def test_a_queue_with_unusual_arguments_delivers_each_message_once(
     other.close()
 
 
+@pytest.mark.never_rerun
 def test_a_message_released_more_often_than_the_delivery_limit_is_not_lost(rabbit_vhost: Vhost) -> None:
     """RabbitMQ 4 has a default delivery limit of 20. This queue's limit is 2."""
     rabbit_vhost.declare("q", x_queue_type="quorum", x_delivery_limit=2)

@@ -177,6 +177,7 @@ def test_users_with_any_rights_share_state(fleet: Fleet, in_common: str, tmp_pat
                 assert share_state(writer, reader), (first, second)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.usefixtures("prompt_rechecks")
 def test_a_process_that_cannot_recognize_its_broker_warns_and_joins_once_its_node_is_known(
     fleet: Fleet, caplog: pytest.LogCaptureFixture

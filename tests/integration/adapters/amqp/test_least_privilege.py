@@ -158,6 +158,7 @@ def test_the_printed_permissions_are_enough(
         assert f"refused for user '{site.vhost.name}'" not in logs
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize(("name", "right"), listed_rights())
 def test_a_missing_permission_is_named_and_no_task_is_lost(
@@ -233,6 +234,7 @@ def test_a_setting_adds_its_permissions(settings: dict[str, Any], right: str, na
         assert bool(re.search(pattern, name)) == bool(given)
 
 
+@pytest.mark.never_rerun
 def test_the_retry_of_a_denied_step_does_not_repeat_the_task_before_it(tenant: Tenant) -> None:
     tenant.grant()
     worker = tenant.start_worker("-c", "1")

@@ -49,6 +49,7 @@ def kill_both(server: RabbitServer, broker: AmqpBroker) -> None:
     server.start()
 
 
+@pytest.mark.never_rerun
 def test_the_first_task_of_a_queue_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     client = opened()
     client.publish([MESSAGE])
@@ -56,6 +57,7 @@ def test_the_first_task_of_a_queue_is_not_lost(server: RabbitServer, opened: Ope
     assert taken(opened()).message.id == "a"
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_the_first_task_is_not_lost_if_the_user_may_declare_only_its_queue(
     server: RabbitServer, vhost: Vhost, open_broker: Opened, opened: Opened
@@ -68,6 +70,7 @@ def test_the_first_task_is_not_lost_if_the_user_may_declare_only_its_queue(
     assert taken(opened()).message.id == "a"
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_the_first_task_of_a_hold_queue_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     node = opened()
@@ -80,6 +83,7 @@ def test_the_first_task_of_a_hold_queue_is_not_lost(server: RabbitServer, opened
     eventually(lambda: taken(other).crashes == 1, 30)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_the_first_dead_letter_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     node = opened()
@@ -90,6 +94,7 @@ def test_the_first_dead_letter_is_not_lost(server: RabbitServer, opened: Opened)
     eventually(lambda: [letter.message.id for letter in other.admin.dead("q", 10)] == ["a"], 15)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_the_first_delayed_task_is_not_lost(server: RabbitServer, opened: Opened) -> None:
     client = opened()

@@ -98,6 +98,7 @@ def cut_off(broker, vhost, receipt):
     wait_until(is_lost, BOUND_S * scale(), "the connection is closed, and the loss seen")
 
 
+@pytest.mark.never_rerun
 def test_a_message_moved_to_a_hold_queue_keeps_its_receipt_and_is_delivered_once(opened, rabbit_vhost):
     broker = opened()
     broker.publish([message("a")])
@@ -111,6 +112,7 @@ def test_a_message_moved_to_a_hold_queue_keeps_its_receipt_and_is_delivered_once
     assert not other.take(["q"], 10, 2.5 * TTL_S), "neither the original nor a copy is left"
 
 
+@pytest.mark.never_rerun
 def test_a_node_that_stops_listening_loses_none_of_its_prefetched_messages(opened):
     first, second = opened(), opened()
     first.publish([message(f"m{number}") for number in range(20)])
@@ -125,6 +127,7 @@ def test_a_node_that_stops_listening_loses_none_of_its_prefetched_messages(opene
     assert all(delivery.crashes == 0 for delivery in seen)
 
 
+@pytest.mark.never_rerun
 def test_only_the_running_message_of_a_dead_node_counts_a_crash(opened, owner, rabbit_vhost):
     broker = opened()
     broker.publish([message("ran"), message("waited")])
@@ -154,6 +157,7 @@ def test_a_suspect_moves_to_a_hold_queue_only_when_its_start_is_recorded(opened,
     assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
 
 
+@pytest.mark.never_rerun
 def test_messages_that_crashed_before_are_delivered_one_at_a_time(opened):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a"), message("b")])
@@ -168,6 +172,7 @@ def test_messages_that_crashed_before_are_delivered_one_at_a_time(opened):
     assert second.crashes == 1
 
 
+@pytest.mark.never_rerun
 def test_a_crashed_message_is_requeued_behind_a_short_backlog(opened, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
@@ -186,6 +191,7 @@ def test_a_crashed_message_is_requeued_behind_a_short_backlog(opened, rabbit_vho
     assert seen == ["b", "c", "a"]
 
 
+@pytest.mark.never_rerun
 def test_releasing_a_crashed_message_unstarted_adds_no_crash_or_run(opened):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a")])
@@ -220,6 +226,7 @@ def test_an_early_message_of_another_sender_waits_in_the_server(opened, rabbit_v
     assert time.time() >= due_at - 1.0
 
 
+@pytest.mark.never_rerun
 def test_an_unacknowledged_message_is_redelivered_once_after_a_forced_close(opened, rabbit_vhost):
     # Postpone the relay, because a copy in transit would become a duplicate.
     broker = opened(amqp_relay_s=60.0)
@@ -240,6 +247,7 @@ def test_an_unacknowledged_message_is_redelivered_once_after_a_forced_close(open
     assert [(redelivery.message.id, redelivery.crashes) for redelivery in seen] == [("a", 0)]
 
 
+@pytest.mark.never_rerun
 def test_a_task_that_reuses_a_finished_id_is_not_lost_with_its_connection(opened, rabbit_vhost):
     """A caller that chooses task ids may send identical messages, and all of them must run."""
     broker = opened(amqp_relay_s=60.0)
@@ -259,6 +267,7 @@ def test_a_task_that_reuses_a_finished_id_is_not_lost_with_its_connection(opened
     assert not broker.settle([Settlement(delivery.receipt, Ack())]).stale
 
 
+@pytest.mark.never_rerun
 def test_a_queue_that_is_deleted_is_declared_and_consumed_again(opened, rabbit_vhost, kind):
     broker = opened()
     broker.publish([message("a")])
@@ -278,6 +287,7 @@ def test_a_queue_that_is_deleted_is_declared_and_consumed_again(opened, rabbit_v
     assert [delivery.message.id for delivery in heard(broker, 1)] == ["b"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("count", [2000])
 def test_every_message_of_a_large_backlog_is_delivered_once(opened, count):
     broker = opened()
@@ -298,6 +308,7 @@ def test_every_message_of_a_large_backlog_is_delivered_once(opened, count):
     assert sorted(seen) == sorted(names)
 
 
+@pytest.mark.never_rerun
 def test_the_next_crashed_message_is_delivered_as_soon_as_the_previous_one_is_settled(opened):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message(f"m{number}") for number in range(20)])
@@ -309,6 +320,7 @@ def test_the_next_crashed_message_is_delivered_as_soon_as_the_previous_one_is_se
     assert time.monotonic() - began < limit_s(BOUND_S * scale())
 
 
+@pytest.mark.never_rerun
 def test_a_message_settled_during_its_move_to_the_hold_queue_is_not_repeated(opened):
     broker = opened(amqp_relay_s=60.0)
     for number in range(20):
@@ -320,6 +332,7 @@ def test_a_message_settled_during_its_move_to_the_hold_queue_is_not_repeated(ope
     assert not opened().take(["q"], 10, 2.0 * TTL_S)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("is_settled", [False, True], ids=["held", "settled"])
 def test_a_task_whose_copy_expires_from_the_hold_queue_is_not_delivered_twice(opened, is_settled):
     broker = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=0.1)
@@ -340,6 +353,7 @@ def test_a_task_whose_copy_expires_from_the_hold_queue_is_not_delivered_twice(op
     assert list(broker.extend([delivery.receipt], 1.0)) == ([delivery.receipt] if is_settled else [])
 
 
+@pytest.mark.never_rerun
 def test_a_lost_connection_during_a_task_counts_no_crash(opened, rabbit_vhost):
     # A long TTL gives the node time to reconnect and consume its hold queue again.
     first = opened(amqp_relay_s=60.0, amqp_hold_ttl_s=BOUND_S * scale())
@@ -392,6 +406,7 @@ def test_a_queue_with_another_exclusive_consumer_does_not_block_other_queues(ope
     assert [delivery.message.id for delivery in heard(broker, 1, queues=("a", "b"))] == ["b9"]
 
 
+@pytest.mark.never_rerun
 def test_a_closed_channel_loses_no_acknowledgement_of_another_queue(opened, rabbit_vhost):
     broker = opened(amqp_relay_s=60.0)
     broker.publish([message("a1", "a"), message("b1", "b")])
@@ -417,6 +432,7 @@ def test_messages_requeued_by_a_closed_channel_are_no_longer_tracked_as_held(ope
     assert not broker._table.held
 
 
+@pytest.mark.never_rerun
 def test_burying_declares_a_deleted_dead_letter_queue_again(opened, rabbit_vhost):
     broker = opened()
     for name in ("first", "second"):
@@ -510,6 +526,7 @@ def test_a_node_prefetches_a_bounded_number_of_suspects(opened):
         assert len(here) <= 2 + 512
 
 
+@pytest.mark.never_rerun
 def test_suspects_that_a_node_does_not_need_go_to_other_nodes_once_each(opened):
     names = make_suspects(opened, 200)
     busy, other = (opened(amqp_relay_s=600.0, amqp_hold_ttl_s=600.0) for _ in range(2))
@@ -561,6 +578,7 @@ def test_a_consumer_is_not_cancelled_before_the_server_has_confirmed_it(rabbit_v
         broker.close()
 
 
+@pytest.mark.never_rerun
 def test_with_a_state_store_no_task_is_repeated_if_a_node_dies_during_a_bulk_release(opened, tmp_path):
     def node():
         state = SqliteBackend(f"sqlite:///{tmp_path}/state.db", {})

@@ -66,6 +66,7 @@ def test_a_call_that_names_only_an_exchange_declares_its_queues_but_no_broadcast
     assert own.name not in rabbit_vhost.names()
 
 
+@pytest.mark.never_rerun
 def test_the_routing_survives_a_copy_and_a_dead_letter(rabbit_vhost, open_broker):
     broker = open_broker(rabbit_vhost.url(), entities=orders())
     broker.publish([message("a", exchange="shop", routing_key="order.paid")])
@@ -119,6 +120,7 @@ def test_a_routing_key_for_dead_letters_needs_an_exchange(rabbit_vhost, open_bro
         open_broker(rabbit_vhost.url(), amqp_dead_letter_routing_key="dead")
 
 
+@pytest.mark.never_rerun
 def test_a_crashed_task_of_a_full_queue_runs_again_with_its_crash_counted(rabbit_vhost, open_broker):
     broker = open_broker(rabbit_vhost.url(), entities=orders(**{"x-max-length": 1, "x-overflow": "reject-publish"}))
     broker.publish([message("a")])

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from celeriac import Celeriac
 from support.servers.rabbit import Vhost
 from support.waiting import eventually
@@ -30,6 +32,7 @@ def note(self, name, not_before=0.0, retries=0, until=""):
 """
 
 
+@pytest.mark.never_rerun
 def test_a_worker_with_limited_permissions_runs_tasks_and_logs_each_limitation_once(
     rabbit_vhost: Vhost, tmp_path: Path
 ) -> None:

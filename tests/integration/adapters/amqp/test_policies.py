@@ -108,6 +108,7 @@ def await_expiry(vhost: Vhost) -> None:
     eventually(lambda: "control" not in vhost.names(), 60)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 @pytest.mark.parametrize("state_backend", [None, "sqlite:///{}/state.db"], ids=["stateless", "with a state store"])
@@ -149,6 +150,7 @@ def test_a_worker_uses_the_queues_that_have_no_consumer_and_reports_a_deleted_on
     shop.await_log("the policy `expires` seems to apply")
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     "definition",
     [
@@ -230,6 +232,7 @@ def test_what_a_policy_leaves_of_dead_letters_without_a_worker(vhost, open_broke
     assert bool(held) == (kept == "all")
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("definition", [{"expires": 14_000}, {"message-ttl": 500}, {"max-length": 1}], ids=str)
 def test_a_held_task_of_a_killed_worker_runs_again_under_a_policy(vhost, start, tmp_path, definition):
@@ -322,6 +325,7 @@ def test_optional_queues_leave_room_for_ping(vhost, start):
     assert "celeriac.front.celery" not in vhost.names()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_no_countdown_is_lost_when_workers_are_killed_while_they_keep_the_queues(vhost, start, tmp_path):
     declare_delays(vhost)

@@ -92,6 +92,7 @@ def count(rabbit_url: str) -> Iterator[Counter]:
 # ---------------------------------------------------------------- confirmed messages
 
 
+@pytest.mark.never_rerun
 def test_published_messages_are_stored_once_when_publish_returns(
     publisher: AmqpPublisher, rabbit_vhost: Vhost, count: Counter
 ) -> None:
@@ -126,6 +127,7 @@ def test_after_an_interrupt_anywhere_each_message_still_gets_its_own_confirm(
     assert interrupted_everywhere(lambda: proxied.publish([to("q", properties=TRANSIENT)]), later) > 30
 
 
+@pytest.mark.never_rerun
 def test_a_batch_larger_than_the_confirm_window_is_stored_once_and_in_order(
     publisher: AmqpPublisher, rabbit_vhost: Vhost
 ) -> None:
@@ -146,6 +148,7 @@ def test_a_body_over_many_frames_arrives_whole(publisher: AmqpPublisher, rabbit_
     assert bodies(rabbit_vhost, "q") == [b"before", body, b"behind"]
 
 
+@pytest.mark.never_rerun
 def test_threads_that_share_a_publisher_store_each_message_once(
     publisher: AmqpPublisher, rabbit_vhost: Vhost, count: Counter
 ) -> None:
@@ -304,6 +307,7 @@ def test_a_missing_write_permission_is_a_configuration_error(rabbit_server: Rabb
 # ---------------------------------------------------------------- lost connections
 
 
+@pytest.mark.never_rerun
 def test_publish_reconnects_after_an_idle_connection_was_lost(publisher: AmqpPublisher, rabbit_vhost: Vhost) -> None:
     rabbit_vhost.declare("q")
     publisher.publish([to("q", b"1")])
@@ -323,6 +327,7 @@ def test_publish_reconnects_after_an_idle_connection_was_lost(publisher: AmqpPub
     assert publisher.connection.epoch == 2
 
 
+@pytest.mark.never_rerun
 def test_a_connection_lost_before_the_confirm_raises_with_maybe_done(
     proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost, count: Counter
 ) -> None:
@@ -414,6 +419,7 @@ def test_a_large_write_may_outlast_the_timeout_while_the_server_keeps_reading() 
     sock.close()
 
 
+@pytest.mark.never_rerun
 def test_a_rejected_async_send_leaves_the_others_of_its_batch_published_once(
     rabbit_vhost: Vhost,
 ) -> None:
@@ -487,6 +493,7 @@ def test_an_alarm_blocks_only_publishers_and_is_named_in_the_error(rabbit_of_sta
     vhost.drop()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_confirmed_messages_are_stored_once_despite_random_connection_cuts(
     proxied: AmqpPublisher, proxy: FaultyProxy, rabbit_vhost: Vhost
@@ -535,6 +542,7 @@ def test_confirmed_messages_are_stored_once_despite_random_connection_cuts(
     assert proxied.connection.epoch > 20
 
 
+@pytest.mark.never_rerun
 def test_a_nack_replaces_the_channel_and_loses_no_message_of_other_threads(
     publisher: AmqpPublisher, rabbit_vhost: Vhost, count: Counter
 ) -> None:

@@ -80,6 +80,7 @@ def is_relayed(stage: Stage) -> bool:
     return bool(held) and all(name.startswith("celeriac.hold.") for name in held)
 
 
+@pytest.mark.never_rerun
 @on_both_kinds
 def test_a_task_that_outlasts_the_consumer_timeout_by_far_runs_once(stage: Stage) -> None:
     worker = stage.start("-c", "1")
@@ -91,6 +92,7 @@ def test_a_task_that_outlasts_the_consumer_timeout_by_far_runs_once(stage: Stage
     eventually(lambda: stage.waiting() == 0)
 
 
+@pytest.mark.never_rerun
 @on_both_kinds
 @pytest.mark.proof
 def test_a_task_of_a_minute_outlasts_a_consumer_timeout_of_six_seconds_and_runs_once(stage: Stage) -> None:
@@ -102,6 +104,7 @@ def test_a_task_of_a_minute_outlasts_a_consumer_timeout_of_six_seconds_and_runs_
     eventually(lambda: stage.waiting() == 0)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @on_both_kinds
 def test_the_task_of_a_killed_node_is_repeated_once_within_seconds(stage: Stage) -> None:
@@ -123,6 +126,7 @@ def test_the_task_of_a_killed_node_is_repeated_once_within_seconds(stage: Stage)
     eventually(lambda: stage.waiting() == 0)
 
 
+@pytest.mark.never_rerun
 def test_tasks_reserved_behind_a_long_task_outlast_the_consumer_timeout_and_run_once(stage: Stage) -> None:
     stage.start("-c", "1", settings=["worker_prefetch_multiplier=8"])
     sent = [stage.jobs.trace.delay(1.5 * _CONSUMER_TIMEOUT_MS / 1000, "long")]
@@ -133,6 +137,7 @@ def test_tasks_reserved_behind_a_long_task_outlast_the_consumer_timeout_and_run_
     assert len(stage.runs()) == 6
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_a_long_task_whose_node_keeps_dying_is_a_dead_letter_and_reserved_tasks_run_once(stage: Stage) -> None:
     poison = stage.jobs.trace.delay(120.0, "long")
@@ -151,6 +156,7 @@ def test_a_long_task_whose_node_keeps_dying_is_a_dead_letter_and_reserved_tasks_
     assert {len(task_runs) for task_runs in stage.runs().values()} == {1}
 
 
+@pytest.mark.never_rerun
 def test_reserved_tasks_of_a_killed_node_are_not_lost_and_count_no_crash(stage: Stage) -> None:
     first = stage.start("-c", "1", settings=["worker_prefetch_multiplier=8"])
     stage.jobs.trace.delay(60.0, "long")
@@ -177,6 +183,7 @@ def test_reserved_tasks_of_a_killed_node_are_not_lost_and_count_no_crash(stage: 
     assert {crashes[result.id] for result in waited} == {0}
 
 
+@pytest.mark.never_rerun
 def test_a_task_delayed_beyond_the_consumer_timeout_runs_once(stage: Stage) -> None:
     worker = stage.start("-c", "1")
     sent_at = time.time()

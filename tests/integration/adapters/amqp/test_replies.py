@@ -183,6 +183,7 @@ def test_results_are_published_on_the_brokers_connection(
 # Faults
 
 
+@pytest.mark.never_rerun
 def test_a_result_written_during_a_disconnect_is_not_lost(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
@@ -196,6 +197,7 @@ def test_a_result_written_during_a_disconnect_is_not_lost(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
+@pytest.mark.never_rerun
 def test_a_result_in_transit_during_a_disconnect_is_not_lost(
     proxied: RpcBackend, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
@@ -242,6 +244,7 @@ def test_a_waiter_detects_a_silent_connection_and_reconnects(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
+@pytest.mark.never_rerun
 def test_a_result_sent_over_a_connection_that_stays_silent_is_not_lost(
     rabbit_vhost: Vhost, writer: RpcBackend, proxy: FaultyProxy
 ) -> None:
@@ -271,6 +274,7 @@ def test_results_stay_on_the_server_while_no_caller_waits(backend: RpcBackend, w
     assert all(backend.read(names))
 
 
+@pytest.mark.never_rerun
 def test_a_waiter_declares_its_deleted_reply_queue_again(
     backend: RpcBackend, writer: RpcBackend, rabbit_vhost: Vhost
 ) -> None:
@@ -281,6 +285,7 @@ def test_a_waiter_declares_its_deleted_reply_queue_again(
     assert [record.id for record in call.result(WAIT_S)] == ["a"]
 
 
+@pytest.mark.never_rerun
 def test_a_deleted_reply_queue_is_declared_again_after_a_reconnect(
     proxied: RpcBackend, proxy: FaultyProxy, rabbit_vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ) -> None:

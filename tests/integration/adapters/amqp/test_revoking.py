@@ -70,6 +70,7 @@ WAYS_TO_REVOKE = {
 WARNING = "a revocation reaches only running workers"
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("has_store", [False, True])
 def test_the_caller_is_warned_once_if_a_revocation_is_not_stored(rabbit_url, tmp_path, caplog, has_store):
     backend = f"sqlite:///{tmp_path}/results.db" if has_store else "rpc://"

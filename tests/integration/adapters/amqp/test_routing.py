@@ -93,6 +93,7 @@ def test_sending_with_an_unbound_routing_key_is_rejected(app: Celeriac, taker: A
         app.send_task("plain", exchange="amq.topic", routing_key="orders")
 
 
+@pytest.mark.never_rerun
 def test_a_deleted_queue_is_declared_again_by_the_next_send(app: Celeriac, rabbit_vhost: Vhost):
     app.send_task("first")
     rabbit_vhost.delete("celery")

@@ -29,6 +29,7 @@ def test_a_test_virtual_host_starts_empty_and_can_be_inspected(rabbit_vhost: Vho
     assert rabbit_vhost.queue("orders")["arguments"] == rabbit_vhost.filled_in({"x-max-priority": 5})
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_a_persistent_message_survives_a_server_restart_and_a_kill(make_rabbit: Callable[..., RabbitServer]) -> None:
     server = make_rabbit({"consumer_timeout": 6000}, advanced="[{rabbit, [{channel_tick_interval, 1000}]}].")

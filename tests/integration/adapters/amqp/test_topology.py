@@ -96,6 +96,7 @@ def test_a_queue_is_declared_with_its_exchange_and_its_binding(connect: Callable
     }
 
 
+@pytest.mark.never_rerun
 def test_each_queue_is_declared_once_per_connection(connect: Callable[..., Client], rabbit_vhost: Vhost):
     client = connect()
     client.send(message("q"))
@@ -107,6 +108,7 @@ def test_each_queue_is_declared_once_per_connection(connect: Callable[..., Clien
     assert ids(rabbit_vhost, "q") == ["id"]
 
 
+@pytest.mark.never_rerun
 def test_after_a_lost_connection_all_is_declared_again(connect: Callable[..., Client], rabbit_vhost: Vhost):
     client = connect()
     client.topology.declare_for_publishing(["q"])
@@ -309,6 +311,7 @@ def test_a_broadcast_reaches_every_worker(connect: Callable[..., Client], rabbit
     assert rabbit_vhost.names() == {queue.name for queue in queues}, "who only sends has no queue of its own"
 
 
+@pytest.mark.never_rerun
 def test_a_delayed_message_reaches_a_queue_that_was_deleted_and_declared_again(
     connect: Callable[..., Client], rabbit_vhost: Vhost, monkeypatch: pytest.MonkeyPatch
 ):
@@ -326,6 +329,7 @@ def test_sending_to_an_undeclared_exchange_is_rejected(connect: Callable[..., Cl
         connect().send(message("label", exchange="nowhere", routing_key="k"))
 
 
+@pytest.mark.never_rerun
 def test_a_priority_on_a_queue_without_priorities_warns_once(connect: Callable[..., Client]):
     client = connect(Entities([Queue("ranked", max_priority=10), Queue("plain")]))
     with pytest.warns(CeleriacWarning, match="'plain' has no priorities"):
@@ -415,6 +419,7 @@ def test_existing_delay_queues_of_another_type_are_used(connect: Callable[..., C
     assert rabbit_vhost.queue(QUEUES[0])["type"] == "classic"
 
 
+@pytest.mark.never_rerun
 def test_deleted_delay_queues_and_exchanges_are_declared_again_after_an_error(
     connect: Callable[..., Client], rabbit_vhost: Vhost
 ):

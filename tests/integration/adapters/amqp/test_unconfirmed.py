@@ -43,6 +43,7 @@ def confirmed(monkeypatch):
     return sizes
 
 
+@pytest.mark.never_rerun
 def test_sends_return_while_the_server_is_silent_and_closing_loses_none(make_app, proxy, rabbit_vhost):
     app = make_app("?confirm_publish=false")
     app.send_task("t", ("warm",))
@@ -86,6 +87,7 @@ def test_unique_and_debounced_tasks_are_always_confirmed(make_app, confirmed, tm
     assert confirmed == [1]
 
 
+@pytest.mark.never_rerun
 def test_a_deleted_queue_is_reported_and_declared_again(make_app, rabbit_vhost, caplog):
     app = make_app("?confirm_publish=false")
     app.send_task("t")
@@ -129,6 +131,7 @@ send()
 """
 
 
+@pytest.mark.never_rerun
 def test_a_process_that_exits_without_closing_loses_nothing(rabbit_vhost):
     subprocess.run([sys.executable, "-c", EXITS, rabbit_vhost.url()], check=True, timeout=limit_s(60.0))
     assert len(rabbit_vhost.take("celery")) == 900

@@ -55,6 +55,7 @@ def ready_count(site: Site) -> int:
     return depth.ready
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("options", "queues", "environment"),
     [
@@ -181,6 +182,7 @@ def test_a_rejection_during_a_stop_reaches_the_dead_letter_exchange_of_a_policy(
     assert not rabbit_vhost.look("celery")
 
 
+@pytest.mark.never_rerun
 @proof
 @pytest.mark.parametrize("site", ["quorum"], indirect=True)
 def test_stops_during_a_fast_backlog_neither_repeat_a_task_nor_mark_one_as_repeated(site: Site) -> None:

@@ -77,6 +77,7 @@ def workers(tasks: ModuleType, tmp_path: Path) -> Iterator[list[Worker]]:
             worker.kill_all()
 
 
+@pytest.mark.never_rerun
 def test_every_kind_of_routing_reaches_the_right_workers_once(
     tasks: ModuleType, workers: list[Worker], rabbit_vhost: Vhost
 ) -> None:

@@ -247,6 +247,7 @@ def test_sentinels_lead_to_the_master_and_after_a_failover_to_the_new_one(sentin
     line.close()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_when_the_master_dies_the_next_one_is_found(sentinels):
     line = SharedRedisConnection(RedisAddress.parse(sentinels.url(), {}))
@@ -300,6 +301,7 @@ def test_sentinels_and_their_master_may_have_passwords_of_their_own(make_redis, 
         sentinel.kill()
 
 
+@pytest.mark.never_rerun
 def test_a_notice_about_failover_loss_names_publish_replicas(sentinels):
     line = SharedRedisConnection(RedisAddress.parse(sentinels.url(), {}))
 
@@ -318,6 +320,7 @@ def tried(work, times=50):
     return work()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_no_confirmed_task_is_lost_when_the_master_dies_and_replicas_are_waited_for(sentinels):
     app = app_at(sentinels.url(), broker_transport_options={"publish_replicas": 1}, task_publish_retry=False)
@@ -529,6 +532,7 @@ def test_a_wrong_backend_password_raises_backend_misconfigured(make_redis, redis
     backend.close()
 
 
+@pytest.mark.never_rerun
 def test_a_server_that_repeats_the_login_in_its_error_does_not_reveal_the_password(make_redis):
     server = make_redis({"rename-command": 'HELLO ""'})
     conn = RedisConnection(RedisAddress.parse(server.url(password="Tiger7"), {}))

@@ -181,6 +181,7 @@ def test_claims_of_celerys_workers_are_counted_by_queue(store):
     assert store.peek(2, "claimed") == ["a", "b"]
 
 
+@pytest.mark.never_rerun
 def test_a_claim_shows_its_attempt_and_its_crashes(store):
     raw = store.envelope("a").replace(b"[1, null, 0, 0, 0]", b"[1, null, 2, 1, 0]")
     tag = claim_tag("holder", 7, 0, "q")

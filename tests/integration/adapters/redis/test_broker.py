@@ -181,6 +181,7 @@ class TestClaims:
         (again,) = take(broker, 1)
         assert (again.receipt.attempt, again.crashes, again.redelivered) == (2, 1, True)
 
+    @pytest.mark.never_rerun
     def test_only_the_running_message_of_a_dead_lease_owner_counts_a_crash(self, make):
         owner, other = make(lease_s=0.5), make()
         owner.publish([message("ran"), message("waited"), message("rested")])
@@ -190,6 +191,7 @@ class TestClaims:
         back = {each.message.id: each.crashes for each in take(other, 3)}
         assert back == {"ran": 1, "waited": 0, "rested": 0}
 
+    @pytest.mark.never_rerun
     def test_an_idle_lease_owner_gets_a_normal_lease_again_when_it_claims(self, make, outside):
         owner, other = make(lease_s=0.5), make()
         assert not owner.take(["q"], 1, 0.0)
@@ -215,6 +217,7 @@ class TestClaims:
             ((_, ends_at),) = outside.zrange("celeriac:1:leases", 0, -1, withscores=True)
             assert began < ends_at <= time.time() + 2.0
 
+    @pytest.mark.never_rerun
     def test_a_lease_owner_that_lost_its_claims_has_stale_receipts_and_can_claim_again(self, make, outside):
         owner, other = make(lease_s=0.5), make()
         owner.publish([message("a")])
@@ -276,6 +279,7 @@ class TestClaims:
         assert {key: outside.dump(key) for key in outside.keys("*lane*")} == before
         assert ids(broker.take(["q"], 10, 0.0)) == []
 
+    @pytest.mark.never_rerun
     def test_a_claim_swept_before_its_reply_was_read_is_delivered_once(self, make, outside):
         owner, other = make(lease_s=0.5), make()
         owner.wakeups.listen(["q"])
@@ -305,6 +309,7 @@ class TestClaims:
             backend.forget(["a"])
             backend.close()
 
+    @pytest.mark.never_rerun
     def test_receipt_keys_are_not_reused_after_the_server_loses_recent_writes(self, make, make_redis):
         server = make_redis()
         broker = make(server.url())
@@ -347,6 +352,7 @@ class TestClaims:
             backend.forget(["begun", "done", "twice"])
             backend.close()
 
+    @pytest.mark.never_rerun
     def test_a_crash_while_inspecting_a_compressed_record_settles_nothing(
         self, broker, redis_url, outside, monkeypatch
     ):
@@ -524,6 +530,7 @@ class TestWaiting:
         wait_until(came, SOON_S, "it came")
         assert ids(got) == ["a"]
 
+    @pytest.mark.never_rerun
     def test_a_consumer_that_stops_listening_returns_its_claims_without_redelivery_marks(self, make, outside):
         taker, other = make(), make()
         wakeup_fd = taker.wakeups.listen(["q"])
@@ -587,6 +594,7 @@ class TestUnanswered:
         assert not thread.is_alive()
         return raised[0] if raised else None
 
+    @pytest.mark.never_rerun
     @pytest.mark.parametrize("direction", ["to_client", "to_server"])
     @pytest.mark.parametrize("batch", [1, 3])
     def test_a_batch_that_was_not_answered_is_stored_once(self, far, proxy, outside, direction, batch):
@@ -612,6 +620,7 @@ class TestUnanswered:
         timer.join()
         assert outside.llen("q") >= 2 + len(large)
 
+    @pytest.mark.never_rerun
     def test_a_batch_that_arrives_after_it_was_given_up_is_not_stored_twice(self, far, proxy, outside, monkeypatch):
         monkeypatch.setattr(writer, "_FIRST_SHARE", 0.1)  # so that much is left for the second try
         far.publish([message("warm")])
@@ -621,6 +630,7 @@ class TestUnanswered:
         time.sleep(QUIET_S)
         assert outside.llen("q") == 2
 
+    @pytest.mark.never_rerun
     def test_a_settlement_that_was_not_answered_is_carried_out_once(self, far, proxy, outside):
         far.publish([message("a"), message("next-of-all")])
         (got,) = far.take(["q"], 1, 0.0)
@@ -636,6 +646,7 @@ class TestUnanswered:
         assert [(each.message.id, each.receipt.attempt) for each in settled.deliveries] == [("next-of-all", 1)]
         assert sorted(ids(take(far, 3, "later"))) == ["b", "c", "d"]
 
+    @pytest.mark.never_rerun
     def test_a_settlement_that_never_arrived_is_carried_out_when_it_is_tried_again(self, far, proxy):
         far.publish([message("a")])
         (got,) = far.take(["q"], 1, 0.0)

@@ -210,6 +210,7 @@ def test_a_control_request_over_redis_gets_its_reply(open_bus: Open, outside: re
     assert outside.keys("*") == []
 
 
+@pytest.mark.never_rerun
 def test_a_lost_connection_raises_in_the_subscriber_and_a_new_subscription_works(open_bus: Open, outside: redis.Redis):
     bus = open_bus()
     listener = bus.subscribe(["t"])
@@ -222,6 +223,7 @@ def test_a_lost_connection_raises_in_the_subscriber_and_a_new_subscription_works
     assert list(again.receive(5)) == [("t", b"1")]
 
 
+@pytest.mark.never_rerun
 def test_a_reply_subscription_works_again_after_a_lost_connection(open_bus: Open, outside: redis.Redis):
     bus = open_bus()
     listener = bus.subscribe([TO])
@@ -249,6 +251,7 @@ def test_a_forked_child_that_closes_its_bus_leaves_the_parents_subscriptions_alo
     assert [list(listener.receive(5)) for listener in listeners] == [[(TO, b"1")], [("t", b"2")]]
 
 
+@pytest.mark.never_rerun
 def test_an_idle_subscription_survives_keepalive_pings(open_bus: Open, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr("celeriac.adapters.redis.bus._SILENCE_S", 0.02)
     bus = open_bus()
@@ -275,6 +278,7 @@ def test_a_subscription_to_a_frozen_server_raises(
         server.thaw()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("harm", ["reset", "stall", "black_hole", "refuse"])
 def test_the_control_listener_receives_requests_again_after_a_network_fault(
     redis_server: RedisServer,

@@ -307,6 +307,7 @@ def test_an_unreadable_header_result_fails_the_body(app, outsider, drain):
 # ---------------------------------------------------------------- once, and not lost
 
 
+@pytest.mark.never_rerun
 def test_a_run_that_is_repeated_after_a_crash_is_counted_once_and_sends_the_same_body(app, outsider, perform_next):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1), ("t.add", 2, 2))
     first = perform_next(times=3)
@@ -317,6 +318,7 @@ def test_a_run_that_is_repeated_after_a_crash_is_counted_once_and_sends_the_same
     assert [decode_request(ended.follow_ups[0]).args for ended in last] == [[[2, 4]]] * 3
 
 
+@pytest.mark.never_rerun
 def test_after_the_body_was_begun_a_header_task_that_comes_again_begins_nothing(app, outsider, perform_next):
     body = signature("t.tsum", task_id="b")
     send_header(outsider, "g", body, ("t.add", 1, 1), ("t.add", 2, 2))
@@ -345,6 +347,7 @@ def test_the_keys_left_after_a_chord_completes_match_celerys(app, outsider, perf
     assert [outsider.ttl(own) > 0 for own in outsider.scan_iter(f"{BASE}g.celeriac:1:*")] == [True, True]
 
 
+@pytest.mark.never_rerun
 def test_a_last_header_task_that_is_repeated_after_the_results_expired_fails_the_body(app, outsider, perform_next):
     body = signature("t.tsum", task_id="b")
     send_header(outsider, "g", body, ("t.add", 1, 1))
@@ -398,6 +401,7 @@ def test_a_header_task_is_released_with_a_delay_while_the_chord_store_is_unavail
     assert not outsider.exists(f"{BASE}g.j")
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(("end", "kind"), [(".s", "rpush"), (".j", "set"), (".d", "set")])
 def test_a_header_task_that_can_never_be_counted_runs_once_and_fails_the_body(app, outsider, perform_next, end, kind):
     send_header(outsider, "g", signature("t.tsum", task_id="b"), ("t.add", 1, 1))

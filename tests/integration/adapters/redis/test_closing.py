@@ -12,6 +12,7 @@ from celeriac.adapters.redis.broker import RedisBroker
 from support.brokers import opened
 
 
+@pytest.mark.never_rerun
 def test_the_parts_of_a_broker_refuse_requests_until_it_is_opened_again(redis_url):
     with closing(RedisBroker(redis_url, {})) as broker:
         requests = [

@@ -220,6 +220,7 @@ def test_time_spent_encoding_commands_does_not_count_towards_the_timeout(line):
     assert line.run([slowly()], timeout_s=bound_s) == [b"PONG"]
 
 
+@pytest.mark.never_rerun
 def test_a_shared_connection_connects_once_at_first_use(line):
     assert line.generation == 0
     assert line.call("PING") == b"PONG"
@@ -281,6 +282,7 @@ def test_after_a_restart_of_the_server_the_next_call_just_works(make_redis):
     assert line.generation == 2
 
 
+@pytest.mark.never_rerun
 def test_an_unanswered_command_is_not_sent_again(make_redis):
     server = make_redis()
     line = SharedRedisConnection(RedisAddress.parse(server.url(), {}))
@@ -330,6 +332,7 @@ def test_a_call_times_out_while_another_thread_holds_the_shared_connection(line,
 # ---------------------------------------------------------------- scripts
 
 
+@pytest.mark.never_rerun
 def test_a_script_is_loaded_where_it_is_missing_and_never_sent_again(line):
     assert line.eval(ECHO, ["k"], [1]) == [b"k", b"1"]
     before = line.trips
@@ -339,6 +342,7 @@ def test_a_script_is_loaded_where_it_is_missing_and_never_sent_again(line):
     assert line.trips == before + 1
 
 
+@pytest.mark.never_rerun
 def test_flushed_scripts_are_reloaded_and_run_once(line):
     line.eval(COUNT, ["n"], [1])
     line.call("SCRIPT", "FLUSH")
@@ -410,6 +414,7 @@ def far(proxy):
     made.close()
 
 
+@pytest.mark.never_rerun
 def test_a_lost_reply_raises_with_maybe_done(proxy, far, line):
     far.call("SET", "n", 0)
     proxy.cut_after(0)

@@ -64,6 +64,7 @@ def gathered(broker, count, within_s=LEASE_S + RETURN_S):
     return got
 
 
+@pytest.mark.never_rerun
 def test_messages_handed_to_a_blocked_consumer_survive_its_kill(opened, client):
     worker = client()
     broker = opened()
@@ -77,6 +78,7 @@ def test_messages_handed_to_a_blocked_consumer_survive_its_kill(opened, client):
     assert sorted(each.message.id for each in got) == [f"m{number}" for number in range(5)]
 
 
+@pytest.mark.never_rerun
 def test_only_the_running_message_of_a_killed_worker_counts_a_crash(opened, client):
     worker = client()
     broker = opened()
@@ -88,6 +90,7 @@ def test_only_the_running_message_of_a_killed_worker_counts_a_crash(opened, clie
     assert got == {"ran": (1, True), "waited": (0, True)}
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_claims_of_a_killed_janitor_are_recovered_within_the_usual_time(opened, client):
     worker = client()
@@ -101,6 +104,7 @@ def test_claims_of_a_killed_janitor_are_recovered_within_the_usual_time(opened, 
     assert time.monotonic() - began <= (LEASE_S + RETURN_S) * scale()
 
 
+@pytest.mark.never_rerun
 def test_all_claims_of_several_killed_workers_are_recovered(opened, client):
     workers = [client() for _ in range(3)]
     broker = opened()

@@ -341,6 +341,7 @@ def test_a_refused_task_is_a_typed_error_and_is_not_there_afterwards(server, app
     assert names == ["before", "after"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("code", ["READONLY", "MISCONF", "OOM", "NOREPLICAS", "BUSY"])
 def test_a_refused_result_is_a_typed_error_and_is_kept_when_it_is_written_again(server, backend, code):
     with REFUSALS[code](server), pytest.raises(BackendUnavailable, match=code):
@@ -353,6 +354,7 @@ def test_a_refused_result_is_a_typed_error_and_is_kept_when_it_is_written_again(
     assert found.state == "SUCCESS"
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("code", ["READONLY", "MISCONF", "NOREPLICAS", "BUSY"])
 def test_a_refused_settlement_can_be_repeated_and_counts_once(server, app, broker, backend, code):
     app.send_task("work", task_id=RECORD.id)
@@ -412,6 +414,7 @@ def test_the_timeout_of_a_single_send_grows_with_its_size(server):
         assert client.llen("celery") == 2
 
 
+@pytest.mark.never_rerun
 def test_a_task_that_may_have_been_sent_is_not_sent_again_by_itself(server):
     bound_s = 0.5 * SCALE
     with Celeriac("errors", broker=server.url(socket_timeout=bound_s), set_as_current=False) as app:

@@ -176,6 +176,7 @@ def test_task_events_of_a_real_worker_reach_every_subscriber(tasks: ModuleType, 
     assert [body_of(envelope)["percent"] for envelope in outsider.on("/0.celeryev/task.halfway")] == [50]
 
 
+@pytest.mark.never_rerun
 def test_events_are_published_again_after_a_server_restart_and_none_is_dropped(
     make_redis: Callable[..., RedisServer], speak: Callable[..., EventEmitter]
 ):

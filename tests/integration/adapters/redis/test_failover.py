@@ -170,6 +170,7 @@ def test_work_goes_on_with_the_next_master_and_only_what_it_never_received_is_mi
     print(f"{fault.__name__}: {len(missing)} of {len(site.confirmed)} missing")
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("fault", [killed, frozen])
 def test_nothing_that_a_replica_confirmed_is_lost_with_its_master(

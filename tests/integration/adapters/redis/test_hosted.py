@@ -88,6 +88,7 @@ def subscribe(broker: Any, queues: list[str]) -> None:
     eventually(broker.wakeups.drain_wakeups, 10)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     "server",
     [
@@ -110,6 +111,7 @@ def test_a_consumer_that_cannot_end_a_wait_asks_once_and_uses_wakeups(make_redis
         assert refusals(client) - before == 1
 
 
+@pytest.mark.never_rerun
 def test_a_permission_to_end_waits_that_is_withdrawn_is_refused_once_per_wait(make_redis, open_broker):
     server = make_redis(users={"app": "on >secret ~* &* +@all"})
     taker = open_broker(server.url(), lease_s=60.0)
@@ -125,6 +127,7 @@ def test_a_permission_to_end_waits_that_is_withdrawn_is_refused_once_per_wait(ma
         assert refusals(client) - before == 4
 
 
+@pytest.mark.never_rerun
 def test_a_consumer_without_channels_polls_and_subscribes_once(make_redis, open_broker, caplog):
     server = make_redis(users={"app": "on >secret ~* resetchannels +@all -client"})
     taker = open_broker(server.url(), lease_s=60.0)

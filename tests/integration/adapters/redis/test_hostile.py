@@ -104,6 +104,7 @@ def test_waiting_on_a_queue_key_of_the_wrong_type_neither_raises_nor_spins(broke
     assert [each.message.id for each in broker.take(QUEUES, 1, 5.0)] == ["m"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     "key", ["unacked", "unacked_index", "leases", "due:q", "next-due", "queues", "paused", "cancelled", "due-sequence"]
 )
@@ -161,6 +162,7 @@ def test_a_follow_up_to_a_queue_key_of_the_wrong_type_rejects_the_whole_settleme
     assert all_of(broker) == ["next"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("name", ["other", "due:other"])
 def test_a_key_of_the_wrong_type_is_logged_once_by_name(broker, client, caplog, monkeypatch, name):
     monkeypatch.setattr(diagnostics, "_logged_at", {})
@@ -216,6 +218,7 @@ def test_an_unacked_key_of_the_wrong_type_is_named_and_nothing_is_partly_settled
     assert (settled.stale, [each.message.id for each in settled.deliveries]) == ((), ["b"])
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     "key",
     [
@@ -431,6 +434,7 @@ def test_a_header_result_is_rejected_without_changes_if_a_chord_key_has_the_wron
 # ---------------------------------------------------------------- users who may less than they need
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("command", ["zadd", "hset", "evalsha", "blmove"])
 def test_a_temporarily_denied_command_loses_no_message(redis_url, client, command):
     made = RedisBroker(redis_url, {"lease_s": 30.0})

@@ -16,6 +16,7 @@ _ASKS_OF_ALL_S = 8.0
 """One of them looks after the others, and now and then one asks whether it should."""
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_an_idle_worker_asks_its_server_less_than_once_a_second(make_redis: Callable[..., RedisServer]):
     server = make_redis()

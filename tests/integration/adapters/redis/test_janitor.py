@@ -221,12 +221,14 @@ def test_an_owner_that_lives_keeps_its_claims(store):
     assert store.client.hlen("unacked") == 1
 
 
+@pytest.mark.never_rerun
 def test_only_the_running_claims_of_a_dead_owner_count_a_crash(store):
     store.owner("dead", ["ran", "waited"], running=[1])
     store.janitor().sweep()
     assert sorted(store.marks()) == [("ran", 1, 1), ("waited", 1, 0)]
 
 
+@pytest.mark.never_rerun
 def test_after_the_second_crash_a_message_pauses_for_a_moment(store):
     store.push("a")
     raw = store.client.rpop("q").replace(b"[1, null, 0, 0, 0]", b"[1, null, 1, 1, 0]")
@@ -285,6 +287,7 @@ def test_names_of_queues_may_hold_what_separates_other_names(store):
     assert store.ids(queue, 3) == ["a"]
 
 
+@pytest.mark.never_rerun
 def test_claims_of_celery_are_left_alone_when_an_owner_dies(store):
     store.celery_claim("theirs", 10)
     store.owner("dead", ["ours"])
@@ -395,6 +398,7 @@ def test_a_restored_message_of_an_exchange_goes_where_the_bindings_say(store):
     assert (store.ids("for-k"), store.ids("orders"), store.ids("no")) == (["a"], ["b"], [])
 
 
+@pytest.mark.never_rerun
 def test_a_restored_message_that_is_bound_nowhere_is_a_dead_letter_and_not_lost(store):
     store.celery_claim("a", 4000, exchange="gone", key="k")
     store.janitor().sweep()

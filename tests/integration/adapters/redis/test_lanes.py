@@ -191,6 +191,7 @@ def test_after_a_useless_wakeup_a_listener_relies_on_its_regular_poll(open_broke
 # ------------------------------------------------------------------------------------------------------------ faults
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("lost", ["request", "reply"])
 def test_a_batch_with_lanes_is_stored_once_if_the_connection_breaks(open_broker, proxy, lost):
     broker = open_broker(f"redis://127.0.0.1:{proxy.port}/0")
@@ -200,6 +201,7 @@ def test_a_batch_with_lanes_is_stored_once_if_the_connection_breaks(open_broker,
     assert sorted(drain(broker)) == ["a0", "a1", "a2", "p0"]
 
 
+@pytest.mark.never_rerun
 def test_a_claim_whose_reply_is_lost_returns_to_the_front_of_its_lane(open_broker, proxy):
     broker = open_broker(f"redis://127.0.0.1:{proxy.port}/0")
     broker.publish(ordered("a0", "a1", "a2"))
@@ -250,6 +252,7 @@ def test_a_key_of_the_lanes_that_has_another_type_is_put_aside(open_broker, outs
     assert outside.lrange(f"{OWN}{key}:wrong-type", 0, -1) == [b"by another program"]
 
 
+@pytest.mark.never_rerun
 def test_order_survives_the_loss_of_the_counter(open_broker, outside):
     broker = open_broker()
     broker.publish(ordered("a0"))

@@ -89,6 +89,7 @@ def frequent_checks(monkeypatch):
     monkeypatch.setattr(bus, "_MASTER_CHECK_S", 0.05)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("fault", [RedisServer.kill, pytest.param(RedisServer.freeze, marks=pytest.mark.proof)])
 def test_a_cluster_is_still_found_when_the_only_node_in_its_url_is_lost(shard, fault):
     master, replica = shard
@@ -113,6 +114,7 @@ def send():
 """
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     "option",
     [
@@ -315,6 +317,7 @@ def test_the_latest_election_counts_although_the_first_sentinel_missed_it(make_r
     assert ask(new, "GET", KEY) == b"1"
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_the_master_is_still_found_when_the_only_sentinel_in_the_url_is_lost(sentinels):
     only = sentinels.sentinels[0]

@@ -266,6 +266,7 @@ def test_a_watch_finds_unpublished_results_by_polling(backend, outsider):
     watch.close()
 
 
+@pytest.mark.never_rerun
 def test_after_a_lost_connection_all_that_is_waited_for_is_read_again(backend, outsider):
     watch = backend.waits.watch()
     watch.add([f"id-{number}" for number in range(600)])
@@ -284,6 +285,7 @@ def test_after_a_lost_connection_all_that_is_waited_for_is_read_again(backend, o
     watch.close()
 
 
+@pytest.mark.never_rerun
 def test_a_wait_survives_a_server_restart(make_redis):
     server = make_redis({"appendonly": "yes"})
     backend = RedisBackend(server.url(), {})

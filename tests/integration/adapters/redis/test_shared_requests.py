@@ -122,6 +122,7 @@ def test_each_sender_gets_an_error_of_its_own_while_the_server_is_full(together,
     assert popped(outside) == []
 
 
+@pytest.mark.never_rerun
 def test_a_forked_child_neither_waits_for_its_parents_sends_nor_repeats_them(far, together, proxy, outside):
     def fork():
         assert in_child(lambda: far.publish([message("child")])) == "None"
@@ -131,6 +132,7 @@ def test_a_forked_child_neither_waits_for_its_parents_sends_nor_repeats_them(far
     assert popped(outside) == ["child", "a", "b"]
 
 
+@pytest.mark.never_rerun
 def test_the_others_are_stored_once_wherever_the_leader_is_interrupted(far, together, outside, monkeypatch):
     monkeypatch.setattr(sends, "_RECHECK_S", 0.05)
 

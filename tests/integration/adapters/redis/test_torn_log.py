@@ -73,6 +73,7 @@ def _takes_from_lanes(broker: RedisBroker) -> None:
     broker.take(_QUEUE, 3, 0.0)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     "step",
     [

@@ -99,6 +99,7 @@ def test_a_cluster_has_further_databases_only_if_the_server_allows_them(redis_se
         assert [each.message.id for each in broker.take(["q"], 1, 0)] == ["m"]
 
 
+@pytest.mark.never_rerun
 @needs_cluster
 def test_moving_the_slot_of_a_busy_app_creates_no_key_twice_and_loses_nothing(cluster):
     """The steps of ``redis-cli --cluster reshard`` (Redis 7.0), whose MIGRATE fails if the new node has the key."""

@@ -93,6 +93,7 @@ class Outages(Fleet):
         """An idle subscription on Redis is checked twice a minute."""
         eventually(lambda: len(self.app.control.ping(timeout=SCALE, limit=count)) == count, 45)
 
+    @pytest.mark.never_rerun
     @pytest.mark.parametrize(
         ("fault", "count"),
         [

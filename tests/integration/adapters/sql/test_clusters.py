@@ -105,6 +105,7 @@ def test_a_worker_creates_the_tables_and_runs_workflows(request, cluster_server,
         assert GroupResult.restore(result.id, app=app).get(WAIT_S) == [1, 2]
 
 
+@pytest.mark.never_rerun
 def test_a_write_that_conflicts_with_another_node_is_repeated(nodes, opened):
     url = nodes[0].new_database()
     sql(url, "CREATE TABLE counter (id int PRIMARY KEY, total int)")
@@ -123,6 +124,7 @@ def test_a_write_that_conflicts_with_another_node_is_repeated(nodes, opened):
     assert sql(url, "SELECT total FROM counter") == [(11,)]
 
 
+@pytest.mark.never_rerun
 def test_atomic_tasks_that_conflict_across_nodes_commit_once(request, nodes, tmp_path):
     with closing(Bank(request, "cluster", tmp_path)) as bank:
         sql(bank.url, "ALTER TABLE ledger ADD id int INVISIBLE AUTO_INCREMENT PRIMARY KEY")  # clusters need one

@@ -75,6 +75,7 @@ def test_sends_to_a_locked_table_do_not_pile_up_on_the_server(postgres_server, o
     assert {each.message.id for each in opened(url).admin.peek("q", 9)} <= unsure
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("name", variants("mariadb", "psycopg2"))
 def test_a_slow_statement_gets_more_time_when_it_is_repeated(request, tmp_path, opened, name):
     db = opened(clean_url(request, name, tmp_path)).database
@@ -101,6 +102,7 @@ def test_a_call_may_outlast_the_timeout_while_the_server_answers(postgres_server
     opened(postgres_server.new_schema()).database.write(talk, time.monotonic() + 1.5 * SCALE, timeout=Timeout(SCALE))
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("name", variants("mariadb", "psycopg2"))
 def test_a_send_on_a_connection_that_the_server_has_just_closed_is_stored_once(request, tmp_path, opened, name):
     url = clean_url(request, name, tmp_path)
@@ -171,6 +173,7 @@ def test_an_idle_worker_holds_three_connections_and_a_child_that_sends_and_repor
         eventually(lambda: has_at_most(3 + 2))
 
 
+@pytest.mark.never_rerun
 def test_the_statements_of_a_task_are_compiled_once(postgres_server, opened):
     broker, compiled = opened(postgres_server.new_schema()), []
 
@@ -209,6 +212,7 @@ def test_pgpool_ends_no_session_when_the_plans_are_discarded(postgres_server, op
         backend.close()
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_a_pause_of_pgbouncer_beyond_the_lease_repeats_no_task(pgbouncer_server, make_app, tmp_path):
     url = pgbouncer_server.new_database()

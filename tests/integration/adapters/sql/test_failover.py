@@ -88,6 +88,7 @@ def test_a_refused_password_is_reported_although_another_host_is_down(postgres_s
         opened(url)
 
 
+@pytest.mark.never_rerun
 def test_a_new_process_passes_over_a_silent_host_and_does_not_try_it_again(postgres_server, proxies, opened):
     first, second = proxies
     url = through(postgres_server.new_schema(), first.port, second.port)
@@ -157,6 +158,7 @@ def test_django_passes_over_a_silent_host(postgres_server, proxies):
     assert sql(url, "SELECT count(*) FROM public.celeriac_message") == [(0,)]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("name", ["mariadb", "mysql"])
 def test_the_tasks_of_a_machine_that_is_lost_in_a_transaction_are_taken_over(request, tmp_path, opened, caplog, name):

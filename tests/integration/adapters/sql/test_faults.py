@@ -42,6 +42,7 @@ def end_connections(url):
         sql(url, f"KILL {number}")
 
 
+@pytest.mark.never_rerun
 def test_a_lost_connection_is_replaced_and_claims_stay_held(url, opened):
     broker = opened(url)
     broker.publish([message()])
@@ -51,6 +52,7 @@ def test_a_lost_connection_is_replaced_and_claims_stay_held(url, opened):
     assert [each.message.id for each in broker.admin.peek("q", 9)] == ["next"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_a_single_result_is_committed_after_a_lost_connection_and_not_with_a_stale_receipt(url, opened):
     broker, backend = opened(url), opened(url, SqlBackend)
@@ -63,6 +65,7 @@ def test_a_single_result_is_committed_after_a_lost_connection_and_not_with_a_sta
     assert backend.read(["a"])[0].state == "FAILURE"
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_prepared_statements_survive_a_change_of_a_columns_type(postgres_server, opened):
     url = postgres_server.new_database()
@@ -96,6 +99,7 @@ def test_erasing_an_audit_removes_its_dead_letters_from_the_counts(url, opened):
     assert [(group.example_id, group.count) for group in broker.failures.groups()] == [("other", 1)]
 
 
+@pytest.mark.never_rerun
 def test_a_claim_whose_reply_was_lost_is_released(url, opened):
     broker = opened(url)
     broker.publish([message("known"), message("lost")])
@@ -105,6 +109,7 @@ def test_a_claim_whose_reply_was_lost_is_released(url, opened):
     assert [each.message.id for each in broker.take(["q"], 9, 0)] == ["lost"]
 
 
+@pytest.mark.never_rerun
 def test_the_loser_of_a_deadlock_is_repeated(url, opened):
     backend = opened(url, SqlBackend)
     backend.kv.set("a", b"", None)
@@ -132,6 +137,7 @@ def test_processes_that_start_together_all_find_the_tables(url, opened):
             broker.publish([message()])
 
 
+@pytest.mark.never_rerun
 def test_missing_rights_are_named_and_data_rights_suffice_once_the_tables_exist(postgres_server, opened):
     url = postgres_server.new_database()
     sql(url, "CREATE USER limited")
@@ -202,6 +208,7 @@ def test_a_forked_child_leaves_the_parents_connection_alone(url, opened):
     assert [each.message.id for each in broker.admin.peek("q", 9)] == ["before", "child", "after"]
 
 
+@pytest.mark.never_rerun
 def test_a_waiting_consumer_is_notified_also_after_its_connection_was_lost(postgres_server, opened):
     url = postgres_server.new_database()
     broker = opened(url, polling_interval=3600)

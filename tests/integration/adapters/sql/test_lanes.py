@@ -213,6 +213,7 @@ def test_a_claim_from_many_lanes_takes_three_statements_and_one_from_none_takes_
     assert cost_of(broker, lambda: take(broker))[1] == 1
 
 
+@pytest.mark.never_rerun
 def test_blocked_and_skipped_lanes_are_not_read_again_for_each_claim(url, opened, monkeypatch):
     monkeypatch.setattr(lanes, "SHORTLIST_PER_LANE_S", 1)
     broker, other, many = opened(url), opened(url), range(lanes.PASSED_MAX + 100)

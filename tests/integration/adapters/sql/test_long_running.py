@@ -50,6 +50,7 @@ def test_equal_calls_of_a_unique_task_give_one_task(site):
         assert [each.get(WAIT_S) for each in results] == [3, 3, 4]
 
 
+@pytest.mark.never_rerun
 def test_two_schedulers_start_each_run_once(site):
     def sent():
         return len(lines(site.folder / "ticks"))

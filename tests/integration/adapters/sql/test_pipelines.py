@@ -121,6 +121,7 @@ def test_a_stale_receipt_drops_only_its_own_settlement(request, postgres_server,
         broker.close()
 
 
+@pytest.mark.never_rerun
 def test_a_send_is_stored_once_after_the_session_has_lost_its_prepared_statements(postgres_server, opened):
     broker = opened(postgres_server.new_schema())
     broker.publish([message("a")])

@@ -44,6 +44,7 @@ def create_old_table(url, **rows):
             conn.execute(table.insert(), row)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("serializer", "compression"),
     [("json", None), ("json", "zlib"), ("pickle", None), ("msgpack", None), ("yaml", None)],

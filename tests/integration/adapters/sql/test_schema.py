@@ -257,6 +257,7 @@ def test_a_worker_logs_an_error_for_a_table_that_is_dropped_from_its_file(tmp_pa
         wait_for_error(worker, "dropped.*ready")
 
 
+@pytest.mark.never_rerun
 def test_the_loss_of_all_tables_is_logged_once_even_if_they_are_back(postgres_server, opened, monkeypatch, caplog):
     monkeypatch.setattr(schema, "RECHECK_S", 0)
     url = postgres_server.new_database()

@@ -175,6 +175,7 @@ def test_every_awaited_send_joins_an_asynchronous_transaction(postgres_server, m
     asyncio.run(test())
 
 
+@pytest.mark.never_rerun
 def test_a_committed_task_survives_the_death_of_its_sender(postgres_server, make_app):
     url = postgres_server.new_schema()
     program = f"""

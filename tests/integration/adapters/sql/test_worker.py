@@ -46,6 +46,7 @@ def test_a_delayed_task_does_not_run_early(site):
     assert result.date_done.timestamp() >= due_at
 
 
+@pytest.mark.never_rerun
 def test_a_chord_runs_its_body_once_and_leaves_no_message(site):
     flow = chord([site.s("add", (n, n)) for n in range(20)], site.s("total")) | site.s("add", (1,))
     assert flow.apply_async().get(WAIT_S) == 381
@@ -54,6 +55,7 @@ def test_a_chord_runs_its_body_once_and_leaves_no_message(site):
     assert sql(site.url, "SELECT count(*) FROM celeriac_message WHERE task <> 'fail'") == [(0,)]
 
 
+@pytest.mark.never_rerun
 def test_a_saved_group_can_be_saved_again_and_restored(site):
     result = group(site.s("add", (n, 1)) for n in range(3)).apply_async()
     result.save()
@@ -92,6 +94,7 @@ def test_a_task_that_is_revoked_in_a_paused_queue_never_runs(site):
         result.get(WAIT_S)
 
 
+@pytest.mark.never_rerun
 def test_the_task_of_a_killed_child_runs_again(site):
     result = site.app.send_task("hold", ("first",))
     eventually(lambda: result.state == "HOLDING", WAIT_S)
@@ -122,6 +125,7 @@ def test_the_first_tutorial_runs_with_celerys_urls(make_app, tmp_path, monkeypat
     assert sql(f"sqlite:///{tmp_path}/db.sqlite3", "SELECT status, result FROM celery_taskmeta") == [("SUCCESS", b"8")]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_a_crash_of_the_server_loses_no_task_and_repeats_none(make_app, tmp_path):
     with PostgresServer() as server, working(tmp_path, server.root) as worker:
@@ -140,6 +144,7 @@ def test_a_crash_of_the_server_loses_no_task_and_repeats_none(make_app, tmp_path
         assert running.get(WAIT_S) == pid
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("database", ["postgres", "mariadb", "mysql"])
 def test_chaos_passes_and_leaves_nothing(request, database, tmp_path):

@@ -16,6 +16,8 @@ from celeriac._core.model.message import Ack, Delivery, Message, Release, Settle
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.never_rerun
+
 Program = Callable[..., "subprocess.Popen[str]"]
 
 OWNER = """

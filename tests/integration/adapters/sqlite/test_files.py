@@ -169,6 +169,7 @@ def test_a_read_only_directory_is_a_wrong_configuration(
     reachable.chmod(0o755)
 
 
+@pytest.mark.never_rerun
 def test_a_full_disk_is_unavailable_and_loses_nothing_that_was_accepted(broker: SqliteBroker) -> None:
     broker.publish([message("early")])
     broker._store.main.read(lambda conn: conn.execute("pragma max_page_count=60").fetchone())
@@ -203,6 +204,7 @@ def test_a_disk_that_fills_under_a_process_is_unavailable(output: Output) -> Non
     assert said == "refused\nTrue True\n"
 
 
+@pytest.mark.never_rerun
 def test_a_file_that_is_deleted_under_us_is_noticed_before_a_message_is_lost(path: Path, broker: SqliteBroker) -> None:
     broker.publish([message("a")])
     for left in path.parent.glob("store.db*"):

@@ -158,6 +158,7 @@ def test_a_consumer_that_leaves_messages_in_the_queue_wakes_the_next_listener(
     assert not other.wakeups.drain_wakeups(), "nothing was left to ring for"
 
 
+@pytest.mark.never_rerun
 def test_a_wakeup_whose_file_was_cleaned_away_is_found_again(tmp_path: Path) -> None:
     notifier, listener = FileChannels(str(tmp_path), "x.db"), FileChannels(str(tmp_path), "x.db")
     first = listener.listen(["b"])

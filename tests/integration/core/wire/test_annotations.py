@@ -232,6 +232,7 @@ def test_a_value_arrives_as_its_annotated_type(positions, name, position):
         assert received.model_dump(exclude_unset=True) == sent.model_dump(exclude_unset=True)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("option", ["atomic", "durable"])
 def test_a_result_that_was_recorded_before_a_crash_keeps_its_types(postgres_url, option):
     def give() -> tuple[Color, Patch]:

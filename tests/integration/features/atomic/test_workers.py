@@ -55,6 +55,7 @@ def applies(bank, during):
     return not during.startswith("session" if bank.is_django else "bad callback")
 
 
+@pytest.mark.never_rerun
 def test_a_transfer_commits_once_whatever_happens_to_its_run(bank):
     repeated = ("kill", "cut", "cut and go on", "lose commit", "conflict", "defer conflict", "deadlock")
     repeated += ("autoretry", "retry", "retry quietly", "requeue")
@@ -65,11 +66,13 @@ def test_a_transfer_commits_once_whatever_happens_to_its_run(bank):
         assert outcome == (5, 1, 1 + (during in repeated), 1), during
 
 
+@pytest.mark.never_rerun
 def test_each_item_of_a_map_commits_once(bank):
     result = xstarmap(bank.transfer(during="kill"), [(), ()]).delay()
     assert (result.get(WAIT_S), bank.take_effects()) == ([5, 5], 2)
 
 
+@pytest.mark.never_rerun
 def test_a_run_that_fails_leaves_nothing_and_commits_once_when_it_is_retried(bank):
     errors = {
         "raise": "ValueError",
@@ -117,10 +120,12 @@ def test_a_unique_call_from_a_thread_follows_the_transaction(bank):
     assert send_and_count(bank, "send_from_thread", "unique", fails=False) == ("NoneType", 1)
 
 
+@pytest.mark.never_rerun
 def test_a_send_from_a_thread_without_the_context_survives_the_rollback(bank):
     assert send_and_count(bank, "send_from_thread", "without context", fails=True) == ("ValueError", 1)
 
 
+@pytest.mark.never_rerun
 def test_a_kill_after_the_commit_loses_neither_the_result_nor_the_next_step(bank):
     killed, echo = bank.transfer(after="kill"), bank.app.signature("echo")
     result = (killed | echo).delay()
@@ -150,6 +155,7 @@ def test_a_task_that_is_ended_fails_before_its_commit_and_succeeds_after_it(bank
     assert not sql(bank.url, "SELECT 1 FROM celeriac_message WHERE task_id = :id", id=task_id)
 
 
+@pytest.mark.never_rerun
 def test_messages_with_one_id_commit_once_while_its_record_is_kept(bank):
     send = bank.transfer(during="pause").set(task_id="payment-1").apply_async
     result, _ = send(), send()
@@ -293,12 +299,14 @@ assert atomic_jobs.transfer.apply((0, 1, 5), {"during": "close"}).failed()
 """
 
 
+@pytest.mark.never_rerun
 def test_a_repeated_run_keeps_its_turn_in_an_ordered_lane(bank):
     sent = [bank.transfer(during=during).apply_async(order_key="a") for during in ("cut", "lose reply", "")]
     assert ([each.get(WAIT_S) for each in sent], bank.take_effects()) == ([5] * 3, 3)
     assert sent[0].date_done < sent[1].date_done < sent[2].date_done
 
 
+@pytest.mark.never_rerun
 def test_results_in_another_store_and_encrypted_ones_survive_a_kill_after_the_commit(make_bank, redis_url):
     fernet = pytest.importorskip("cryptography.fernet", reason="encryption needs cryptography")
     secret = {
@@ -362,6 +370,7 @@ def test_plain_calls_eager_runs_and_the_sandbox_have_a_transaction(bank):
         assert bank.take_effects() == 4
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("caller", "args"),
     [("book_in_place", ["call"]), ("book_in_place", ["apply"]), ("book_in_step", []), ("book_in_batch", ["in place"])],

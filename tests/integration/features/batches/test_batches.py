@@ -85,6 +85,7 @@ def test_a_solo_worker_says_that_it_runs_batches_of_one(jobs):
     assert worker.output().count("get batches of one item") == 1
 
 
+@pytest.mark.never_rerun
 def test_a_kill_loses_no_waiting_item_and_a_shutdown_runs_them(jobs):
     killed, results = jobs.start("--", "worker_lease_s=2"), send(jobs.full, "ab")
     wait_until_held(jobs, 2)
@@ -95,6 +96,7 @@ def test_a_kill_loses_no_waiting_item_and_a_shutdown_runs_them(jobs):
     assert [result.result for result in results] == [["a", 2], ["b", 2]]
 
 
+@pytest.mark.never_rerun
 def test_an_item_that_crashes_the_process_is_buried_alone(jobs):
     results = send(jobs.full, ["a", "die", "c"])
     jobs.start()

@@ -112,6 +112,7 @@ def test_each_wait_suspends_where_staying_would_count_against_a_limit(app, start
     assert {file: len(lines(tmp_path / f"{file}.runs")) for file in cases} == dict.fromkeys(cases, RUNS_MIN + 2)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("task", TASKS)
 def test_a_sleep_keeps_its_deadline_across_a_kill(app, start, task, tmp_path):
@@ -158,6 +159,7 @@ def test_with_one_slot_a_task_lets_those_run_that_it_calls_or_polls_for(app, sta
     assert result.get(WAIT_S) == "stopped"
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 @pytest.mark.parametrize("store", ["redis", "postgres"])
 @pytest.mark.parametrize("task", TASKS)

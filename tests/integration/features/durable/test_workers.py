@@ -63,6 +63,7 @@ def waits_at(jobs, result, name):
     eventually(is_there, WAIT_S)
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("store", "pool"),
     [
@@ -93,6 +94,7 @@ def test_a_task_survives_a_kill_a_restart_and_a_failure_without_repeating_a_step
         assert lines(tmp_path / name) == ["first", "dies", "dies", "label", "label", "fails", "fails", "approved 2"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("store", "pool"),
     [
@@ -217,6 +219,7 @@ def test_a_step_is_recorded_after_an_outage_of_the_store_and_the_body_sees_no_er
         assert (result.get(WAIT_S), lines(tmp_path / "gated")) == ("last", ["first", "gate", "last"])
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("store", ["sqlite", "redis", "rabbit"])
 def test_an_id_that_is_sent_twice_at_once_runs_and_continues_once(cluster, store, monkeypatch, tmp_path):
     jobs, start = cluster
@@ -240,6 +243,7 @@ def test_an_id_that_is_sent_twice_at_once_runs_and_continues_once(cluster, store
     assert lines(tmp_path / "known") == lines(tmp_path / "by name") == ["first", "gate", "last", "last"]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize("store", ["sqlite", pytest.param("postgres", marks=PROOF), "rabbit"])
 def test_a_revoked_task_cleans_up_and_is_reported_once(cluster, tmp_path):
     jobs, start = cluster

@@ -37,6 +37,7 @@ def started(shop, name):
     return [int(line.split()[0]) for line in shop.lines(name)]
 
 
+@pytest.mark.never_rerun
 def test_racing_calls_share_the_run_of_an_owner_whose_process_is_killed(shop):
     shop.start_worker("-c", "4")
     results = {name: send_chains(shop, name, range(6)) for name in ("unique", "debounced")}
@@ -57,6 +58,7 @@ def test_revoking_a_ready_call_frees_its_key_without_a_worker(shop):
     assert unique.delay("unique", 2).id != revoked.id
 
 
+@pytest.mark.never_rerun
 @pytest.mark.proof
 def test_one_call_takes_over_from_a_lost_owner_but_not_from_a_slow_one(shop, monkeypatch):
     lease_s = 1.5 * SCALE

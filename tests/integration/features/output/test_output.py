@@ -21,6 +21,7 @@ def values_of(events):
     return [event.value for event in events]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("store", "pool"),
     [
@@ -46,6 +47,7 @@ def test_values_arrive_while_the_task_runs_and_none_is_lost(request, tmp_path, s
             assert values_of(event for event in events if event.source == f"all[{member}]") == NUMBERS[:20]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.clean_store("moves the whole store")
 def test_a_stream_survives_kills_and_a_move(tmp_path, redis_url):
     with closing(Site(tmp_path, JOBS, f"sqlite:///{tmp_path}/celeriac.db")) as site:
@@ -70,6 +72,7 @@ def test_a_stream_survives_kills_and_a_move(tmp_path, redis_url):
         assert [*app.AsyncResult(result.id).stream(after=2, timeout=WAIT_S)] == [discard, *rest]
 
 
+@pytest.mark.never_rerun
 @pytest.mark.clean_store("cuts off the state store")
 def test_an_outage_fails_no_task_and_loses_no_value_without_a_gap(tmp_path, redis_server, redis_url):
     with FaultyProxy(("127.0.0.1", redis_server.port)) as proxy, closing(Site(tmp_path, JOBS)) as site:
