@@ -1,1 +1,46 @@
-"""Client side: sending task messages and waiting for their results."""
+"""The side of Celeriac that sends task messages and waits for their results.
+
+Any program may call a task, including a web server and another task, and it should not have to load a worker for that.
+This package has what such a program needs below the public classes: the resolved options of each task, the producers
+that publish messages, and the reader of results. It lies below `app/`, so it knows an app and a task only by the
+protocols in `protocols.py`.
+
+Read `calls.py` first, which prepares and encodes a call, and then `producer.py`, which publishes it. Coroutines publish
+through `async_producer.py`. `results.py` waits for results, and `listener.py` has the thread that waits on behalf of
+coroutines and callbacks.
+
+Sending a call
+--------------
+
+A call passes through the stages of `publish_call` (`app/sending.py`). Its message does not always go to the broker at
+once, because the caller may have opened a batch or a transaction. `send_target_of` (`producer.py`) says which of the
+three receives it.
+
+A caller can choose another broker than the app's, with the option ``connection`` or ``producer``. `other_brokers.py`
+takes only the address from that object, and the app's producer keeps one further producer for each such address.
+
+An application may override `send_task` or `apply_async`, for example to store a call and send it later. The override
+therefore gets its options from `overrides.py`, in a form that another process can send.
+
+Retries
+-------
+
+When a task calls `Task.retry`, `_core/rules/retry.py` chooses the delay and checks `max_retries`. `retry.py` then
+builds the call of the retry. In a worker, that message is a follow-up: the node commits it together with the outcome of
+the run.
+
+Tasks that need a message of their own
+--------------------------------------
+
+A map calls its task as a function, once for each item, and an error callback may be called in the same way. Options
+such as limits hold only for a message, so a task that has one of them is sent instead of called. `own_message.py` says
+which tasks those are. `canvas/expansion.py` turns the map of such a task into a chord, and `errbacks.py` makes the
+choice for an error callback.
+
+Internal tasks
+--------------
+
+Some built-in tasks, such as the one behind a map, work for another task, and should be scheduled like it. Their
+messages name that task in a header (`_core/model/internal_tasks.py`). `lanes.py` takes the priority and the lane of the
+message from that header, and `_core/engine/arrivals.py` takes its pool.
+"""

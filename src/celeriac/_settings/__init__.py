@@ -1,4 +1,18 @@
-"""The settings of an app (`app.conf`), in layers: runtime changes, the configuration source, and defaults."""
+"""The settings of an app (`app.conf`): their defaults, their sources and their validation.
+
+A setting can get its value in several places, so it is looked up in layers: first the changes at run time, then the
+configuration source, such as a module or Django's settings, and last the defaults. The class `Settings` in this module
+does that.
+
+Read `defaults.py` first, which is the table of all settings. `sources.py` reads a configuration source, `validate.py`
+checks names and values, and `adapters.py` builds the broker and the result store from the settings.
+
+Changes of Django's settings
+----------------------------
+
+Tests often change Django's settings after an app has read them. `django_changes.py` notices such a change, and the app
+reads the settings again at its next use.
+"""
 
 from __future__ import annotations
 

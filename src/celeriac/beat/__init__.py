@@ -1,7 +1,21 @@
-"""The scheduler, which sends periodic tasks when they are due.
+"""The schedulers, which send periodic tasks when they are due, and `app.schedules`, which lists and changes them.
 
 `StoreScheduler` is the default. `Scheduler`, `PersistentScheduler`, `ScheduleEntry` and `Service` are Celery's
 extension points, on which schedulers such as celery-redbeat and django-celery-beat are built.
+
+Read `store_scheduler.py` first. `store.py` has its tables in the state store, and `catalog.py` has `app.schedules`. The
+schedules themselves, such as `crontab`, are in `schedules/`, and `schedules/entries.py` validates the entries of
+periodic tasks.
+
+Sending a periodic task
+-----------------------
+
+Any number of schedulers may run at the same time, so that none is a single point of failure (ADR 18).
+`_core/rules/schedule/ticks.py` chooses the runs that are due, and `store_scheduler.py` sends them under a lock.
+
+If a scheduler dies before it has recorded what it sent, the next one sends those runs again. The worker therefore drops
+a run that was sent twice (`worker/child/ticks.py`). It also drops a run that must not overlap with an earlier one,
+which holds a key while it runs. A run that is killed cannot free its key, so `worker/node/overlaps.py` does that.
 """
 
 from celeriac.beat.catalog import EntryInfo, EntryNotFound, Schedules

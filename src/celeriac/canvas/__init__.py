@@ -3,6 +3,15 @@
 ``add.s(2, 3)`` creates a signature: a task call that has not been sent yet. `chain` (or ``a | b``) runs tasks in
 sequence, `group` runs them in parallel, and `chord` runs them in parallel and passes all their results to one more
 task. `Signature.link` and `Signature.link_error` add callbacks for success and failure.
+
+Read `signature.py` first. `sending.py` sends a workflow, and `eager.py` runs tasks in the caller's process instead. The
+rules of workflows are in `_core/rules/workflow/`.
+
+Late changes of a signature
+---------------------------
+
+A program may change a signature after it has built a workflow from it. The workflow holds an immutable copy, so
+`sources.py` repeats the change there when the workflow is next read.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The web console: `console_app` returns it as an ASGI application, and ``celeriac console`` serves it."""
+"""The web console: `console_app` returns it as an ASGI application, and ``celeriac console`` serves it.
+
+The console lets an operator use `app.operations` in a browser. It consists of JSON endpoints (`endpoints/`), and of
+pages that call them. The pages are plain JavaScript modules, which need no build step. Read `application.py` first for
+the server, and `static/main.js` for the pages.
+"""
 
 from celeriac.console.access import Authorize, Role
 from celeriac.console.application import console_app

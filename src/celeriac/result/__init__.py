@@ -1,4 +1,9 @@
-"""Task results: `AsyncResult` for one task, `GroupResult` and `ResultSet` for many, `EagerResult` for eager runs."""
+"""Task results: `AsyncResult` for one task, `GroupResult` and `ResultSet` for many, `EagerResult` for eager runs.
+
+A call returns before its task has run, so the caller gets a handle with which it can wait for the outcome and read it
+later. Read `async_result.py` first, which has that handle. `backend.py` has the object behind `app.backend`, which
+reads and writes results by id. Both reach the result store through `_client/results.py`.
+"""
 
 from __future__ import annotations
 

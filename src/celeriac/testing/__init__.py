@@ -1,10 +1,19 @@
 """Tools for testing applications that use Celeriac.
 
 `Sandbox` runs tasks under the test's control, on a simulated clock. `start_worker` runs a real worker on threads of the
-test process, and `TestApp` is an app with a private in-memory broker. None of them needs pytest; the fixtures that
-provide them are declared in `celeriac_pytest`.
+test process, and `TestApp` is an app with a private in-memory broker. None of them needs pytest. The fixtures that
+provide them are declared in `src/celeriac_pytest/`, so that starting pytest does not import Celeriac.
 
 Authors of adapters use the suites in `celeriac_conformance`, and the faulty network of `celeriac_conformance.proxy`.
+
+How the sandbox joins a test
+----------------------------
+
+Read `sandbox.py` first, and then `node.py`, which runs the real engine one step at a time.
+
+The fixtures of an async test belong to its event loop, so `loops.py` runs coroutine tasks on that loop. A task that is
+sent in a database transaction must not run before the commit, but the sandbox stores its messages in memory.
+`alchemy.py` and `django.py` therefore keep such messages back until SQLAlchemy or Django has committed.
 """
 
 from __future__ import annotations

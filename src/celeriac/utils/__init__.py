@@ -1,1 +1,1 @@
-"""Public utility modules under Celery's names. Internal helpers do not belong here."""
+"""Celery's public utility modules `utils.log` and `utils.graph`. Internal helpers do not belong here."""

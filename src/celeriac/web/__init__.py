@@ -1,1 +1,16 @@
-"""Access over HTTP: the gateway, status views, webhook tasks, and the checks that they share with the console."""
+"""Access to tasks over HTTP: the gateway, the status views and webhook tasks.
+
+A browser or a program in another language cannot import the app. The *gateway* (`gateway.py`) lets it send tasks and
+read results as JSON, and the status views (`status.py`) report the state of a task. A webhook task (`webhooks.py`) has
+its work done by another web server. Read `gateway.py` first.
+
+Every request to the gateway and the console is checked in `security.py`. A gateway exposes only some tasks, but a
+stored result does not name its task, so `operations/exposure.py` decides which ids the gateway answers for.
+
+Repeated requests
+-----------------
+
+A client that gets no answer repeats its request, which must not start a second task. `operations/idempotency.py`
+recognizes the repetition by its idempotency key (ADR 49). If it is unknown whether the first message has reached the
+broker, the message is published again, and the worker drops the copy as it does for a periodic task.
+"""

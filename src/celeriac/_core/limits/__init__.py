@@ -1,1 +1,47 @@
-"""Limits, lanes and their keys."""
+"""The definitions and the arithmetic of limits, and the names of the lanes into which a queue is divided.
+
+A task that waits for its limit must not hold up other tasks, and one tenant's backlog must not delay all other tenants.
+Senders, workers and operators all take part in that, and have to agree on what a limit allows and on how a key is
+compared. This package has those shared rules. Only `table.py` uses a store; the other modules do no I/O.
+
+Read `definitions.py` first, and then `buckets.py`.
+
+Enforcing a limit
+-----------------
+
+The engine holds a limited job until its turn (`_core/engine/limits.py`, ADR 21). A worker must not collect the whole
+backlog, so it holds only the jobs that it expects to start soon. `_core/engine/admission.py` leaves the others in a
+lane, or returns them with a delay on a broker without lanes.
+
+A paused task is treated as one whose limit allows no start. A node learns of the pause in `worker/node/pauses.py`.
+
+Cluster-wide limits
+-------------------
+
+A limit that holds for all workers is counted in the state store. A *bucket* is one such limit, or one key of it. Before
+a job starts, its node takes a *permit* that covers all buckets of the job (`worker/node/permits.py`). `buckets.py`
+decides what a bucket allows, and `table.py` stores it.
+
+For short jobs under a concurrency limit, the requests for each permit would cost more than the job. The node therefore
+takes the places of several jobs at once, and prefetches those jobs (`_core/engine/reserve.py`).
+
+Three other parties use a bucket:
+
+- An operator changes a limit through `operations/limits.py`.
+- A running call corrects its cost, or holds the bucket for a time, through `_client/named_limits.py`.
+- A step of a durable task asks for its own turn, in `_features/durable/step_rates.py` and
+  `_features/durable/step_turns.py`.
+
+Lanes
+-----
+
+A worker sees a message only by claiming it, so it cannot be fair to tenants or keep the calls of one key in order. The
+broker therefore divides a queue into *lanes* (`_core/model/ports/lanes.py`, ADR 50). It serves the lanes in turn, and
+keeps the order of an ordered lane by delivering one of its messages at a time.
+
+The sender chooses the lane of a call in `_client/lanes.py`. The name of the lane comes from `lanes.py`, and contains a
+digest of the call's key, which `keys.py` compares and hashes. Operators select lanes through `operations/lanes.py`.
+
+Each store has its own implementation: `adapters/redis/lua/lanes.lua` on Redis (ADR 51), `adapters/sql/lanes.py` on SQL
+databases (ADR 52), and `adapters/sqlite/lanes.py` on SQLite.
+"""

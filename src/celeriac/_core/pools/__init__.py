@@ -1,1 +1,26 @@
-"""Worker pools: the hosts that run jobs in child processes, and the node's side of them. Pools never use a broker."""
+"""The pools of a worker, which run tasks in its child processes: prefork, threads, asyncio, green and custom pools.
+
+The pools differ in how a process runs tasks, but the node should treat them all alike. Each pool therefore has a
+*host*: the part of a child that takes jobs from the node and runs them. A *slot* is a child's capacity for one job.
+Pools never use a broker (ADR 2).
+
+Read `pool.py` first, which is the node's side of all children, and then `prefork.py`, the default host. The other hosts
+are `threads.py`, `asyncio.py`, and `green.py` for gevent and eventlet. `custom.py` has the pool classes that users
+subclass.
+
+What a crash has interrupted
+----------------------------
+
+A child that is killed cannot report what it was doing. Each child therefore records its running tasks in shared memory
+(`slot_table.py`), where the node reads which tasks a crash has interrupted.
+
+In the solo and prefork pools, short successes of one task without a result share one report for up to 4 ms. They are
+noted in the slot table meanwhile, so the crash of a child repeats none of them.
+
+Inspecting a running task
+-------------------------
+
+An operator may want to see the log lines and the stack of a task, especially if that task blocks its process. The node
+reads both through `inspection.py`, without disturbing the task (ADR 47). `_core/logs/capture.py` puts the log lines
+into memory that the node can read, and `worker/child/inspection.py` finds the stack.
+"""

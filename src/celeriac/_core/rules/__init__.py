@@ -1,1 +1,15 @@
-"""Pure decision logic. It does no I/O and starts no threads; time and randomness are passed in."""
+"""The decisions about options, routes, retries, workflows and due times, as functions without I/O.
+
+A decision that is mixed with I/O can be tested only with a server and a real clock. The functions here therefore use no
+sockets, threads or clocks. Time and randomness are passed in, and each function returns a decision that its caller
+carries out. The decisions of a worker are made in the same way, in `_core/engine/`.
+
+Read `prepare.py` first. It builds a call from the caller's arguments, with the options that `options.py` has merged and
+validated. The other subjects are:
+
+- `route.py` selects the queue or the exchange of a call.
+- `retry.py` chooses the delay of a retry, and decides whether another attempt is allowed.
+- `unfit.py` tells a call that does not fit its task's signature from a TypeError in the task's own code.
+- `workflow/` builds workflows, and decides which steps follow an outcome.
+- `schedule/` computes when periodic tasks are due.
+"""

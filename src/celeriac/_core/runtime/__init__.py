@@ -1,1 +1,10 @@
-"""Small building blocks for long-running processes: backoff, wakeup pipes, log throttles and fork hooks."""
+"""Small tools that the long-running processes of all packages share.
+
+Many modules wait after an error, split a request or limit a repeated log line. They use the tools here instead of
+writing their own: `Backoff` (`backoff.py`), `batched` (`batches.py`) and `LogThrottle` (`throttle.py`). The modules are
+largely independent, and can be read in any order.
+
+`dispatch.py` has the class `Signal`. The signals themselves are defined in `signals.py`, so that every layer can send
+them. Other modules serve the event loop of a process (`event_loop.py`, `off_loop.py`), the patch of the green pools
+(`patching.py`) and the restart of a program (`restart.py`).
+"""

@@ -1,1 +1,41 @@
-"""Serialization: message formats, serializers, compression and result records."""
+"""The formats of messages and results, with their serializers, compression, signing and encryption.
+
+A call is encoded by one process and decoded by another, which may run another release, or Celery. The formats are
+therefore Celery's, with additions that Celery ignores. This package converts between them and the values of
+`_core/model/`.
+
+Read `protocol2.py` first, which encodes a call as a message. `envelope.py` wraps a message for a store that has no
+message properties, `records.py` encodes results, and `serialization/` has the serializers.
+
+Annotated types
+---------------
+
+A serializer such as JSON knows only a few types, but a task should receive the types that its annotations name. A
+*codec* converts the values of one annotation to plain data and back (`codec/codec.py`, ADR 89). `arguments.py` holds
+the codecs of a task's parameters and of its result.
+
+A message also contains other calls: the later steps of its workflow, its callbacks and the items of a map. A worker
+cannot know the original types of their arguments, so the first sender applies the codecs to those too
+(`_client/embedded_calls.py`).
+
+Stored errors
+-------------
+
+The error of a task is stored in its result, or in the journal of a durable task, and is raised again in another
+process. `exceptions.py` writes the error and rebuilds it. `exception_classes.py` looks for its class among those that
+are loaded. Where that class cannot show the error as it was raised, it derives a *stand-in*: a subclass with the same
+name, which the same ``except`` clauses catch.
+
+If the class is missing, a durable task could take another branch than in its first run. `_features/durable/errors.py`
+prevents that.
+
+Encrypted tasks
+---------------
+
+The keys belong to an app, and `_settings/serializers.py` binds them to the serializer in `serialization/encryption.py`
+(ADR 54). The data of a task also appears outside its own message. `_client/encrypted_calls.py` therefore extends the
+encryption to its workflow, and `encrypted_results.py` to its result.
+
+Logs, events and displays must not reveal that data either. Any code that shows or stores the data of a task must first
+ask `hides_all` (`_core/model/hidden.py`), as `shown_error` in `exceptions.py` does.
+"""

@@ -1,1 +1,25 @@
-"""RabbitMQ broker and ``rpc://`` result store, compatible with Celery's queues."""
+"""The RabbitMQ broker and the ``rpc://`` and ``amqp://`` result stores, which are compatible with Celery's queues.
+
+RabbitMQ pushes messages to a consumer, and a message that waits in a queue cannot be changed. To record anything about
+a message, such as a delay or a crash, this adapter therefore publishes a copy and acknowledges the original (ADR 6).
+Revocations, pauses and failures are kept in the state store.
+
+Read `broker.py` first, and then `consumer/dispatch.py`, which has the states of a delivery. `client/` and `codec/` are
+Celeriac's own AMQP client (ADR 72), and `messages/` converts messages to AMQP's form.
+
+Prefetch
+--------
+
+The server pushes messages until the *prefetch window* of a consumer is full, but the number that a worker wants keeps
+changing. The window of a queue therefore widens and narrows, by the rules in `consumer/prefetch.py` (ADR 82).
+
+To return a message may cost its place in the queue, so a worker does not search past the messages of a full pool, as it
+does on other brokers. Such a message stops its queue in that worker until the pool has room
+(`_core/engine/blocked_queues.py`).
+
+Queues under policies
+---------------------
+
+A policy on the server may delete a queue that has not been used for some time, together with its messages. A background
+thread, which `consumer/node.py` starts, keeps such queues from expiring (`consumer/keep_alive.py`, ADR 78).
+"""
