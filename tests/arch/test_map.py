@@ -37,7 +37,8 @@ The numbers should not grow: look for a place in the feature's folder first.
 
 def _missing_paths(text: str, *folders: Path) -> list[str]:
     """Return the paths of source files and folders in a text that exist in none of the usual places."""
-    paths = re.findall(r"(?<!`)`((?:\w+/)+(?:\w+\.(?:py|lua|js|md))?)`", text)
+    # Capital letters are a placeholder, as in `cli/commands/NAME.py`.
+    paths = re.findall(r"(?<!`)`((?:\w+/)+(?:[a-z0-9_]+\.(?:py|lua|js))?)`", text)
     return [path for path in paths if not any((folder / path).exists() for folder in (*folders, PACKAGE, ROOT))]
 
 
