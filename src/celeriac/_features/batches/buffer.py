@@ -1,6 +1,8 @@
-"""Batches in a worker: each message is a coroutine that waits until one call of the body has processed many of them.
+"""Forming the batches of a batch task in a worker, and giving each item its outcome.
 
-Until then the worker holds the message as it holds any running task, so a killed worker loses none.
+Each message of a batch task runs as a coroutine, which adds its item to the task's `BatchBuffer` and waits. The buffer
+calls the body with a list of items when it has enough of them, when one has waited long enough, or when the worker is
+shutting down. Until then the worker holds each message as it holds any running task, so a killed worker loses none.
 """
 
 from __future__ import annotations

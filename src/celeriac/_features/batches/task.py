@@ -1,4 +1,10 @@
-"""Batch tasks: a function that takes a list becomes an ordinary task that takes one item."""
+"""Turning a function that takes a list of items into an ordinary task that takes one item.
+
+Senders, argument checks and retries see a task with one argument. In a worker, a call of that task adds its item to the
+buffer and waits. The buffer later calls the same task with a `BatchItems` list, and only that call reaches the user's
+function. A base class or a framework that wraps the task's call therefore encloses the whole batch once. A call outside
+a worker runs the function at once, with a list of one item.
+"""
 
 from __future__ import annotations
 

@@ -1,12 +1,161 @@
-"""Execution of durable tasks. The public API is `celeriac.durable`; the journal's rules are in `celeriac._features.durable.rules`.
+"""Durable tasks, which continue where they stopped and can wait for days without occupying a worker.
 
-- `admission` decides whether a message may run, and claims the journal for it.
-- `run` wraps the task's body, and records how it ended: with a suspension, a retry or a final state.
-- `calls` has the base class of durable calls; `steps`, `waits` and `children` have its subclasses.
-- `branches` assigns keys to the calls of concurrent threads and asyncio tasks, and replays the order of their returns.
-- `replay` stops a run whose code has left the recorded path, and `dry_run` finds that out before a deploy.
-- `keys` derives idempotency keys.
-- `errors` rebuilds recorded errors, and checks that the same ``except`` clauses catch them.
-- `writer` collects the changes of the journal and writes them.
-- `drivers` lets functions and coroutines share one implementation.
+An ordinary task starts again from its first line after a crash or a retry. If it had already charged a card, it charges
+the card again. It also cannot wait for a day, or for a person's approval, without holding a slot of a worker.
+
+A task with ``durable=True`` makes *durable calls* instead, with the functions of `celeriac.durable`. A *step* calls a
+function once (`durable.step`), and a *loop* goes through many items and saves its position (`durable.loop`). A *wait*
+lasts until a time (`durable.sleep`), until another program sends an *event* (`durable.wait_for`), or until other tasks
+have ended (`durable.call`). The last of these is simply a *call* in the code. Each task or workflow that it sends is a
+*member*: a group has several, and anything else is one member.
+
+The outcome of each durable call is an *entry* in the task's *journal*, a value in the state store. Every run starts the
+body from its first line, but a durable call that already has an entry returns the recorded outcome without doing its
+work. This is a *replay*. An entry is found by its *key*, which is the name that the user has given the call, followed
+by ``#2``, ``#3`` and so on if the name is used again. Older entries move from the journal to immutable *pages*, so that
+a write stays small. Events stay in the journal's *mailbox* until the task reads them.
+
+A wait usually ends the run, which is a *suspension*. An exception unwinds the body, the wait is written to the journal,
+and the message is acknowledged together with a new one, the *continuation*, which runs the task again. The continuation
+is sent with a delay of at most 12 hours, and that copy is the *timer*. Whoever ends the wait earlier, for example by
+sending the event, publishes another copy without a delay, the *wakeup*. The retry of a step is such a wait too. A short
+wait in a task with a long journal *stays* in its run instead, because the replay would cost too much.
+
+One task can therefore have several messages in the broker, and no transaction covers both the broker and the journal.
+To keep them from all running, the journal names one message as its *owner*, and a run has to *claim* the journal before
+it may write. `rules.py` states who may do so, and ADR 55 gives the reasons for this design.
+
+Stored keys
+-----------
+All keys are in the state store. The feature has no SQL table of its own.
+
+| Key | Value | Lifetime |
+|---|---|---|
+| ``durable:ID`` | The `Journal` of the first task with this id. | 30 days from its last write. |
+| ``durable-of:TASK:ID`` | The `Journal` of a task of another name with the same id. | The same. |
+| ``page:NAME:JOURNAL_KEY`` | Older entries of that journal, by key. | 90 days, renewed by a write after 30. |
+| ``durable-call:CALL:MEMBER`` | The `MemberOutcome` of one member of a call. | 120 days. |
+| ``durable-call:DIGEST:offer`` | The `CallOffer` of a call that stays in its run. | 30 days. |
+| ``j``, start time, digest | The id and name of a task, as a sorted key. | From its first suspension to its end. |
+
+A journal is changed only with `compare_and_set`. Its entries move to a page when they exceed 4 KB, or when there are
+about eight, and the page is written before the journal that names it. After a success, the journal and its pages are
+kept as long as the result, or for 30 days if results never expire. If the task was ever suspended, the journal lasts at
+least 30 days, because a timer that is still in its queue must find it. The keys of a call are deleted as soon as its
+value, its timeout or its cancellation is recorded. A step with rate limits also writes to the keys of
+`_core/limits/table.py`.
+
+Messages carry these marks:
+
+| Mark | Kind | Meaning |
+|---|---|---|
+| ``celeriac_sent`` | Property | The time of sending and a random id, which tell a second call from a redelivery. |
+| ``celeriac_durable`` | Header | The *ticket* of a continuation, which names the wait that it may end. |
+| ``celeriac_copy`` | Property | The *copy id*, which tells apart the timer and the wakeups of one wait. |
+| ``celeriac_caller`` | Header | The `Caller` to which the built-in task ``celery.notify`` passes an outcome. |
+
+Modules
+-------
+Read `rules.py` first. Then follow a message through `admission.py`, `run.py`, `calls.py` and `steps.py`.
+
+The journal:
+
+- `rules.py` defines the journal, and decides which message may run and how the journal changes.
+- `journals/__init__.py` introduces the modules that use journals without running a task.
+- `journals/store.py` finds, reads and writes journals and their pages, and wakes and revokes their tasks.
+- `journals/events.py` puts an event into the mailbox of a task.
+- `journals/call_outcomes.py` stores the outcomes of the members of a call, and wakes the task after the last one.
+- `journals/offers.py` sends the member of a call that stays in its run.
+- `journals/index.py` keeps the list of unfinished tasks, for operators.
+- `journals/messages.py` finds out what a message in a queue means for its task, such as a timer that is obsolete.
+- `journals/views.py` turns a journal into the progress that commands and the console show.
+
+One run:
+
+- `guard.py` is the worker's part. It starts the claim, and answers a second call of a task that has already ended.
+- `admission.py` claims the journal for a message, or decides how to settle a message that must not run.
+- `run.py` calls the body, and records whether the run ended with a suspension, a retry or a final state.
+- `writer.py` collects the changes that a run makes to its journal, and writes them.
+- `continuations.py` builds the message that continues a task.
+- `stays.py` decides which short waits stay in their run, and waits for them.
+- `output_lifetimes.py` keeps the custom state and the stream of a waiting task from expiring.
+
+The durable calls:
+
+- `calls.py` has their base class, and implements `durable.done`, `durable.changed` and `durable.key`.
+- `steps.py` implements steps and loops.
+- `waits.py` implements the waits for a time and for an event.
+- `children.py` implements `durable.call`, which sends its members, waits for them and retries them.
+- `child_workflows.py` builds the messages of each member, with a last step that reports the outcome.
+- `branches.py` assigns keys to the calls of concurrent threads and asyncio tasks, and replays their order.
+- `drivers.py` lets functions and coroutines share one implementation of each call.
+- `options.py` has `durable.Step`, with the retry options and the limits of one step.
+- `step_values.py` finds the codecs that give recorded values their annotated types.
+- `step_rates.py` makes a step wait for its rate limits.
+- `step_turns.py` decides, without I/O, when it is the turn of such a step.
+- `keys.py` derives idempotency keys, and notices a key that is given to the wrong step.
+
+The checks that stop a task before it does harm:
+
+- `replay.py` stops a task whose code has left the recorded path.
+- `repeats.py` stops the retry of a failed task from repeating a step that was renamed.
+- `dry_run.py` replays a journal without doing any work, to find code that cannot continue it before a deploy.
+- `errors.py` rebuilds recorded errors, and keeps a task from taking another path because an error's class is missing.
+- `open_transactions.py` detects a durable call inside a transaction of Django or of another framework.
+- `sessions.py` does the same for SQLAlchemy.
+- `unawaited.py` detects a durable call of a coroutine that is never awaited.
+
+Outside this folder
+-------------------
+Declaring and sending:
+
+- `durable.py` has the public functions.
+- `_core/model/durable.py` has the marks, the exceptions that unwind a body, and `DurableControl`, the protocol of
+  `Run.durable`. `_core/model/states.py` has the state SUSPENDED, and `_core/model/policy.py` has `is_durable`.
+- `_client/options.py` declares the option, refuses those that conflict with it, and makes the task keep its failures.
+  `_client/limits.py`, `_client/lanes.py`, `_client/other_brokers.py` and `schedules/entries.py` refuse a limit with a
+  cost, an `order_key`, another broker, and a periodic task with a fixed id.
+- `_client/calls.py` adds ``celeriac_sent``, and `app/sending.py` refuses a call with the id of a cancelled task.
+- `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback.
+- `result/async_result.py` has `notify`, and `result/diagnosis.py` explains what a task waits for. Both go through
+  `_features/results.py`.
+
+Running:
+
+- `app/task_internals.py` creates the guard. It also gives a journal in memory to a plain call and, for
+  `canvas/eager.py`, to an eager run.
+- `app/builtins.py` has ``celery.notify``, which delivers the outcome of a member or an event that was sent in a
+  transaction, and accepts offers. `_core/execution/workflow.py` sends it with the error if a member fails.
+- `_core/execution/body.py` calls the body through `Run.durable`, and turns a suspension into an outcome.
+  `_core/execution/subtasks.py` lets running steps end before it cancels asyncio tasks, and
+  `_core/execution/step_limits.py` applies the time limit of a step.
+- `app/task.py` and `_client/retry.py` make `Task.retry` in a step retry only that step. `canvas/replace.py` keeps the
+  body from mistaking `Task.replace` for a failure.
+- `_client/integration.py` has a framework's context surround each step instead of the body, and
+  `_client/named_limits.py` does not correct a task's limit again during a replay.
+- `worker/child/outcome.py` commits the messages of a suspension. `worker/child/execute.py` decides which state to store
+  when a run starts, and `worker/child/ticks.py` counts a suspended periodic task as still running.
+- The engine leaves it to a child to end a revoked or expired task, which may have begun and may have to clean up
+  (`_core/engine/arrivals.py`, `_core/engine/settle.py`, `_core/engine/running.py`, `_core/engine/limits.py` and
+  `_core/engine/unfit.py`).
+- `worker/node/loop.py` tells the child whether waits may stay, and keeps a failed task as a dead letter on a broker
+  that keeps no failures. `worker/node/permits.py` and `worker/node/startup.py` check the state store at the start.
+- `worker/control/handlers.py` writes a revocation that arrives by remote control to the journals.
+- `_features/output/` does not repeat output in a replay, and `_features/equal_calls/gate.py` lets a task that has begun
+  continue whatever equal calls there are.
+
+Operating and testing:
+
+- `operations/durable.py` lists the unfinished tasks, for `cli/commands/durable.py` and `console/endpoints/durable.py`.
+- `operations/tasks.py` reads a journal, sends an event and revokes a task. `cli/commands/notify.py`,
+  `cli/output/task.py`, `console/endpoints/tasks.py` and `console/static/journal.js` offer that to operators.
+- `operations/retry_from_step.py` retries a failed task from one of its steps. `operations/letter_actions.py` also
+  retries the failed tasks that it has called, and `operations/resume.py` forgets their errors.
+- `operations/ending.py` and `operations/durable_messages.py` end a task, or fail its call, when a message is deleted.
+- `operations/queues.py`, `operations/waiting.py` and `_core/monitoring/counts.py` leave obsolete timers out of listings
+  and counts. `operations/limits.py` lists the limits of steps.
+- `operations/release.py` and `cli/commands/doctor/release_checks.py` replay waiting tasks before a deploy, and
+  `operations/hand_back.py` does not give a durable task to Celery unless it is forced to.
+- `worker/observers/history.py` records the steps of each run, and `_core/logs/tasks.py` has the log lines.
+- `testing/sandbox.py` lists the recorded steps, and `testing/crashes.py` simulates a crash before or after a record.
 """

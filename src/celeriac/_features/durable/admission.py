@@ -1,4 +1,10 @@
-"""Deciding whether a message of a durable task may run, and claiming the journal for it."""
+"""Deciding whether a message of a durable task may run, and claiming the journal for it.
+
+A delivered message may be the first call of its task, a continuation, a redelivery of either, or a second call with the
+same id. `rules.admit` tells these apart by the journal. This module reads and writes the journal for that decision, and
+returns a `DurableRun` if the body is to run, or else how to settle the message. It also records a final state that the
+node has decided, and opens the journal of an eager run.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The base class of durable calls.
+"""The base class of durable calls, which are the steps, loops and waits in the body of a durable task.
 
-A call gets a key, runs until the journal has an outcome for that key, and then returns or raises the recorded outcome.
-A replay finds the outcome already there, so the body sees the same values as in the first run.
+Each call first gets a key from its name. It then works or waits until the journal has an outcome for that key, and
+finally returns or raises the recorded outcome. A replay finds the outcome already there. Since the first run also takes
+its values from the record, the body sees the same values in both.
 """
 
 from __future__ import annotations

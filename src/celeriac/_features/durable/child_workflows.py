@@ -1,4 +1,9 @@
-"""The workflows that durable tasks call, and the delivery of their outcomes."""
+"""Building the messages with which `durable.call` sends a task or a workflow.
+
+A called task does not know that a durable task waits for it. Each member of a call is therefore extended by a last step
+and an error callback, both of the built-in task ``celery.notify``, which pass the outcome to the caller. This module
+also gives the returned values the types that the called tasks have annotated.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The durable call that sends a workflow and waits for it."""
+"""The implementation of `durable.call`, which sends a task or a workflow and waits for its outcome.
+
+The *children* in this feature are the tasks that a durable task has called, and not the processes of a worker. They are
+usually sent with the suspension of their caller, which is woken when each member of the call has stored its outcome.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The messages that continue a durable task after a wait or a retry."""
+"""The messages that continue a durable task after a wait or a retry.
+
+A continuation is a call of the same task with the same id. It carries a ticket, which names the wait that it may end,
+and a copy id. The journal stores it without a delay, so that any process can publish it as a wakeup. The run that is
+suspended publishes it with a delay, as the timer of the wait.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,12 @@
-"""The check that a recorded error reaches the same ``except`` clause as the error that was raised.
+"""Rebuilding recorded errors, and checking that the same ``except`` clause catches them as in the first run.
 
-A class that is not loaded is replaced by a stand-in with its bases. That is right only if the body cannot name the class.
-It can if the class has moved, or if the ``except`` clause itself loads it, as ``client.exceptions.NoSuchKey`` does.
+If a step fails and the body catches the error, every replay has to raise an error of the same class, or the body would
+take another path. The replay may run in a process that has not loaded that class. The error then gets a stand-in class
+with the same bases, which is correct only if the body cannot name the real class.
+
+The body can name it in two cases. If the class has moved to another module, the task fails with an explanation. If the
+``except`` clause itself loads the class, as ``client.exceptions.NoSuchKey`` does, the run ends, and the task is
+replayed with the class loaded.
 """
 
 from __future__ import annotations

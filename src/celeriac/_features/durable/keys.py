@@ -1,6 +1,11 @@
-"""The idempotency keys of one run, and the detection of a key whose step never follows.
+"""The idempotency keys that `durable.key` returns, and a check that each is used by the right step.
 
-Such a key never changes, so a provider would take all requests with it for repetitions of the first.
+A step runs again if its process dies before the step is recorded. To make that harmless, the step can send an
+idempotency key with its request, by which a service such as a payment provider recognizes a repetition. The key is
+derived from the task, the step's name and the number of that name's use, so it is the same in every run.
+
+If the name that is given to `durable.key` is not that of the step, its number never advances, and each request gets the
+same key. The service would then take all of them for repetitions of the first. This module detects that mistake.
 """
 
 from __future__ import annotations

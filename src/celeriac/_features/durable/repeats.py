@@ -1,7 +1,11 @@
-"""The check that the retry of a failed task does not repeat a recorded step under another key, or skip one.
+"""The check that the retry of a failed task neither repeats a recorded step under another key nor skips one.
 
-Names cannot show that: a failed task has no wait ahead, so a step that was renamed, or shifted by a further use of its
-name, looks like the next new one. Its function and its arguments are still those of the record.
+A user often changes the code of a failed task and then retries it. The change may rename a step, or add a use of a
+name, which shifts the numbers in the keys of the later uses. In a waiting task, `Replay` notices this, because new work
+appears before the recorded wait. A failed task has no wait ahead, so such a step looks like the next new one.
+
+Its function and its arguments are still those of its record, however. Each record has a checksum of them, and this
+module compares the checksums.
 """
 
 from __future__ import annotations

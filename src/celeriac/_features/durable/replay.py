@@ -1,6 +1,12 @@
-"""The check that a replay takes the path of the earlier runs, which changed code may not do.
+"""The check that a replay takes the same path through the body as the earlier runs did.
 
-Calls match their entries by name, so a replay may skip entries. It may do new work only where the last run stopped.
+The code of a task may be changed while the task waits. Durable calls find their entries by name, so a replay may skip
+entries without harm. A call without an entry is different: if it comes before the place at which the last run stopped,
+it may be a renamed step, whose work would be done twice. New work is therefore allowed only from that place on, and
+otherwise the task fails with `JournalMismatch`.
+
+The task also fails if the replay passes over recorded *clean-up*, which is work that was done in the handler of an
+error or under `durable.shielded`. That work may have undone the steps that the replay takes for done.
 """
 
 from __future__ import annotations

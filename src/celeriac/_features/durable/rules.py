@@ -1,14 +1,23 @@
-"""The journal of a durable task, and its transitions.
+"""The journal of a durable task, and the pure functions that decide about it.
 
-A transition may be applied twice, because the reply to a write may be lost. Four rules keep exactly one message of
-a task alive, without a transaction between the broker and the journal:
+A *transition* takes a journal and returns the changed one. It may be applied twice, because the reply to a write may
+be lost.
 
-- Of the calls with one name and id, the first to claim the journal becomes its owner. The others are duplicates.
-- A message that has written a wait never runs the body again. If it is delivered again, it only repeats its follow-ups.
-- Of the continuations of a wait, the first to claim the journal becomes its owner. The others are discarded.
-- Of the runs of the owner, the last to claim the journal may write. The others stop at their next write.
+No transaction covers both the broker and the journal, and a process may be killed between a write to one and a write to
+the other. A task can therefore have several messages, each of which may be delivered more than once. The journal names
+the one that may run as its *owner*. Four rules ensure that exactly one message carries the task on:
 
-An entry's *key* is its name, and from the second use of that name on ``NAME#2``, ``NAME#3`` and so on.
+- If a task is sent several times with one id, the first message to claim the journal becomes its owner. The others are
+  duplicates.
+- A message that has written a wait never runs the body again. If it is delivered again, it only repeats the messages
+  that were to be published with its acknowledgement.
+- A wait may have several continuations: its timer and any number of wakeups. The first to claim the journal becomes its
+  owner, and the others are discarded.
+- The owner may be delivered again while an earlier run of it is still alive. Each run writes a random *token* with its
+  claim, and only the last to do so may write. The others stop at their next write.
+
+The *key* of an entry is the name of its durable call, and from the second use of that name on ``NAME#2``, ``NAME#3``
+and so on.
 """
 
 from __future__ import annotations

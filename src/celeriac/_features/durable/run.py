@@ -1,6 +1,9 @@
-"""One run of a durable task: calling its body and recording how it ended.
+"""One run of a durable task, which calls the body and records how it has ended.
 
-A suspension is written after the body has unwound.
+`DurableRun` holds the state that the durable calls of a run share. A call that has to end the run, because it waits or
+has found a problem, notes the reason and raises `Suspended`. The reason counts even if the body catches that exception.
+A suspension is written to the journal only after the body has unwound, so that its ``finally`` blocks have ended before
+another worker can continue the task.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
 """Detection of the SQLAlchemy transactions that stay open across durable calls.
 
-SQLAlchemy has no current transaction, so its events tell which sessions and connections a run uses. It also begins a
-transaction for any query. One that has only read loses nothing in a rollback, and counts only as a ``begin()`` block.
+A wait unwinds the body, which rolls back an open transaction while the steps in it stay recorded. A durable call inside
+such a transaction is therefore refused.
+
+SQLAlchemy has no notion of a current transaction, so this module listens to its events to learn which sessions and
+connections a run uses. SQLAlchemy also begins a transaction for any query. One that has only read loses nothing in a
+rollback, so it is refused only if it is an explicit ``begin()`` block.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Short waits that stay in their run, because a suspension would replay a long journal."""
+"""Short waits that stay in their run instead of suspending the task.
+
+After each suspension, the next run replays the whole journal. A task that waits in a loop would therefore take time
+that grows with the square of its length. Once a journal is long, a sleep or a `durable.call` that takes no longer than
+a few replays waits in the process instead. Meanwhile it reads the journal from time to time, to notice a revocation or
+the end of the call.
+"""
 
 from __future__ import annotations
 

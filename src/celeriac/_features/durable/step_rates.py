@@ -1,4 +1,9 @@
-"""The rate limits of a step: `durable.Step(name, limits=[...])`."""
+"""Making a step wait for its rate limits, which ``durable.Step(name, limits=[...])`` declares.
+
+The node applies the limits of a task before the task starts, but it knows nothing of steps. A step therefore asks the
+state store for its own turn before each attempt. If the turn is not due soon, the task is suspended until the step
+should ask again. `celeriac._features.durable.step_turns` makes the decision, and this module reads and writes for it.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,15 @@
-"""The turns of durable steps in the buckets of `_core/limits/buckets.py`.
+"""Deciding when a durable step may start under its rate limits.
 
-A step is charged only when its turn is due, as a task is, so holds and corrections apply to those that wait. It queues up
-with the nodes, or they would always be faster. It does not yield to other steps, because a suspended step may come back
-late: among steps, the queue only spreads the times at which they ask again. The exception is a step whose fair lane has
-had the latest turn: it yields to the steps of other lanes that are ahead of it.
+A cluster-wide limit is stored as a *bucket*, which has the time of the next turn and a queue of those that wait for one
+(`_core/limits/buckets.py`). Nodes ask for turns on behalf of tasks, and steps ask for their own. These rules apply:
+
+- A step is charged only when its turn is due, as a task is. If the limit is held or corrected in the meantime, that
+  also affects the steps that are already waiting.
+- A step joins the same queue as the nodes. Otherwise the nodes would always take a free turn before it.
+- A step does not give way to other steps that are ahead of it, because they are suspended and may come back late. Among
+  steps, the queue only spreads the times at which they ask again.
+- The exception is a step whose fair lane has had the latest turn. It gives way to the steps of other lanes that are
+  ahead of it, so that one lane cannot take all turns.
 """
 
 from __future__ import annotations

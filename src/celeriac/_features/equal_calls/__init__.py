@@ -1,1 +1,91 @@
-"""Unique and debounced tasks."""
+"""Unique and debounced tasks, whose calls with equal arguments share one run.
+
+A user clicks a button twice, or saves a document ten times in a minute, and each time the program sends the same task.
+With ``unique_for=60``, the first of the equal calls within a minute runs, and the others get its outcome. With
+``debounce=5``, a call waits for five seconds, and an equal call within that time *supersedes* it, so that only the last
+one runs. Debounced calls that follow each other so closely form a *burst*, which lasts at most `debounce_max`.
+
+Calls are *equal* if they have the same *key*. It consists of the task's name and a digest of the arguments, or of those
+that `unique_by` or `debounce_by` names.
+
+In general, every call is published, and a child decides before each run. The call that starts is the *owner*, and it
+leaves its outcome in the state store. An equal call returns to its queue with a delay until that outcome is there. It
+then ends with the same outcome under its own id, and its callbacks and its workflow go on. An owner counts only while
+its record exists, so if it is lost, deleted or forgotten, the next call runs.
+
+The sender takes a *shortcut* if nothing depends on the call and it is published at once. That is, the call has no given
+id, callback or workflow, is no retry, and is not sent in a transaction or in ``app.batch()``. A unique call is then not
+published if an equal one was, and its sender gets the result of that one. A debounced call is published with a delay,
+and cancels the call before it in the broker. ADR 91 explains why both ways exist.
+
+Stored keys
+-----------
+All keys are in the state store. ``KEY`` stands for ``unique:TASK:DIGEST`` or ``debounce:TASK:DIGEST``, and *the period*
+for `unique_for` or `debounce_max`. Workers write these keys:
+
+| Key | Value | Lifetime |
+|---|---|---|
+| ``equal:KEY`` | The `KeyHistory`, with the latest owners and bursts. | The period and a day. |
+| ``equal-run:ID`` | How far an owner has got, and finally its outcome. | After its end, the period and a day. |
+| ``unique-skipped:ID`` | A mark that this call does not run. | The period and 5 minutes. |
+
+While an owner runs, its record lasts for 5 minutes, or for a day if the task is durable or atomic, and a thread renews
+it every 30 seconds. While it waits for a retry, the record lasts until a day after that is due. That of a waiting
+durable task lasts for 31 days.
+
+The shortcuts use these keys:
+
+| Key | Value | Lifetime |
+|---|---|---|
+| ``unique:TASK:DIGEST`` | ``claimed:ID`` during the publish, then ``sent:ID``. | 10 seconds, then the period. |
+| ``unique-call:ID`` | The call's queue, and the last purge of that queue. | The period; 366 days after a move. |
+| ``unique-expiry:ID`` | The time at which the call expires, if it does. | The period. |
+| ``unique-purge:QUEUE`` | A name for the last purge, and the ids that workers held then. | 366 days. |
+| ``debounce:TASK:DIGEST`` | The current burst, with the id of its last call. | Until that call is due. |
+| ``debounce-tickets:XX`` | A counter that orders the calls whose digests end in ``XX``. | Unlimited. |
+| ``debounce-sent:KEY`` | The last call that took the shortcut, for workers. | `debounce` and an hour. |
+| ``debounce-call:ID`` | The id of the call that has superseded this one. | `debounce` and an hour. |
+| ``debounce-last:KEY`` | The id of the last call, also after its burst. | A day. |
+| ``debounce-repeat:ID`` | The later call because of which this one must not run again. | A day. |
+
+Messages carry two properties. The feature has no SQL table of its own.
+
+| Mark | Meaning |
+|---|---|
+| ``celeriac_call`` | The *stamp*, a `SendStamp`, which says when and how the call was sent. |
+| ``celeriac_waiting`` | The message will only be compared with others, so it takes no turn under the task's limits. |
+
+Modules
+-------
+Read `rules.py` first, and then `gate.py`.
+
+- `rules.py` decides which owner can stand for a call, and when a burst is due.
+- `gate.py` applies those rules to one delivery, and keeps the history and the owner's record in the state store.
+- `guard.py` is the worker's part. It turns the decision of the gate into a run, a delay or a shared outcome.
+- `unique.py` computes the key of a call, has the shortcut for unique tasks, and frees the keys of deleted calls.
+- `debounce.py` has the shortcut for debounced tasks, and finds the call that has superseded another.
+
+Outside this folder
+-------------------
+- `_client/options.py` declares the options. `_client/limits.py` checks them and makes the `Uniqueness` or `Debounce` of
+  `_core/model/policy.py`. `schedules/entries.py` refuses a debounced periodic task with a fixed id.
+- `_core/limits/keys.py` computes the digest of the arguments, with the secret from `_client/key_secret.py`.
+- `_core/model/equal_calls.py` defines the two properties, and `_client/calls.py` adds them to a message.
+- `app/sending.py` decides whether a call takes the shortcut. `web/gateway.py` and `operations/idempotency.py` leave out
+  the id that they would give a call where that would prevent it.
+- `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback, and
+  `_client/retry.py` refuses to send its retry to another broker.
+- `app/task_internals.py` creates the guard, and `worker/node/permits.py` requires a state store at the start.
+- `_core/engine/arrivals.py` lets a message with ``celeriac_waiting`` pass the limits. With `_core/engine/settle.py`, it
+  leaves the final state of a unique call to a child, which has to update the owner's record. The latter also reports a
+  cancelled debounced call as superseded.
+- `_core/model/run.py` and `worker/child/outcome.py` keep the result of a unique task longer by its period, because
+  equal calls read it.
+- `result/in_tasks.py` refuses a unique task's wait for its own result, and `result/diagnosis.py` explains why a call
+  waits or was superseded. `AsyncResult.forget` frees the key through `_features/results.py`.
+- `operations/ending.py` and `operations/tasks.py` free the keys of deleted and revoked calls. `operations/queues.py`
+  records a purge, and `operations/waiting.py` a move to another queue.
+- `operations/letter_actions.py` does not retry a failed call that was superseded. `operations/hand_back.py` drops such
+  repeats, and recognizes the calls that wait for an owner, which Celery would run.
+- `cli/hand_back.py` and `console/static/pages/task.js` have the texts that operators see for these cases.
+"""

@@ -1,17 +1,23 @@
-"""The sender's shortcut for debounced tasks: a call that nothing depends on is delayed, and cancels the one before it.
+"""The sender's shortcut for debounced tasks, which publishes a call with a delay and cancels the call before it.
 
-Workers decide about all other calls (`celeriac._features.equal_calls.gate`). ``debounce-sent:<key>`` shows them the last one from here.
+It applies to calls that nothing depends on. Workers decide about all others (`celeriac._features.equal_calls.gate`),
+and learn of the last call from here through ``debounce-sent:KEY``.
 
-``debounce:<task>:<key>`` holds the burst that is in progress, and expires when its last call is due. A sender takes a
-ticket from the key's counter, publishes, and only then enters its call. Of two calls, the one with the lower ticket is
-cancelled, in whichever order they are entered. So a call is only ever cancelled in favor of a message that was published
-after the call began, and a sender that stops at any step causes at most an extra run.
+Several senders may make equal calls at once, and any of them may stall or die. They have to agree on which call is the
+later one without comparing their clocks. A sender therefore takes three steps:
 
-``debounce-call:<id>`` holds the id of the call that superseded this one.
+1. It takes a *ticket*, which is the next number of a counter in the state store.
+2. It publishes its call.
+3. It enters the call in the record of the current burst. Of this call and the one that was there, the one with the
+   lower ticket is cancelled, and ``debounce-call:ID`` names its successor.
 
-A call that is already due is not cancelled, but it must not run again after a later one. ``debounce-last:<key>`` therefore
-outlives the burst with the id of its last call. A sender reads that before it takes its ticket, and after its publish marks
-the call in ``debounce-repeat:<id>``, where a worker looks before a retry or a repeated run.
+A call is thus cancelled only in favor of a message that was published after the call began. A sender that stops after
+any of the steps causes at most an extra run.
+
+The record of a burst expires when its last call is due, so a call that may have started is never cancelled. Such a call
+must still not be retried after a later one, whose work it could undo. ``debounce-last:KEY`` therefore keeps its id
+beyond the burst. The next sender reads that id before it takes its ticket, and after its publish marks the call in
+``debounce-repeat:ID``. A worker looks for that mark before a retry or a repeated run.
 """
 
 from __future__ import annotations

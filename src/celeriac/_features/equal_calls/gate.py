@@ -1,7 +1,12 @@
-"""The state with which workers let equal calls share one run (ADR 91). The rules are in `celeriac._features.equal_calls.rules`.
+"""Deciding in a worker whether a call runs or shares the run of an equal call (ADR 91).
 
-``equal:<key>`` holds the `KeyHistory` of equal calls. ``equal-run:<id>`` holds how far an owner has got, and at last its
-outcome. An owner counts only while that record exists, so a lost, deleted or forgotten one leaves the work to the next call.
+A `CallGate` is created for each delivery of a unique or debounced task. It reads the history of the call's key from the
+state store, and applies `celeriac._features.equal_calls.rules`. The call then runs, waits, takes the outcome of another
+call, or is superseded.
+
+A call that runs is an *owner*. Its record, ``equal-run:ID``, shows how far it has got, and finally holds its outcome.
+An owner counts only while that record exists, and the record of a running owner expires unless its process renews it.
+An owner that is lost, deleted or forgotten therefore leaves the work to the next call.
 """
 
 from __future__ import annotations

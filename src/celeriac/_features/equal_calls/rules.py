@@ -1,4 +1,10 @@
-"""Which of equal calls runs: the rules of `unique_for` and `debounce` in a worker (ADR 91). Times are POSIX seconds."""
+"""The rules by which a worker decides which of several equal calls runs (ADR 91).
+
+The `KeyHistory` of a key remembers the latest calls that have started, the *owners*, and the latest bursts of debounced
+calls. The functions here add a call to that history, and find the owners whose run can stand for it. For a unique task,
+those were sent within `unique_for` of the call. For a debounced task, they were sent later than the call, and have
+started late enough to see what its sender had written. Times are POSIX seconds.
+"""
 
 from __future__ import annotations
 

@@ -1,14 +1,20 @@
-"""The sender's shortcut for unique tasks: equal calls that nothing depends on give one message.
+"""The sender's shortcut for unique tasks, which publishes only the first of several equal calls.
 
-Workers decide about all other calls (`celeriac._features.equal_calls.gate`).
+It applies to calls that nothing depends on. Workers decide about all others (`celeriac._features.equal_calls.gate`).
 
-The first sender claims a key in the state store, publishes, and then marks the key as sent. Other senders wait for that
-mark, so none of them gets the id of a message that was never published. The claim of a sender that dies expires.
+Several senders may make the same call at once, and none of them may be given the id of a message that was never
+published. The first sender therefore claims the call's key in the state store, publishes, and only then marks the key
+as sent. The others wait for that mark. If the first sender dies, its claim expires and another one takes over.
 
-Four more keys show when the first call no longer counts. ``unique-call:<id>`` has its queue and that queue's last purge,
-and `forget_calls` deletes it. ``unique-purge:<queue>`` has a random name of the last purge, and the ids that survived it.
-A worker sets ``unique-skipped:<id>`` for a call that does not run, which it may do before the sender has set its marks.
-``unique-expiry:<id>`` has the POSIX time at which the call expires, which in a backlog is long before a worker sees it.
+The first call may turn out never to run, and an equal call must then be sent again. A sender checks four more keys:
+
+- ``unique-call:ID`` is missing if the call was deleted or forgotten. Otherwise it has the call's queue, and the name of
+  the last purge of that queue before the call.
+- ``unique-purge:QUEUE`` has another name if the queue was purged since. It also lists the calls that survived the purge
+  because workers held them.
+- ``unique-skipped:ID`` exists if a worker has decided that the call does not run. It is a key of its own, because the
+  worker may write it before the sender has written the others.
+- ``unique-expiry:ID`` has the time at which the call expires. In a backlog, that is long before a worker sees the call.
 """
 
 from __future__ import annotations

@@ -1,4 +1,68 @@
-"""What a task reports while it runs: custom states and the values of its stream. The modules load on first use."""
+"""What a task reports while it runs: custom states, and a stream of values.
+
+A result is available only at the end of a task, but a user often wants to show progress or partial output before that.
+A task can report a *custom state* with `Task.update_state`, of which only the latest is kept. It can also add values to
+its *stream* with `celeriac.emit`, and `AsyncResult.stream` returns all of them in order.
+
+Two things make this harder than a write to a store. First, reporting must not block an event loop, or fail the task
+during an outage. A run therefore puts its values into a buffer, which a thread writes. Custom states are buffered only
+on an event loop. The buffers are flushed before each write to the journal of a durable task and before the outcome of
+the run, so a reader that sees the final state has all the output that could be stored.
+
+Second, a task may run more than once, and a reader must not show the output of both attempts. Writers only append
+*pages*, each of which holds the values of one write, and they label every value with the attempt that has emitted it.
+Each reader derives the same *events* from the pages. An event has an *offset*, which is its number in the stream. It is
+a value, a *discard* that withdraws the values of an attempt which is being repeated, or a *gap* where values may be
+missing.
+
+Stored keys
+-----------
+A stream is in the state store. That of an eager run stays in memory.
+
+| Key | Value | Lifetime |
+|---|---|---|
+| ``stream:ID`` | A random name for the pages of this task. | See below. |
+| ``stream-page:NAME:NUMBER`` | One `Page`. The numbers start at 0 and have no holes. | The same. |
+
+While the task is unfinished, both last for `result_expires` and a day, or for `result_expires` and 30 days if the task
+is durable, and are renewed from time to time. When it ends, they get the lifetime of its result. They do not expire if
+results do not. A stream takes no more values once it has reached `result_stream_bytes_max`.
+
+A custom state has no key of its own, because it is stored as the task's record in the result store. That of a durable
+task lasts 30 days longer than a result. The feature puts no mark on messages, and has no SQL table of its own.
+
+Modules
+-------
+Read `rules.py` first, and then `run.py`. The modules are imported at their first use, since most programs need none.
+
+- `__init__.py` has the public function `emit`.
+- `rules.py` defines a page, and derives the events, with their offsets and discards, from the pages.
+- `pages.py` appends, reads, renews and deletes the pages of a stream.
+- `reader.py` follows a stream until its task has ended.
+- `run.py` holds the writers of one run, and works out which attempt a value belongs to.
+- `writers.py` has the buffers and the threads that write them.
+- `states.py` implements `Task.update_state`, and decides whether a state is written at once, buffered or skipped.
+- `lifetimes.py` computes how long output is kept.
+
+Outside this folder
+-------------------
+- `_core/model/streams.py` has the public `StreamEvent`, and `OutputControl`, the protocol of `Run.output`.
+- `_settings/defaults.py` declares `result_stream_bytes_max`.
+- `app/task.py` has `update_state`. Its `replace` has the values of the task's earlier attempts discarded.
+- `_core/execution/body.py` finishes the output when the body has ended. `result/backend.py` does so before a task
+  stores a final state itself.
+- `result/async_result.py` has `stream` and `astream`. It opens a reader, and deletes the stream of a forgotten task,
+  through `_features/results.py`.
+- `canvas/eager.py` and `result/eager.py` keep the pages of an eager run in memory.
+- `_features/durable/writer.py` flushes the output before it writes the journal, because a replay does not emit it
+  again. `_features/durable/run.py` says in which step a value is emitted (`OutputPlace` in `_core/model/durable.py`),
+  and `_features/durable/output_lifetimes.py` renews the output of a waiting task.
+- `worker/child/execute.py` and `worker/child/outcome.py` keep the start of a run from losing the custom state of a
+  durable task.
+- `_features/equal_calls/gate.py` copies a stream to the equal calls that share its task's outcome.
+- `operations/results.py` opens a reader for `web/streams.py`, which sends server-sent events, and for
+  `console/endpoints/output.py`, whose text `console/static/pages/task.js` shows.
+"""
 
 from __future__ import annotations
 

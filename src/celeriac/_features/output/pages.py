@@ -1,7 +1,11 @@
-"""The pages of output streams in the state store.
+"""Appending and reading the pages of an output stream.
 
-``stream:<task id>`` holds a random name, under which the pages are numbered from 0. A writer takes the first free
-number, so there are no holes. The name expires first, so the remains of an old stream never join a new one.
+The state store has no lists, so each page is a key with a number, starting at 0. Several runs may write to one stream.
+Each takes the first free number with `add_if_absent`, so there are no holes, and a reader can stop at the first missing
+page.
+
+The keys of the pages do not contain the task's id, but a random name that ``stream:ID`` holds. That name expires before
+the pages do. If the id is used again later, its stream gets a new name, and no remaining page of the old one joins it.
 """
 
 from __future__ import annotations

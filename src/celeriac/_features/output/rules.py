@@ -1,7 +1,12 @@
-"""The pages of an output stream, and the events that follow from them.
+"""The pages of an output stream, and the events that a reader derives from them.
 
-Writers only append, and name the attempt that each value belongs to. Every reader derives the same offsets and discards
-from that, so a writer need not know whether it repeats anything.
+Code that emits values may run more than once, and its writer cannot always know that, for example after a crash. So
+writers only append, and label each value with its *scope* and its *attempt*. A scope is a part of the work that is
+repeated as a whole, such as a task or a step of a durable task, and an attempt is one execution of it.
+
+When a reader meets a new attempt of a scope, it produces a ``discard`` event for the values of the earlier attempt, and
+ignores any that arrive from it later. Every reader goes through the same pages from the first on, so all of them derive
+the same events with the same offsets.
 """
 
 from __future__ import annotations

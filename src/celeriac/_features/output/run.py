@@ -1,4 +1,10 @@
-"""The output of one run: where each value and state comes from, and when it is written."""
+"""The output of one run, with its writers and the labels of its values.
+
+A run gets a `RunOutput` when it first emits a value or reports a state. That object has a writer for each stream that
+the run emits to, and one for custom states, and makes sure that they are flushed before the outcome. It also gives each
+value its *origin*: the scopes and attempts by which a reader recognizes repeated output
+(`celeriac._features.output.rules`).
+"""
 
 from __future__ import annotations
 

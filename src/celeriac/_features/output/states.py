@@ -1,4 +1,12 @@
-"""The writer of custom states, behind `Task.update_state`."""
+"""The implementation of `Task.update_state`, which stores the custom state of a task.
+
+A state is usually written at once. On an event loop it is buffered instead, unless it is a final state or the result
+store is a class of the user. The replay of a durable task skips the states that an earlier run has reported. Progress
+that is reported for another task never replaces that task's final state.
+
+These rules do not apply outside a run, or to a task of the compatibility package that Celery could run too. There the
+state is stored at once and unconditionally, as Celery does it.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""The outcomes of the workflows that durable tasks have called.
+"""The outcomes of the tasks and workflows that a durable task has sent with `durable.call`.
 
-Each member of a call has a key of its own in the state store, so that the members of a large group do not all rewrite
-the journal. The member that finds all outcomes stored updates the journal and wakes the calling task, which reads them.
+A call of a group has one member for each task or workflow in it, and thousands of them may end at the same time. If
+each wrote its outcome to the caller's journal, they would all conflict. Each member therefore has a key of its own in
+the state store. Only a member that finds all outcomes stored updates the journal and wakes the calling task, which then
+reads them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Sending an event to the mailbox of a durable task."""
+"""Sending an event to a durable task.
+
+An event is added to the mailbox in the task's journal, where it stays until a wait reads it, so it may arrive before
+the task waits for it. If the task is already waiting for it, the sender also publishes a wakeup. An event that is sent
+in a database transaction must take effect only if that commits. It is therefore sent as a message for the built-in task
+``celery.notify``, and a worker adds it.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""The index of unfinished durable tasks that have been suspended, in the sorted keys of the state store.
+"""The index through which operators list the unfinished durable tasks.
 
-A task is added before each suspension is written, and removed after it ends. The index may therefore have stale
-entries, but never misses a suspended task. A task that never waits causes no write here.
+A key-value store cannot list its journals, so the tasks are also entered in the sorted keys of the state store, by
+their start time. A task is added before each suspension is written, and removed after it has ended. The index may
+therefore have entries of tasks that have ended, which a listing removes, but it never misses a suspended task. A task
+that never waits causes no write here, and is not listed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""What the messages in a queue mean for their durable tasks.
+"""Finding out what the messages in a queue mean for their durable tasks, without running them.
 
-A wait that ends early leaves its timer in the queue until that is due. Such a timer is *spent*: a worker discards it.
+A wait that ends early, for example because its event has arrived, leaves its timer in the queue until that is due. Such
+a timer is *spent*, and a worker will discard it. Operators should not see it as a waiting task, and deleting it must
+not end the task. This module compares messages with their journals by the same rules as a worker, and writes nothing.
 """
 
 from __future__ import annotations

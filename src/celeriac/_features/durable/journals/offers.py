@@ -1,11 +1,16 @@
-"""Sending the call of a durable task that stays in its run.
+"""Sending the task of a `durable.call` whose caller stays in its run.
 
-If the run published the called task itself, a kill could leave it unknown whether that was sent. So it stores an
-*offer*, and publishes a *relay*: a message whose acknowledgement commits the called task, as a suspension does.
+Normally the called task is published with the suspension of its caller, in the commit that acknowledges the caller's
+message. A run that stays has no such commit. If it published the called task itself and was then killed, the next run
+could not tell whether the task had been sent.
 
-- Either the relay accepts the offer, or the run withdraws it and sends the call with a suspension.
-- The relay records the call in the journal before it sends it, and only while the same run owns the journal. A later run
-  therefore either finds the call and waits for it, or can be sure that it is never sent.
+The run therefore stores the called task's messages as an *offer*, and publishes a *relay*. That is a message for the
+built-in task ``celery.notify``, which accepts the offer. The called task is then committed with the acknowledgement of
+the relay, as it would be with a suspension. Two rules make this safe:
+
+- Either the relay accepts the offer, or the run withdraws it and sends the call with a suspension, but never both.
+- The relay records the call in the journal before it sends the task, and only while the same run still holds the
+  journal. A later run therefore either finds the call and waits for it, or can be sure that it is never sent.
 """
 
 from __future__ import annotations

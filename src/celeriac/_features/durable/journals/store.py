@@ -1,4 +1,21 @@
-"""The journals of durable tasks in the state store: finding, reading and changing them, and waking their tasks."""
+"""Finding, reading and changing the journals of durable tasks in the state store, and waking their tasks.
+
+Several processes write to one journal: the task's run, the senders of events, the tasks that it has called, and
+operators. Each change is therefore a *transition*, a function from the old journal to the new one, and is written with
+`compare_and_set`. If another process has written first, the transition is applied again to the newer journal.
+
+A journal is stored under its task's id, because that is often all that the sender of an event knows. Two situations
+give one id to several tasks:
+
+- A user may choose the same id, such as an order number, for tasks with different names. The first of them gets the key
+  ``durable:ID``, and its journal is the *first journal* of the id. Each of the others is a *further task*. It has a
+  journal of its own under ``durable-of:TASK:ID``, and the first journal lists its name in `Journal.others`.
+- A task may call `Task.replace`, which passes its id on to the replacement. The *nesting* of a message is the number of
+  replacements that have led to it. A durable replacement takes over the journal of the task that it replaces. Its
+  higher nesting shows that the recorded steps are not its own, so it starts without them.
+
+An eager run or a plain call has a journal too, but only in memory (`UnstoredJournal`).
+"""
 
 from __future__ import annotations
 
@@ -74,13 +91,19 @@ def journal_key(task_id: str, task: str = "") -> str:
 
 
 class StoredJournal:
-    """The journal of one task. It is assumed to be absent until it is read or a write conflicts. Not thread-safe.
+    """One process's copy of a journal, through which it reads and changes the stored one.
+
+    Creating the object makes no request. Until the journal is read, it is assumed not to exist, which saves a request
+    for a new task. If it does exist, the first write fails its comparison, and `change` reads it and tries again. The
+    object also encodes and decodes the values in the journal. It is not thread-safe.
 
     Args:
-        app: The app whose state store has it.
+        app: The app whose state store has the journal.
         task_id: The task's id.
-        further_task: The task's name, if another task was the first to use the id. See `find_stored`.
-        is_encrypted: Whether values are encrypted if the app has keys. The sender of an event cannot know the task.
+        further_task: The task's name if it is a further task, or an empty string for the first journal of the id. A
+            caller that does not know which it is uses `find_stored`.
+        is_encrypted: Whether to encrypt values if the app has keys. That is the default, because the sender of an event
+            may not know whether the task is encrypted.
 
     Raises:
         ImproperlyConfigured: From any method that reads or writes, if there is no state store.
@@ -247,7 +270,15 @@ class StoredJournal:
 
 
 class UnstoredJournal(StoredJournal):
-    """The journal of an eager run or a plain call. It encodes values as a stored one does, and stays in memory."""
+    """The journal of an eager run or a plain call, which stays in memory.
+
+    It encodes values as a stored journal does, so that the task behaves as it would in a worker.
+
+    The retry of an eager task has to replay the recorded steps, and so does a durable task that is called again. There
+    is no store in which they could find their journals. Instead, the journal of the outermost task and those of the
+    durable tasks that it calls form a *family*: they share one dictionary, in which `of_task` finds each of them by its
+    task's name, id and nesting.
+    """
 
     def __init__(self, app: AppLike, task: str, task_id: str, nesting: int = 0) -> None:
         super().__init__(app, task_id, is_encrypted=False)
@@ -274,7 +305,7 @@ class UnstoredJournal(StoredJournal):
 
 
 class JournalCopy(UnstoredJournal):
-    """A copy in memory of a journal and its pages, for a replay that does no work."""
+    """A copy in memory of a journal and its pages, which a dry run replays without changing the store."""
 
     def __init__(self, stored: StoredJournal) -> None:
         super().__init__(stored.app, stored.journal.task, stored.task_id)
