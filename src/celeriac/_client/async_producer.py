@@ -1,7 +1,15 @@
-"""The async producer: one thread per process that publishes the messages of all event loops in batches.
+"""Publishing for coroutines: a thread that sends their messages, so that no event loop waits for the broker.
 
-Each loop submits its coroutines' messages once per iteration, and gets one callback per published batch. Concurrent
-senders therefore share a transaction, and none of them blocks its loop.
+A broker's `publish` blocks, so ``await task.adelay()`` cannot call it on the loop. The call is encoded on the loop, and
+`MessageProducer.asend_batch` then passes its messages to the `AsyncProducer`. The messages of one such call are a
+*send*.
+
+Each event loop has a buffer that collects the sends of one iteration of the loop, and submits them to the thread
+together. The thread publishes the sends that have arrived from all loops in one request, and then schedules one
+callback on each loop, which resumes the waiting coroutines. Concurrent senders therefore share a round trip or a
+transaction. Each still gets only the errors of its own messages, and is retried by its own policy.
+
+The number and the size of a loop's unfinished sends are bounded. Further senders wait until there is room.
 """
 
 from __future__ import annotations
@@ -135,9 +143,10 @@ def _size(messages: Sequence[Message]) -> int:
 
 
 class AsyncProducer:
-    """A producer for the coroutines of all event loops in this process.
+    """The publisher for the coroutines of all event loops that send through one `MessageProducer`.
 
-    It publishes on its own thread, which runs only while there is something to send.
+    That producer creates it at the first asynchronous send. It publishes on its own thread, which starts when there is
+    something to send and exits after some seconds without messages.
 
     Args:
         open_broker: Returns the process's open broker. May block.

@@ -1,4 +1,26 @@
-"""Preparing and encoding the message of a call, and recording the call as a child of the running task."""
+"""Turning the arguments and options of a call into a message that is ready to be published.
+
+`celeriac.app.sending` calls `make_call` for each ``delay()`` or ``apply_async()``, and workflows call it for each task
+that they send. The function publishes nothing, so that its caller can send the message at once, add it to a batch or
+drop it. It takes these steps:
+
+1. It asks the app's router functions for a route, if there are any.
+2. `celeriac._core.rules.prepare` checks the options and builds a `Call`.
+3. It chooses the serializer, converts annotated arguments to plain data, and masks the arguments that must not appear
+   in logs.
+4. It sends the signal ``before_task_publish``, whose receivers may change the call.
+5. A call of a durable, unique or debounced task gets a *stamp*: a property with the time of sending and a random token,
+   by which workers tell a second call from a redelivery of the first. This is unrelated to the stamped headers of a
+   workflow.
+6. A call with a fairness key, an order key or limits may get a *lane*: the part of its queue in which it waits.
+7. `celeriac._core.wire.protocol2` encodes the call, and the size of the body is checked.
+
+A worker's child calls `make_follow_ups` for the calls that the outcome of a task causes, such as the next step of a
+chain. These *follow-ups* are built in the same way, but they are returned to the worker, which commits them together
+with that outcome.
+
+When a running task sends a call, `record_child` notes it for the `children` of that task's result.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +69,10 @@ from celeriac._settings.serializers import accepted_content, app_serializer
 
 
 class EncodedCall(Struct, frozen=True, gc=False):
-    """The message of a call, with what is needed to publish it."""
+    """The message of one call, with what its sender needs to publish it and to create its result.
+
+    `make_call` returns it, and the caller passes `message`, `retries` and `on_published` to `MessageProducer.send`.
+    """
 
     message: Message
     retries: PublishRetries

@@ -1,5 +1,13 @@
 """The result listener: one thread that waits for results on behalf of coroutines and callbacks.
 
+Waiting for a result blocks a thread. ``await result`` and ``result.then(callback)`` must not block their caller, and a
+thread for each of them would not scale to thousands of waits. They therefore register a *subscription*, which is a task
+id with a callback, with the app's `ResultListener`.
+
+The listener's thread watches all subscribed ids with a single `ResultWatch`. When the final record of a task arrives,
+it calls the callbacks of that task, each on the event loop that its subscription names, and removes the subscriptions.
+If the backend fails, every subscription receives the error and is removed.
+
 The thread starts with the first subscription and exits after a while without any. A subscription costs one table entry,
 and no thread or file descriptor.
 """
@@ -32,7 +40,9 @@ StallCallback = Callable[[frozenset[str]], object]
 
 
 class ResultSubscription:
-    """A subscription to the record of one task.
+    """One caller's request to be called back with the record of one task.
+
+    `celeriac._client.async_results` and `celeriac.result.callbacks` create subscriptions and add them to the listener.
 
     Args:
         task_id: The id of the task.
@@ -57,7 +67,9 @@ class ResultSubscription:
 
 
 class ResultListener:
-    """A listener that waits for records and delivers them to subscriptions.
+    """The subscriptions of one app in this process, and the thread that waits for their records and delivers them.
+
+    Each `ResultConsumer` creates one as its attribute `listener`. Any thread may add and drop subscriptions.
 
     Args:
         open_watch: Returns a watch on the open backend. May block.

@@ -1,6 +1,18 @@
-"""The options and hooks of a task, and their resolution against the app's settings.
+"""The options and hooks of a task, and the functions that combine those options with the app's settings.
 
-`TaskOptions` declares them with Celery's names. The resolved options are cached until the task or a setting changes.
+`TaskOptions`, a base class of `Task`, declares the options and hooks under Celery's names. The value that takes effect
+may come from the task, from a route or from a setting, and working it out for every call would be slow. So
+`celeriac.app.task_internals` calls the functions of this module once, and caches their results until an option or a
+setting changes:
+
+- `check_task` validates the options when the task is registered, so that a mistake is reported at import.
+- `resolve_options` *resolves* them for sending: it merges them with the settings and the routes into a
+  `ResolvedOptions`. `resolve_options_by_name` does the same for a call by name, whose task need not be registered in
+  this process.
+- `make_task_policy` builds the task's *policy* (`TaskPolicy`): the options by which a worker runs the task, such as its
+  time limits and when its message is acknowledged.
+
+The options of a single call are applied later, by `celeriac._core.rules.prepare`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,31 @@
-"""The message producer of a process, with publish retries and batches. `send_target_of` says where a send goes.
+"""The producer, which passes an app's encoded messages to its broker, either at once or in batches.
 
-The broker is opened on the first send. The producer is thread-safe. A forked child shares no broker, lock or origin
-with its parent.
+`celeriac.app.sending` calls `MessageProducer.send` with the message of each call. Normally the producer opens the
+broker if this is the first send, publishes the message, retries for a bounded time if the broker is unavailable, and
+returns once the broker has accepted the message.
+
+A message is not always published at once. A *batch* collects the messages that are sent within a block of code, and
+publishes them in one request when the block ends. The current batch is kept in a context variable, so each thread and
+each coroutine has its own. Batches serve these cases:
+
+- ``with app.batch():`` publishes the messages of the block together.
+- With the option ``transaction``, the batch is written in the caller's database transaction.
+- An *atomic body*, which is the function of a task with ``atomic=True``, has its messages written in the transaction in
+  which it runs.
+- ``adelay()`` runs the ordinary sending code inside a batch, where it does not wait for the broker, and then awaits the
+  publishing of that batch, normally by `celeriac._client.async_producer`.
+- A worker collects the messages that an override of `apply_async` sends for a follow-up, such as the next step of a
+  chain, to commit them with the outcome of the task.
+
+An *implicit transaction* is one that the broker joins without being given it, as the broker ``django://`` joins
+Django's ``atomic()`` block. The caller's *savepoint* is a value that identifies its innermost such block, or None
+outside one. `send_target_of` has the table of where a send goes in each combination.
+
+A call may name another broker than the app's. The producer keeps a further producer for each such address, and a batch
+keeps their messages apart (the methods with ``elsewhere`` in their names).
+
+The producer is thread-safe. A forked child shares no broker, lock or batch with its parent, and has its own `origin`,
+the name of the sender in its messages.
 """
 
 from __future__ import annotations
@@ -50,7 +74,7 @@ _MARK_INTERVAL_S = 30.0
 
 
 class SendTarget(Enum):
-    """Where a send goes."""
+    """Where a message goes when it is sent. `send_target_of` decides that from the caller's batch."""
 
     BROKER = auto()
     """To the broker, now. If the caller is in an implicit transaction, such as Django's, the broker joins that."""
@@ -96,9 +120,14 @@ def _raise_if_refused(target: SendTarget) -> None:
 
 
 class Batch:
-    """Messages that are published together when the `with` block ends.
+    """The messages that were sent within one block of code, and that are published together when the block ends.
 
-    Threads and coroutines started inside the block add to the batch while it is open. Afterwards they publish at once.
+    `MessageProducer.begin_batch` creates a batch and makes it current, `MessageProducer.send` adds to it, and
+    `MessageProducer.send_batch` publishes it. `sender` is the producer that it belongs to, and `outer` the batch that
+    was current before, which may belong to another app.
+
+    Threads and coroutines that have a copy of the block's context add to the batch while it is open. Afterwards they
+    publish at once, except as `AtomicBatch` describes.
     """
 
     def __init__(
@@ -203,10 +232,14 @@ class Batch:
 
 
 class AtomicBatch(Batch):
-    """The messages of an atomic body and of the threads that have a copy of its context.
+    """The batch of one run of an atomic task, whose messages must be sent only if the task's transaction commits.
 
-    They are stored in the body's transaction when it returns. `transaction` is None if that is an implicit one, which the
-    sends of the body's own thread join at once.
+    `celeriac._features.atomic.transaction` creates it. It collects the messages of the task's body and of the threads
+    that have a copy of the body's context, and stores them in the transaction when the body returns. A thread that
+    sends after that, while the transaction has not committed, gets BrokerRejected.
+
+    `transaction` is None if the transaction is an implicit one. The sends of the body's own thread then join it at
+    once.
     """
 
     def __init__(self, sender: MessageProducer, transaction: object) -> None:
@@ -285,7 +318,10 @@ class BlobOffloadingBroker:
 
 
 class MessageProducer:
-    """The producer of one app's messages in this process.
+    """The object through which one app publishes its messages in this process. Thread-safe.
+
+    `AppInternals` creates it as `app._celeriac.producer`, and one more for each other broker that a call names. It owns
+    the broker object, which it opens on first use and again after `close` or a fork.
 
     Args:
         make_broker: Returns a new broker that is not yet open.

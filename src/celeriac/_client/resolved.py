@@ -1,4 +1,8 @@
-"""The effective options of a task, which `celeriac._client.options` computes from the task and the settings."""
+"""The options of a task as they take effect, after they have been merged with the app's settings and routes.
+
+`celeriac._client.options` computes them, and the code that sends a call reads them, from `Task.apply_async` to
+`celeriac._client.calls`.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,15 @@ from celeriac._core.wire.arguments import TaskModels
 
 
 class ResolvedOptions(Struct, frozen=True):
-    """The effective options for sending and running one task."""
+    """Everything about one task that is the same for all its calls, computed once so that a call need not look it up.
+
+    A task caches its instance, and `task._celeriac.resolved()` returns it. The app caches those of tasks that it knows
+    only by name. `version` identifies the settings and the producer for which the instance was computed. A new instance
+    is computed when the settings change, the process forks or the app's connections are closed.
+
+    `send` has the default options and the destination of a call, `policy` the options by which a worker runs the task,
+    and `retries` the rule for repeating a publish that has failed.
+    """
 
     version: int
     send: SendDefaults
@@ -35,7 +47,7 @@ class ResolvedOptions(Struct, frozen=True):
     names_shadow: bool = False
     """Whether the task's class overrides `shadow_name`."""
     own_apply: bool = False
-    """Whether it overrides `apply`."""
+    """Whether the task's class overrides `apply`."""
     own_apply_async: bool = False
     own_send_task: bool = False
     """Whether the app's class overrides `send_task`. Such overrides, like those of `apply_async`, add headers or take

@@ -1,8 +1,19 @@
-"""The result consumer of a process, which reads records and waits for them.
+"""The result consumer, which reads the states and results of tasks from the result backend, and waits for them.
 
-The result backend is opened on first use. A backend that cannot push results is polled, at an interval that grows while
-nothing changes. The consumer is thread-safe. Blocking callers wait in their own thread; coroutines and callbacks share
-the thread of `celeriac._client.listener`. A forked child shares nothing with its parent.
+This is the last step in the life of a task. A worker has stored a *record*, which is the encoded state and result of
+the task, and `AsyncResult` asks the app's `ResultConsumer` for it. A record is *final* if its state is SUCCESS, FAILURE
+or REVOKED. The consumer returns records as they are stored, and its callers decode them.
+
+Backends differ in how a caller can wait. Some notify it of new records (`Backend.waits`), and others can only be read.
+The consumer hides that difference behind a *watch*: an object that is given task ids, and blocks until one of their
+records changes. For a backend without notifications it uses a `PolledWatch`, which reads at an interval that grows
+while nothing changes.
+
+A blocking caller waits in its own thread. Coroutines and callbacks share the thread of `celeriac._client.listener`. A
+blocking wait without a timeout has *stalled* if nothing has arrived for five seconds. The consumer reports that once,
+so that the app can log why the task does not start.
+
+The backend is opened on first use. The consumer is thread-safe, and a forked child shares nothing with its parent.
 """
 
 from __future__ import annotations
@@ -45,7 +56,10 @@ _IDLE_S = 5.0
 
 
 class PolledWatch:
-    """A `ResultWatch` that polls a backend by calling `read`."""
+    """A `ResultWatch` for a backend that cannot notify: it calls `read` repeatedly, and reports the changed records.
+
+    `ResultConsumer.watch` creates one for each blocking wait on such a backend, and one for the listener's thread.
+    """
 
     def __init__(self, read: Callable[[Sequence[str]], Sequence[Record | None]]) -> None:
         self._read = read
@@ -134,12 +148,16 @@ def _poll_pauses(timeout_s: float) -> Iterator[float]:
 
 
 class ResultConsumer:
-    """The consumer of one app's results in this process.
+    """The object through which one app reaches its result backend in this process. Thread-safe.
+
+    `AppInternals` creates it as `app._celeriac.result_consumer`. Results use it to read records and to wait for them,
+    and other code uses it to get the open backend and its chord store.
 
     Args:
         make_backend: Returns a new backend that is not yet open, or None if results are disabled.
         clock: The clock for timeouts.
-        on_stall: Called once, with the ids of the tasks, when a wait has had no news for some seconds. It must not block.
+        on_stall: Called once, with the ids of the tasks, when a wait has had no news for some seconds. It must not
+            block.
     """
 
     def __init__(

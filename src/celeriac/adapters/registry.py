@@ -1,4 +1,19 @@
-"""The registry of adapters by URL scheme. No other module loads adapters."""
+"""Finding, importing and instantiating the broker or result backend that a URL names.
+
+An *adapter* is a class that implements `Broker` or `Backend` for one system. The code that sends and runs tasks does
+not import adapters. When it needs a store, it calls this module, mostly through `celeriac._settings.adapters`. An
+adapter and its driver are therefore imported only if a URL asks for them, and a missing driver is reported with the
+command that installs it.
+
+The adapter is chosen by the scheme of the URL. Built-in adapters have a *row* in `celeriac.adapters.table`, which gives
+the path of the class and the extra that installs its driver. For any other scheme, the entry points of the installed
+distributions are searched. A broker or a backend can also be named by the path of its class, and a backend by an alias.
+A backend class that is written for Celery is wrapped in an adapter by the compatibility package.
+
+Despite their names, `open_broker_class`, `open_backend_class` and `open_built_in_backend` do not connect: the caller
+has to call `open` on the object that they return. The module also creates the few other objects from the adapters'
+packages that outside code needs, such as the server of ``celeriac serve``.
+"""
 
 from __future__ import annotations
 

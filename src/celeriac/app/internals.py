@@ -1,4 +1,23 @@
-"""The engine's side of an app, as `app._celeriac`. See `celeriac.app.task_internals` for the reason."""
+"""The private state and methods of an app, which the rest of Celeriac reaches as `app._celeriac`.
+
+Applications subclass `Celeriac` and add attributes with names of their own. So that none of them collides with a name
+that Celeriac needs, the app keeps everything but its public API in an `AppInternals`. Tasks do the same; see
+`celeriac.app.task_internals`.
+
+Every call that is sent and every result that is read passes through this object, because it owns the app's three
+connections in this process. Each of them is opened on first use:
+
+- `producer` publishes messages to the broker (`celeriac._client.producer`).
+- `result_consumer` reads results from the result backend, and waits for them (`celeriac._client.results`).
+- `state_store` reaches the store for what all processes share, such as limits and schedules (`celeriac._client.state`).
+
+The object also builds what depends on the settings, such as the router, new brokers and backends, and the configuration
+of a worker, and it imports and registers the app's tasks.
+
+An app without a `broker_url` normally uses a SQLite file, the *default store*. That is often a mistake, for example
+after a misspelled setting, and tasks would then go to a file that no worker reads. A *doubt* is a reason to suspect
+this. Before the producer opens its broker, a doubt causes a warning, or an error if the mistake is certain.
+"""
 
 from __future__ import annotations
 
@@ -77,7 +96,10 @@ if TYPE_CHECKING:
 
 
 class AppInternals:
-    """The connections and the methods of one app that only the engine uses.
+    """The connections, private state and private methods of one app.
+
+    Each `Celeriac` creates one as its attribute `_celeriac`. Tasks, results, workflows and workers use it to reach the
+    app's stores.
 
     Args:
         app: The app.

@@ -1,4 +1,20 @@
-"""Sending of one call, which `Task.apply_async` and `Celeriac.send_task` share."""
+"""Sending one call of a task: the step that `Task.apply_async` and `Celeriac.send_task` have in common.
+
+Both look up the task's options and then call `publish_call`. It has `celeriac._client.calls` encode the message, passes
+the message to a producer, and returns the `AsyncResult`. Most calls need nothing else. This module exists for those
+that do, and sends each call in the first of these ways that applies:
+
+1. During the dry run of a durable task, the call is encoded but not published.
+2. A call whose option ``connection`` or ``producer`` names another broker goes to the producer for that broker.
+3. A call of a task with the option `debounce` is published with a delay, and cancels the equal call that it supersedes.
+4. A call of a task with the option `unique_for` is published only if no equal call was sent within that time. Otherwise
+   the caller gets the result of the earlier call.
+5. Any other call goes to the app's producer, which publishes it or adds it to the caller's open batch.
+
+The sender takes the third or fourth way only if the message is published at once, and not in a batch or a transaction,
+and if nothing depends on this particular message, as a chain or a given task id does. Otherwise it sends the call as
+usual, and a worker compares it with the equal ones.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +126,7 @@ def _send_to_other_broker(
 
 
 def _sender_may_decide(app: AppLike, options: Mapping[str, Any]) -> bool:
-    """Return whether a sender may compare a call with equal ones, which saves workers from doing so."""
+    """Return whether the sender may itself drop or cancel equal calls. If not, it leaves that to the workers."""
     return not any(map(options.get, _NEEDS_OWN_MESSAGE)) and app._celeriac.producer.publishes_at_once()
 
 

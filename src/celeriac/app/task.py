@@ -1,5 +1,19 @@
 """The `Task` class: a function or class that can be sent, run and retried.
 
+This is where the life of a task begins. ``@app.task`` makes a subclass of `Task` for the decorated function, and
+registers one instance of it with the app. Programs use that instance to send calls (`delay`, `apply_async`) and to
+build workflows (`s`, `signature`). While a worker runs the task's function, which is called its *body*, the body uses
+the same instance to read its `request`, to `retry` and to report progress.
+
+`apply_async` checks the arguments against the body's signature, and passes the call to `celeriac.app.sending`, which
+encodes and publishes it. There are two exceptions: with the setting `task_always_eager` the task runs in the calling
+process, and an app that overrides `send_task` receives the call there. The asynchronous methods call `apply_async` too,
+so that an override of it applies to them, and then publish its message without blocking the event loop.
+
+The methods are defined on `TaskBase`. `Task` and `CoroutineTask` differ only for type checkers, to which calling an
+``async def`` task returns a coroutine. The options and hooks are declared in `celeriac._client.options`, and all state
+that is not part of the public API is in `celeriac.app.task_internals`.
+
 See `celeriac.worker.child.execute` for how each outcome of a run settles the task's message.
 """
 
@@ -63,10 +77,13 @@ T = TypeVar("T")
 
 
 class TaskBase(TaskOptions, Generic[P, C, R]):
-    """The base of all tasks, generic in the body's parameters `P`, its return type `C` and the task's result `R`.
+    """The base class of all tasks, which defines their methods. Applications use it through `Task`.
 
-    There is one instance per app and task name, so attributes set on `self` persist between runs in a process.
-    The options, such as `max_retries`, and the hooks, such as `on_failure`, are declared in `TaskOptions`.
+    It is generic in the parameters `P` of the task's function, the function's return type `C`, and the task's result
+    `R`. The last two differ only for an ``async def`` function, which returns a coroutine.
+
+    There is one instance per app and task name, so attributes set on `self` persist between runs in a process. The
+    options, such as `max_retries`, and the hooks, such as `on_failure`, are declared in `TaskOptions`.
     """
 
     app: Celeriac
@@ -80,7 +97,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         @cached_property
         def _celeriac(self) -> TaskInternals:
-            """Everything that only the engine uses, so that all other names are free for subclasses."""
+            """The task's private state and methods, kept in one attribute so that subclasses can use any other name."""
             return TaskInternals(self, TaskBase)
 
     # The body
@@ -649,6 +666,10 @@ _DEFAULT_SIGNATURE = TaskBase.signature
 
 class Task(TaskBase[P, R, R]):
     """A named unit of work. Create one with ``@app.task``, or subclass it and define `run`.
+
+    Call `delay` or `apply_async` to have a worker run the task. Calling the task itself runs it in the current process,
+    like a plain function. There is one instance per app and task name, so attributes that are set on it persist between
+    runs in a process.
 
     ``Task[[int, str], bool]`` is a task that takes an int and a str and returns a bool.
     """

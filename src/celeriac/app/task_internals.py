@@ -1,7 +1,26 @@
-"""The engine's side of a task, as `task._celeriac`.
+"""The private state and methods of a task, which the rest of Celeriac reaches as `task._celeriac`.
 
-Applications subclass `Task` and choose their own names, such as `models` or `_policy`. So the engine keeps its state and
-its methods here, and adds only documented names to `Task`.
+Applications subclass `Task` and add attributes with names of their own, such as `models` or `_policy`. Any name that
+Celeriac used on `Task`, even one with an underscore, could collide with those. `Task` therefore has only its documented
+names, and keeps everything else in a `TaskInternals`.
+
+That object takes part in three stages of a task's life:
+
+- When the app registers the task, `bind` checks its options and inspects its *body*, which is the function that the
+  task runs.
+- When a call is sent, `resolved` supplies the task's options merged with the settings (`ResolvedOptions`).
+- In a worker, `policy` supplies the options that govern a run (`TaskPolicy`), and `perform` calls the body. The
+  worker's code also reaches the app's stores through this object, and gets from it the *guards* of a delivery: the
+  objects with which unique, debounced, durable and atomic tasks decide whether the body runs.
+
+`resolved` and `policy` are cached. They are computed again after an option of the task has been assigned or a setting
+has changed.
+
+Some features read the arguments of a call by the names of their parameters. *Keys* are the arguments that an option
+such as `limit_by` or `ordered_by` names. *Models* are the conversions between annotated parameter types, such as
+dataclasses, and plain data (`celeriac._core.wire.arguments`). If a decorator or a `__call__` supplies arguments of its
+own, the positional arguments of a call may be *shifted*: they reach other parameters than the signature suggests. The
+``require_`` methods refuse such a call with a TypeError, so that no feature reads the wrong argument.
 """
 
 from __future__ import annotations
@@ -78,7 +97,10 @@ _READ_AHEAD = frozenset({"typing", "autoretry_for", "dont_autoretry_for", *_PYDA
 
 
 class TaskInternals:
-    """The state and the methods of one task that only the engine uses.
+    """The private state and methods of one task.
+
+    Each task creates one when its attribute `_celeriac` is first read. The task's public methods, the code that sends
+    calls and the worker's children use it.
 
     Args:
         task: The task, which need not be bound yet.

@@ -1,4 +1,18 @@
-"""The `AsyncResult` class: a handle for waiting for one task and reading its state, result and descendants."""
+"""The `AsyncResult` class: a handle for waiting for one task and reading its state, result and descendants.
+
+``delay()`` and ``apply_async()`` return a handle, and a program can make one from any task id. The handle has no
+connection of its own. It asks the app's result consumer (`celeriac._client.results`) for the task's *record*, the
+encoded state and result that a worker has stored, and decodes that into a `ResultMeta`. `get` blocks the calling
+thread, with the help of `celeriac.result.sync_wait`, and `aget` waits through `celeriac.result.async_wait`.
+
+A handle caches a successful outcome, which cannot change, and then makes no further requests. A failure is normally
+read anew each time, because the task may be requeued and end differently.
+
+Handles are related in two directions. The *parents* of a handle are the earlier steps of its workflow, and are known
+from the moment when the workflow is sent. If one of them fails, this task may never run, so a wait also *follows* them:
+it watches their records too, and raises their exception. The *children* of a handle are the tasks that its task has
+sent, and are known only from its record.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +57,14 @@ R_co = TypeVar("R_co", covariant=True)
 
 
 class AsyncResult(ResultBase, Generic[R_co]):
-    """A handle to the state and result of a task. Two handles with the same id are equal.
+    """A handle to the state and result of one call of a task.
 
-    An unknown task has the state PENDING.
+    `Task.delay` and `Task.apply_async` return one, and ``AsyncResult(task_id, app=app)`` makes one from an id. Use
+    `get`, or ``await`` the handle, to wait for the result. Properties such as `state` read the result backend without
+    waiting for the task. Two handles with the same id are equal.
+
+    A task of which the backend has no record has the state PENDING. It may be waiting in its queue, but the id may also
+    be wrong, or the result may have expired.
 
     Args:
         id: The id of the task.

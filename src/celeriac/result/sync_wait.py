@@ -1,4 +1,18 @@
-"""Blocking waits for results, in the caller's thread."""
+"""Blocking waits for the results of tasks, in the caller's thread.
+
+`AsyncResult.get` calls `wait_for_end` for one task, and result sets call `wait_for_ends` for many. The waiting itself
+is done by `celeriac._client.results`, which returns encoded records. This module adds what the public methods promise
+beyond that:
+
+- A task in a workflow may never run if an earlier step fails. The ids of those steps are *followed*: their records are
+  watched too, and if one of them fails, its exception is raised.
+- The caller's ``on_message`` receives the states of the awaited tasks as dictionaries.
+- A task that waits for another task occupies a slot of its worker. The functions tell the pool about the wait
+  (`celeriac.result.in_tasks`), so that other tasks can use the slot meanwhile. They read the records first, to avoid
+  that for results that already exist.
+
+`celeriac.result.async_wait` does the same for coroutines, and shares the functions that pick out results.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +94,7 @@ def pick_record(app: AppLike, task_id: str, records: Sequence[Record]) -> Record
 
 
 class PendingResults(NamedTuple):
-    """The tasks that one call waits for."""
+    """The tasks that one call of `wait_for_ends` waits for, as a result set describes them."""
 
     ids: Sequence[str]
     followed: Sequence[str] = ()

@@ -1,4 +1,42 @@
-"""Execution of coroutine tasks, one at a time, on a thread's persistent event loop."""
+"""Running the coroutine of an ``async def`` task from synchronous code, and choosing the event loop for it.
+
+The asyncio pool awaits coroutine tasks on its own loop. Everywhere else, as in the prefork and threads pools or in an
+eager call, a thread runs one task at a time and needs its value before it goes on. `celeriac._core.execution.body` then
+passes the coroutine to a `CoroutineRunner`, which blocks until the coroutine has ended.
+
+Calling `asyncio.run` for each task would not be enough. An asyncio connection works only on the loop on which it was
+opened, so a connection pool that start-up code or an earlier task has opened would be useless to the next task. The
+runner therefore prefers loops that stay open between tasks. There are two of them:
+
+- The *shared loop* (`loop_of_tasks`) is the loop on which a worker's process has run its start-up code. Outside a
+  worker, the loop of async preloads takes its place. Start-up code has *kept* the loop if it has left something that
+  refers to the loop, such as a connection.
+- A runner's *own loop* is created on first use, and closed with the runner. A forked process creates a new one.
+
+The first row that applies decides:
+
+| Situation | Loop | Thread that runs the loop |
+|---|---|---|
+| A test awaits its sandbox (`borrowed_loop`). | The test's loop | The test's thread |
+| The caller's thread is running a loop, as in an eager call in async code. | A new loop (1) | A new thread |
+| The caller's thread has run the start-up code, and the shared loop is idle (2). | The shared loop | The caller's |
+| Start-up code has kept the shared loop (3). | The shared loop | Another, started if necessary |
+| The caller's thread has created the runner. | The runner's own loop | The caller's |
+| Any other case. | A new loop | The caller's |
+
+1. If async preloads are loaded, and the caller does not block their loop, the new thread goes through the later rows
+   instead, so that the coroutine can use their connections.
+2. This row no longer applies once the loop has been given a thread of its own. In a sandbox, any thread may run the
+   idle loop.
+3. This row does not apply in a sandbox, with green threads, or to a task whose class has a plain `__call__`.
+
+A time limit or a termination must also reach a coroutine that is suspended in an ``await``. The runner therefore wraps
+the coroutine (see `celeriac._core.execution.coroutine_interrupts`), and offers `break_in` to signal handlers and
+`wake_coroutine` to other threads. A *guard* is the object that records an interrupt for a thread until it is safe to
+raise it (`celeriac._core.model.shield`).
+
+`run_in_thread` serves the opposite case: a coroutine that has to call blocking code.
+"""
 
 from __future__ import annotations
 
@@ -45,13 +83,11 @@ _loops: weakref.WeakSet[asyncio.AbstractEventLoop] = weakref.WeakSet()
 
 
 class CoroutineRunner:
-    """A callable that runs a coroutine to completion.
+    """A callable that runs one coroutine at a time to its end, and returns its result to synchronous code.
 
-    The thread that started the process uses the loop of the process, and so do all threads if start-up code has kept that
-    loop. Otherwise the thread that created the runner gets a loop on first use and keeps it, so that resources opened by
-    one task (such as connection pools) serve the next, and other threads use a new loop per coroutine. A forked process
-    creates its own loop. A thread whose loop is already running (an eager call in async code) blocks while another
-    thread runs the coroutine. Outside a worker, the loop of async preloads takes the place of that of the process.
+    Each slot of a worker's child keeps one runner for all its tasks, so that resources that one task opens, such as
+    connection pools, can serve the next. Eager calls, preloads and the test sandbox create their own. The table in the
+    module's docstring shows which loop runs a coroutine.
 
     Args:
         guard: The guard of the creating thread, if other threads may interrupt it.

@@ -1,6 +1,12 @@
-"""A task call before encoding (`Call`) and after decoding (`RequestFields`).
+"""A task call before it is encoded (`Call`) and after it has been decoded (`RequestFields`).
 
-Both are plain data. `celeriac._core.wire` turns a `Call` into a `Message`, and a `Message` into `RequestFields`.
+In the sender, `celeriac._core.rules.prepare` builds a `Call` from the caller's arguments and options, and
+`celeriac._core.wire` encodes it as a `Message`, which is what a broker stores. In a worker's child, the same package
+decodes the message into `RequestFields`, from which the task gets its arguments and its `request`.
+
+Both are plain data, and most of their fields have the names of Celery's message headers. They are separate classes
+because some fields exist on only one side: a sender names a serializer and an exchange, whereas a worker sees a content
+type and the protocol version.
 """
 
 from __future__ import annotations
@@ -22,7 +28,10 @@ Linked = Union[Signature, Node]
 
 
 class Call(Struct, frozen=True, gc=False, kw_only=True):
-    """A task call that is ready to be encoded. Only `id`, `task` and `queue` are required.
+    """One call of a task with all its options worked out, ready to be encoded.
+
+    `celeriac._core.rules.prepare` creates it, and `celeriac._core.wire.protocol2` turns it into a `Message`. Only `id`,
+    `task` and `queue` are required.
 
     Naive datetimes are read as UTC. The caller must not change `args`, `kwargs` or the other containers while the call
     is in use.
@@ -79,7 +88,10 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
 
 
 class RequestLabels(Struct, frozen=True, gc=False):
-    """The few of the `RequestFields` that the record and the log line of a success need. Each is the header of its name."""
+    """The few headers that a worker needs to store and log the success of a task.
+
+    A child decodes only these if nothing has needed the whole `RequestFields`. Each field is the header of its name.
+    """
 
     id: str
     task: str
@@ -91,7 +103,10 @@ class RequestLabels(Struct, frozen=True, gc=False):
 
 
 class RequestFields(Struct, frozen=True, gc=False):
-    """The decoded contents of a task message. Datetimes are as they were sent; a naive one is in UTC."""
+    """The decoded contents of a task message, from which a worker runs the task and builds its `request`.
+
+    `celeriac._core.wire.protocol2` creates them. Datetimes are as they were sent; a naive one is in UTC.
+    """
 
     id: str
     task: str

@@ -1,7 +1,22 @@
-"""Messages, deliveries, settlements and result records.
+"""The values that senders and workers exchange with brokers and result backends.
 
-All are immutable plain data. This module and `celeriac._core.model.ports` are all that is needed to write a broker or a
-backend.
+They follow the life of a task:
+
+1. A sender encodes a call as a `Message`, and the broker stores it in a queue.
+2. A worker's *node*, the process that talks to the broker, *claims* the message. The message stays in the broker, but
+   no other worker gets it. The node receives a `Delivery`, whose `Receipt` identifies this claim, and reads the
+   message's `Head` to schedule it.
+3. When the task has run, the node *settles* the delivery. The `Settlement` holds a *verdict*, which says what becomes
+   of the message: `Ack` removes it, `Release` returns it to its queue, and `Bury` makes it a `DeadLetter`. It also
+   holds the task's result as a `Record`, and its *follow-ups*: the messages that the outcome causes, such as a retry or
+   the next step of a chain.
+
+A receipt is *stale* if the node has lost the claim, for example because its lease has ended. The message may then be
+running elsewhere, so the broker ignores the settlement. `Depth`, `CountLimits` and `PeekedMessage` serve the tools that
+inspect queues.
+
+All are immutable plain data. The interfaces that take and return them, and that a broker or a backend implements, are
+in `celeriac._core.model.ports`.
 
 Names that end in ``_at`` are POSIX seconds on the wall clock (``time.time()``) unless the name says otherwise. Names
 that end in ``_s`` are durations in seconds.
@@ -57,7 +72,7 @@ class Routing(NamedTuple):
 class Message(Struct, frozen=True, gc=False, array_like=True):
     """An encoded task message, as a broker stores and delivers it.
 
-    A broker never inspects `headers` or `body`. It places the message by `queue`, `priority`, `eta_at` and `lane`.
+    A broker need not understand `headers` or `body`. It places the message by `queue`, `priority`, `eta_at` and `lane`.
     """
 
     id: str
@@ -127,7 +142,7 @@ class Receipt(NamedTuple):
 
 
 class Delivery(Struct, frozen=True, gc=False):
-    """A message that this node has claimed and must settle."""
+    """A message that a worker has claimed and must settle. `Broker.take` and `Broker.settle` return deliveries."""
 
     message: Message
     receipt: Receipt
@@ -239,7 +254,9 @@ class Record(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Settlement(Struct, frozen=True, gc=False):
-    """The verdict for one delivery, with the records and messages that must be committed with it.
+    """The verdict for one delivery, with the records and follow-up messages that must be committed with it.
+
+    A worker creates one when it is done with a delivery, and passes it to `Broker.settle`.
 
     ``receipt=None`` means that the message was acknowledged before it ran. The records and follow-ups are still
     written. If the receipt is stale, the whole settlement is dropped: no record is written and no follow-up is
@@ -334,7 +351,11 @@ class PeekedMessage(Struct, frozen=True, gc=False):
 
 
 class Head(Struct, frozen=True, gc=False):
-    """The fields of a message that a node needs and can read without decoding the body."""
+    """The headers of a message that a node needs in order to schedule and log its task.
+
+    `celeriac._core.wire.protocol2.decode_head` reads them. In protocol 2 it does not decode the body, which is left to
+    the child that runs the task.
+    """
 
     id: str
     task: str

@@ -1,4 +1,20 @@
-"""Construction of a `Call` from the caller's arguments and options: the send path up to encoding."""
+"""Building a `Call` from the arguments and options that a caller has given.
+
+`celeriac._client.calls` calls `prepare` for every call that is sent, just before it is encoded. `prepare` validates the
+caller's options, merges them with the task's defaults, and works out the id, the destination, the priority, the start
+time and the expiry. If a running task sends the call, that task becomes its parent. The function does no I/O: the
+current time and the generator of ids are passed in.
+
+Most calls have few options or none, and should not pay for the others. The defaults of a task (`SendDefaults`) are
+therefore turned once into a *template*: a complete `Call` that lacks only the id, the arguments and the times. Each
+call is a copy of the template in which only the given options are changed. An *independent* option, such as
+``time_limit``, sets one field by itself. A *dependent* option, such as ``countdown`` or ``queue``, has a meaning only
+together with others, so it is merged with the defaults first.
+
+`prepare_retry` builds the call for a retry in the same way, with the options of the original message as its defaults.
+`ArgumentCheck` tests the arguments against the task's signature, so that a wrong call fails in the sender and not in a
+worker.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +64,12 @@ _CONVERTED: Mapping[str, Callable[[Any], Any]] = {
 
 
 class SendDefaults(Struct, frozen=True, dict=True):
-    """The values that all calls of one task from one process share."""
+    """The default options and the default destination that all calls of one task from one process share.
+
+    `celeriac._client.options` builds them from the settings, the routes and the task, as `ResolvedOptions.send`, and
+    `prepare` applies the options of each call to them. The *static route* is the task's entry in `task_routes`, which
+    can be looked up once if that setting holds only tables. If it holds a function, `routed` asks it for each call.
+    """
 
     task: str
     options: Mapping[str, Any]
@@ -334,7 +355,11 @@ def prepare_retry(
 
 
 class ArgumentCheck:
-    """A check of call arguments against the signature of a task's function.
+    """A callable that raises TypeError if the arguments of a call do not fit the signature of a task's function.
+
+    Each task creates one when it is bound to its app, and `Task.apply_async` calls it before anything is sent.
+    `inspect.Signature.bind` is slow, so for a function with only ordinary parameters the check compares counts and
+    names first.
 
     Args:
         function: The function that the worker will call.

@@ -1,4 +1,21 @@
-"""Routing of calls to queues and exchanges. Routers are tried in order, and the first match wins."""
+"""Routing: the choice of the queue, or of the exchange and routing key, that a call is sent to.
+
+The choice is made in the sender, before the call is encoded, and takes two steps:
+
+1. `Router.route` finds the task's *route*: the call options, such as ``{"queue": "mail"}``, that the setting
+   `task_routes` gives it. That setting holds *tables*, which map task names or patterns to routes, and functions. They
+   are tried in order, and the first match wins. If there are only tables, the router is *static*: a route depends only
+   on the task's name, and is looked up once for all its calls.
+2. The caller merges the route with the options of the task and of the call. `Router.address_of` turns the resulting
+   ``queue``, ``exchange`` and ``routing_key`` into a `Destination`.
+
+An *exchange* is AMQP's way of distributing a message to queues by its routing key. RabbitMQ and Redis have exchanges.
+On other brokers, this module selects the queue itself from the queues that the app declares, and refuses an exchange
+that it cannot imitate.
+
+Celery ignores a direct exchange that comes without a routing key, and a routing key that comes without an exchange.
+Under Celeriac's own rules, either can select a queue. With the compatibility package, Celery's rules apply.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +57,7 @@ def _key_text(key: object) -> str:
 
 
 class Destination(NamedTuple):
-    """The destination of a call."""
+    """Where the message of a call is published: directly to a queue, or to an exchange with a routing key."""
 
     queue: str
     """The queue name. It is only a label if the call names an exchange and no queue."""
@@ -54,7 +71,10 @@ class Destination(NamedTuple):
 
 
 class Router:
-    """The resolved routing settings of an app.
+    """The routing settings of one app, with the methods that find the route and the destination of a call.
+
+    `celeriac.app.loader` builds it, and the app keeps it until a setting changes. `celeriac._client.options` uses it
+    for the defaults of a task, and `celeriac._core.rules.prepare` for calls that need a destination of their own.
 
     Args:
         routes: `task_routes` with dotted names already imported: a mapping, a function, or a list of those.

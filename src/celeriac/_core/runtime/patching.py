@@ -1,8 +1,25 @@
-"""Monkey patching of the standard library for the gevent and eventlet pools.
+"""Monkey patching of the standard library for the gevent and eventlet pools, and undoing it for other processes.
 
-The patch must come before the app is imported, and the main process imports the app. But the main process and the node
-need real threads and blocking calls: with greenlets, one blocking call in the node would stop the renewal of its leases.
-The main process therefore suspends the patch after the import, and only the children of a green pool resume it.
+These two *green pools* run tasks in greenlets. That works only if their library has *patched* the standard library, by
+replacing sockets, locks and threads with versions that switch to another greenlet instead of blocking. The patch must
+be applied before the app is imported, so the command line calls `maybe_patch_concurrency` first. If only the settings
+name the pool, the worker calls `patch_late`, which logs a warning.
+
+The worker's other processes are forked after that import, and would inherit the patch. But the supervisor and the node
+need real threads: with greenlets, one blocking call in the node would stop the renewal of its leases. Neither library
+can undo its patch, so this module does. To *suspend* the patch is to put the original attributes of the standard
+library back and remember the patched ones. To *resume* it is to exchange them again.
+
+| Process | Patch |
+|---|---|
+| The main process, if it runs the tasks of the default pool | Applied, and suspended while it forks the supervisor |
+| The supervisor, also if it is the main process | Suspended (`patch_suspended`) |
+| The node | Suspended |
+| A child of a green pool | Resumed (`fork_patched`) |
+| A child of any other pool that the supervisor forks | Suspended |
+
+The first row is the usual case for ``-P gevent`` and ``-P eventlet``. A node that is started as a new interpreter
+instead of being forked applies the patch, imports the app, and then calls `suspend_patch`.
 """
 
 from __future__ import annotations

@@ -1,15 +1,30 @@
-"""The JSON envelope for messages in stores without native message properties, such as Redis lists.
+"""The JSON envelope, which packs a whole message into one value for stores that keep only bytes.
 
-The format is Celery's: one object with ``body`` (base64), ``content-encoding``, ``content-type``, ``headers`` and
-``properties``. Celeriac's envelopes start with a marker, which Celery ignores and server-side scripts can read without
-parsing the rest::
+A `Message` has a body, headers and properties, but an entry of a Redis list is a single string. The Redis broker, and
+other brokers without native message properties, therefore call `encode_envelope` when they publish a message and
+`decode_envelope` when they have claimed one.
+
+The format is Celery's, so that both can share a queue: one object with ``body`` (base64), ``content-encoding``,
+``content-type``, ``headers`` and ``properties``. Headers and custom properties are preserved byte for byte. `Message`
+fields that the format cannot express (a task name that is in no header, a named priority) are stored as properties with
+the prefix ``celeriac_``.
+
+A broker also has to know when a message is due and what has happened to it so far. Celeriac's envelopes therefore start
+with a *marker*, which Celery ignores and server-side scripts can read without parsing the rest::
 
     {"celeriac": [1, <eta in POSIX seconds or null>, <deliveries>, <crashes>, <run history>], "body": ...
 
-A message without a marker gets one when it is requeued. On Redis it then also ends with ``"celeriac_place": <number>``,
-which only the scripts read. In a lane on Redis, ``"celeriac_lane": "<entry>"`` follows the marker. Headers and custom properties are preserved byte for byte.
-`Message` fields that the format cannot express (a task name that is in no header, a named priority) are stored as
-properties with the prefix ``celeriac_``.
+A message without a marker, such as one from Celery, gets one when it is requeued. On Redis, two more members can
+appear:
+
+- ``"celeriac_place": <number>`` ends a requeued envelope. Only the scripts read it.
+- ``"celeriac_lane": "<entry>"`` follows the marker of a message that waits in a lane, which is a part of a queue
+  (`celeriac._core.model.ports.lanes`). The *entry* names the lane and says whether it is ordered; ``lanes.lua``
+  describes its format.
+
+Decoding tries a strict, typed decoder first, and then the lenient one of `celeriac._core.wire.envelope_parts`. It never
+raises. Data that is no envelope becomes an *unreadable* message with the original bytes as its body, so that a worker
+can keep it as a dead letter.
 """
 
 from __future__ import annotations
@@ -72,7 +87,7 @@ _lane_entry = re.compile(rb'\{"celeriac": \[[^]"]*\], "celeriac_lane": "([!-~]+)
 
 
 class Envelope(NamedTuple):
-    """A decoded envelope."""
+    """What `decode_envelope` returns: the message, the counters from its marker, and the route that it was sent by."""
 
     message: Message
     attempts: int

@@ -1,4 +1,26 @@
-"""Celery's message protocol 2: encodes a `Call` as a `Message`, and decodes that to `Head` or `RequestFields`."""
+"""Encoding and decoding of task messages in Celery's message protocol 2.
+
+Celeriac uses Celery's format, so that either can run the tasks that the other sends. A message has *headers*, a JSON
+object with the task's name, its id and options such as time limits, and a *body*, which is ``[args, kwargs, links]`` in
+the task's serializer. The *links* are the calls that depend on this one: its callbacks, its error callbacks, the rest
+of its chain, and the body of its chord.
+
+A sender calls `encode_call` to turn a `Call` into a `Message`. A worker decodes that in stages, so that each process
+reads only what it needs:
+
+| Function | Caller | Result |
+|---|---|---|
+| `decode_head` | The node | The `Head`: the headers that it needs to schedule the task |
+| `decode_request` | A child | The `RequestFields`: all headers, the arguments and the links |
+| `decode_lazily` | A child | A `LazyRequest`: the arguments now, and the headers if something reads them |
+
+The last of these is a shortcut for a *plain job*: a message without links whose task uses no option that needs special
+handling (`celeriac._core.engine.plain`).
+
+Headers are first read by a strict, typed decoder, which is fast. If another client has written them in a form that it
+refuses, the *lenient* decoder of `celeriac._core.wire.headers` takes over. A message without the header ``task`` is in
+protocol 1, and is passed to `celeriac._core.wire.protocol1`.
+"""
 
 from __future__ import annotations
 
@@ -423,7 +445,11 @@ def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -
 
 
 class LazyRequest(msgspec.Struct, gc=False):
-    """A message whose arguments are decoded, and whose headers are decoded on demand."""
+    """A message whose arguments are decoded, and whose headers are decoded only on demand.
+
+    `decode_lazily` returns one to a child that is about to run a plain job. Most tasks never read their request, so
+    `decode` is often not called at all.
+    """
 
     message: Message
     args: Sequence[Any]
@@ -442,7 +468,7 @@ class LazyRequest(msgspec.Struct, gc=False):
             )
 
     def labels(self) -> RequestLabels | None:
-        """Return the labels, or None if they need the lenient decoder."""
+        """Return the few headers that a success needs, or None if the caller has to use `decode` for them."""
         try:
             labels = _decode_labels(self.message.headers)
         except msgspec.DecodeError:

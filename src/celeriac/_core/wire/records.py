@@ -1,4 +1,19 @@
-"""Encoding and decoding of result records in Celery's task meta format."""
+"""Encoding and decoding of result records, in which a result backend stores the state and the result of a task.
+
+When a task ends or reports a state, the worker encodes that with `encode_success`, `encode_failure` or `encode_state`.
+The resulting `Record` is stored under the task's id. When a caller asks an `AsyncResult` for the outcome,
+`decode_record` turns the record into a `ResultMeta`, and rebuilds the exception of a failure.
+
+The payload of a record is the mapping that Celery calls the *task meta*, so that either can read the other's results.
+It has the keys ``status``, ``result``, ``traceback``, ``children``, ``date_done`` and ``task_id``, and more if the task
+has a group or a parent, or with the setting ``result_extended``. It is encoded with the result serializer and may be
+compressed. With the serializer ``encrypted``, the result, the traceback and the arguments are encrypted, and the other
+keys remain readable JSON.
+
+A *result tuple* is the form in which Celery stores a reference to another result: ``[[id, parent], members]``, where
+`members` is null except for a group. ``children`` is a list of them, and the record of a saved group (`encode_group`)
+holds one.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +57,11 @@ class ExtendedFields(Struct, frozen=True, gc=False):
 
 
 class RecordHead(Struct, frozen=True, gc=False):
-    """The fields shared by all records of one task run, regardless of its outcome."""
+    """The part of a record that does not depend on the outcome: whose record it is, and how it is encoded and kept.
+
+    The code that stores a state, usually a worker's child, builds one and passes it to an ``encode_`` function together
+    with the result or the exception.
+    """
 
     task_id: str
     group_id: str | None = None
@@ -58,13 +77,17 @@ class RecordHead(Struct, frozen=True, gc=False):
 
 
 class ResultMeta(Struct, frozen=True, gc=False, kw_only=True):
-    """A decoded record. `result` is an exception where `status` is FAILURE, RETRY or REVOKED."""
+    """A decoded record, from which `AsyncResult` takes the state and the result of its task.
+
+    `result` is an exception where `status` is FAILURE, RETRY or REVOKED. The fields from `name` on are stored only with
+    the setting ``result_extended``.
+    """
 
     task_id: str
     status: str
     result: Any = None
     marked_result: Any = None
-    """The result with the marks of its models' unset fields, or None if it has none."""
+    """The result as it was stored, if that says which fields of its pydantic models were not set. Otherwise None."""
     traceback: str | None = None
     children: Sequence[Any] | None = None
     date_done: str | None = None

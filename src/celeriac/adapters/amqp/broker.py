@@ -1,7 +1,23 @@
-"""The RabbitMQ broker, using Celery's queue layout: ``amqp://``, ``amqps://`` and ``pyamqp://``.
+"""The RabbitMQ broker, which uses Celery's queues and message format so that both can share them.
 
-From the first `listen` or `take` on, the server pushes messages (`celeriac.adapters.amqp.consumer.push`), and a
-background thread maintains the unacknowledged deliveries (`celeriac.adapters.amqp.consumer.node`).
+It handles ``amqp://``, ``amqps://`` and ``pyamqp://``. `AmqpBroker` implements the methods of `Broker` by combining
+other modules, because RabbitMQ differs from the other stores in several ways:
+
+- The server pushes messages to a consumer, from the first `listen` or `take` on
+  (`celeriac.adapters.amqp.consumer.push`). `take` returns those that have arrived.
+- There are no timed leases. A delivery is *held* until it is acknowledged or its channel closes, and then the server
+  requeues it. `extend` therefore only reports the deliveries that were lost. A background thread maintains the
+  connection and the held deliveries (`celeriac.adapters.amqp.consumer.node`).
+- A delivered message cannot be changed. To delay it, bury it or record that its task is running, the broker publishes a
+  *copy* and acknowledges the original (`celeriac.adapters.amqp.consumer.republish`). A delivery that is held for long
+  is copied to a *hold queue* that only this worker consumes, because the server limits how long a delivery may stay
+  unacknowledged (`celeriac.adapters.amqp.consumer.relay`).
+- `settle` is not a transaction, and applies only the verdicts. The node publishes a task's follow-ups with
+  `publish_follow_ups` and writes its result before it acknowledges the message.
+- The server has no place for cancellations, pauses or failed tasks. They are kept in a *state store*, a separate
+  backend, which also detects duplicate copies. Without one, the broker keeps none of these.
+
+The broker has one connection for consuming and one for publishing. A process that only sends uses a single connection.
 """
 
 from __future__ import annotations
@@ -79,7 +95,9 @@ _NUMBERS_MAX = 9
 
 
 class AmqpBroker(Broker):
-    """A broker on RabbitMQ, with its connections, consumers and unacknowledged deliveries. Thread-safe.
+    """One client of a RabbitMQ virtual host, with its connections, consumers and unacknowledged deliveries.
+
+    `celeriac.adapters.registry` creates it for an AMQP URL. It is thread-safe.
 
     Args:
         url: The broker URL. Separate the nodes of a cluster with semicolons.

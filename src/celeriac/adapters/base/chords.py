@@ -1,10 +1,23 @@
-"""Definitions shared by all chord stores.
+"""The rules and constants with which result stores count the tasks of a chord.
 
-A chord that has failed is *held*: its size is increased by one, as if a task had been added that never ends. Celery's
-workers therefore go on counting in it, and none completes it. The hold ends with its last failure.
+A chord is a group of tasks, the *header*, followed by one task, the *body*, which receives their results. Whenever a
+header task ends, the worker adds its result to the backend's `ChordStore`. The store compares the number of results
+with the *size* of the chord, which is the number of results that it waits for. The task that adds the last result
+*completes* the chord: its worker gets all results and sends the body, or fails the body if a header task has failed.
+The chord modules of the SQLite, SQL and Redis adapters do this counting, and take their common decisions from here.
+`celeriac.adapters.base.kv_chords` uses only the order and the lifetime of results.
 
-To bound the failed chords without adding up their sizes, a store can log each hold with its *offset*: the bytes of all
-holds so far. Those that are `bytes_max` behind the newest are deleted, if their chords still have that hold.
+A header task that has failed can be retried later, for `HeaderResult.keep_s` seconds. Its chord must then be able to
+complete a second time, so the store keeps the chord and its results. Such a chord is *held*: the store increases its
+size by one, as if a task had been added that never ends. Celery's workers, which know nothing of holds, therefore go on
+counting in the chord, and none of them completes it. Retrying a task withdraws its failure from the count. When the
+last failure has been withdrawn, the hold ends and the chord *reopens*: it waits for the retried tasks.
+
+The storage of held chords has to be bounded, without adding up all their sizes at each failure. The SQLite and SQL
+stores therefore keep a log with one entry for each hold. The entry has an *offset*, which is the running total of the
+bytes of all holds so far. Once the total is `FailureLimits.bytes_max` past an entry, the new hold *displaces* that
+entry: its chord is deleted, unless the hold that the entry stands for has ended meanwhile. Redis enforces the same
+limits in ``chord_room.lua``.
 """
 
 from __future__ import annotations
@@ -23,14 +36,14 @@ task may run again.
 REOPENED_CHORD_TTL_S = 30 * 24 * 3600.0
 """How long a chord waits for its retried tasks once its hold has ended: as long as a new chord."""
 HOLD_LOG_ID = "\nholds"
-"""The id of a row in the table of chords whose parts are the log of holds."""
+"""The id of the log of holds, which is stored in the table of chords as if it were a chord."""
 DROPS_MAX = 100
-"""The most chords that one hold displaces, so that lowering a limit blocks nobody."""
+"""The most older chords that one new hold deletes, so that no transaction becomes long after a limit is lowered."""
 _KEEP_S_MAX = 10**9
 
 
 class ChordOutcome(Enum):
-    """What a store does after it has counted a header result."""
+    """What a store does after it has counted the result of a header task. `chord_outcome` decides it."""
 
     WAIT = auto()
     """Results are missing, or the size is not known yet."""
@@ -39,7 +52,7 @@ class ChordOutcome(Enum):
     HOLD = auto()
     """This task completes the chord, which is held because it has a failure that can be retried."""
     REPEAT_HOLD = auto()
-    """This task has begun the hold in an earlier run, and gets the same answer again."""
+    """An earlier run of this task has completed the chord and begun its hold. The store answers as it did then."""
 
 
 def is_full(size: int | None, counted: int) -> bool:
@@ -86,7 +99,7 @@ def held_ttl_s(keep_s: float) -> float:
 
 
 def next_offsets(part: HeaderResult, entries: Iterable[bytes], last_offset: int) -> tuple[int, int]:
-    """Return the offset of a new hold, and the highest offset that it displaces."""
+    """Return the offset of a new hold in the log, and the offset up to which older entries are displaced."""
     limits = part.limits or FailureLimits()
     # With this minimum size, the limit on bytes also enforces the one on the count.
     offset = last_offset + max(sum(map(len, entries)), -(-limits.bytes_max // limits.count_max))

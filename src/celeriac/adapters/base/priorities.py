@@ -1,4 +1,12 @@
-"""The order of delivery in the built-in stores: ten levels of priority, and the order of queues."""
+"""The rules by which brokers decide what to deliver first: priorities within a queue, and the order of queues.
+
+When a message is published, its priority may be a number, a name or None. `priority_level` converts it to a *level*
+from 0 to 9, of which 9 is delivered first. Brokers such as those for SQLite and SQL order their messages by these
+levels. Redis and RabbitMQ follow Celery's numbering for those systems instead.
+
+When a worker claims from several queues, the broker has to choose which queue to try first, so that a busy queue does
+not keep the others waiting. `QueueOrder` makes that choice.
+"""
 
 from __future__ import annotations
 
@@ -53,11 +61,27 @@ def validate_message(message: Message) -> int:
 
 
 class QueueOrder:
-    """The order in which a consumer tries its queues. `strategy` is the transport option ``queue_order_strategy``.
+    """The order in which one broker tries its queues when it claims messages from several of them.
 
-    Each size of claim has its own rounds, in which a queue gets one turn. A worker's claims vary in patterns: a large search
-    that is handed back may follow each small refill. With common rounds, the same queues would get the searches every time.
-    Counting messages instead would make a queue sit out one long task for each short one in its last claim.
+    The SQLite, SQL and Redis brokers and the brokers of `celeriac.adapters.simple` each create one. They call `arrange`
+    before a claim, and `end_turn` or `end_turns` for the queues that the claim has served.
+
+    By default the queues take turns. A *turn* is one claim from a queue, however many messages it gets. A *round* lasts
+    until a queue gets its second turn, which begins the next round. `arrange` puts the queues that have not had a turn
+    in the current round before the others, and within both groups the one that has waited longest comes first.
+
+    Rounds are kept separately for each size of claim, because the sizes of a worker's claims follow patterns. For
+    example, a worker with several pools may alternate between a small claim that refills a busy pool, and a large claim
+    that searches for the tasks of an idle pool and hands the other messages back. With two queues and a single sequence
+    of turns, one queue would get all the small claims. The other would get only the searches, so its tasks would not
+    run.
+
+    Turns are counted in claims, not in messages. Otherwise a queue that had delivered a hundred short tasks in one
+    claim would have to wait while another queue ran a hundred long ones.
+
+    Args:
+        strategy: The transport option ``queue_order_strategy``. With ``round_robin`` or None, the queues take turns.
+            With ``priority`` they are always tried in the given order, and with ``sorted`` in that of their names.
     """
 
     def __init__(self, strategy: object = None) -> None:

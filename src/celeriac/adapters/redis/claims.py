@@ -1,4 +1,25 @@
-"""The claims of one open Redis broker: settle-and-claim steps, and recovery when a step's reply is lost."""
+"""Claiming and settling messages on Redis, and recovering when the reply to such a request is lost.
+
+`RedisBroker.take` and `RedisBroker.settle` both end in `RedisClaims.step`. A *step* is one run of the script
+``step.lua``, which atomically applies the verdicts of finished messages, writes their results, publishes their
+follow-ups and claims new messages. This module translates settlements into the script's arguments and its reply into
+deliveries, and remembers which messages this process holds. (A field named ``step`` means something else: the priority
+step, which selects one of a queue's lists.)
+
+Messages are claimed in the name of a lease *owner*. Each claim has a *key*, a number that the owner's claims count up,
+and is stored on the server under a *tag* that contains the owner, the key and the queue. If the server reports that the
+lease has ended, the process continues as a new owner, and the receipts of the old one are stale.
+
+If the connection fails during a step, the script may or may not have run, and the step is *unconfirmed*. To resolve
+that, each request has a number and each connection that claims has a *slot*, under which the server records its last
+claim. Before the next step, ``recover.lua`` reports whether the request ran, and requeues the messages that it claimed,
+which no worker has seen. It also *fences* the request, so that it has no effect if it arrives late. When the node then
+repeats its settlements, those that were already committed are not applied again.
+
+Some messages are claimed but never run here: those that turn out not to be due yet, and those that are *unprocessed*,
+because more arrived than the caller could take. The next step delays or requeues them. Together with the recovery of
+lost replies, this is the *pending work*, for which a step is made even if there is nothing to settle or claim.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +102,11 @@ class _UnconfirmedStep(NamedTuple):
 
 
 class UnconfirmedClaim(NamedTuple):
-    """A claim by a blocked connection whose reply was lost or will never be read."""
+    """A request of a connection that was waiting for a message, whose reply was lost or will never be read.
+
+    `celeriac.adapters.redis.consumer` passes it to `RedisClaims.abandon_claim`. The next step requeues what the request
+    has claimed, and what is left in its `inbox`, the list into which the connection moves a message before claiming it.
+    """
 
     owner: RedisLeaseOwner
     slot: int
@@ -90,7 +115,10 @@ class UnconfirmedClaim(NamedTuple):
 
 
 class RedisClaims:
-    """The claims of one open broker. Thread-safe; steps run one at a time.
+    """The messages that one `RedisBroker` has claimed, and the steps that claim and settle them.
+
+    The broker creates it, and shares it with the objects that renew the lease and wait for messages. It is thread-safe;
+    steps run one at a time.
 
     Args:
         shared: The connection that runs the steps.

@@ -1,7 +1,16 @@
-"""Decoding of claimed envelopes.
+"""Decoding the envelopes that a worker has claimed from Redis into deliveries.
 
-The shape of an envelope is what remains without its body, headers, correlation id and delivery tag. A sender's messages
-to one queue usually have one shape, which `decode_envelope` judges once.
+An *envelope* is the JSON form in which Redis stores a message (`celeriac._core.wire.envelope`). The node decodes every
+message that it claims, so this work limits its throughput. `celeriac.adapters.redis.layouts` chooses among three ways,
+of which this module has the two more general ones.
+
+`decode_delivery` parses the whole envelope, and accepts anything. `decode_by_shape` is a shortcut for new messages. It
+cuts out the four parts that differ between messages: the body, the headers, the correlation id and the delivery tag.
+What remains is the *shape* of the envelope, and a sender's messages to one queue usually all have the same one.
+
+Each new shape is parsed once by `decode_envelope`, with a random *probe* value in place of the parts that were cut out.
+If the probe comes back in the expected fields, the cuts were in the right places, and the result is cached. For further
+envelopes of that shape, only the headers and the body have to be decoded.
 """
 
 from __future__ import annotations

@@ -1,4 +1,17 @@
-"""Decoding of envelopes that equal an earlier one except for some values of the same lengths. It needs no parser."""
+"""The fastest way to decode claimed envelopes: by cutting out their values at known positions, without a parser.
+
+`RedisClaims` passes all envelopes that it has claimed to a `DeliveryDecoder`. Calls of the same task often have
+envelopes of the same length, in which only a few values differ, such as the ids and the arguments. A *layout* records
+where those values are in one such envelope, and what all its other bytes are. If a later envelope has the same length
+and the same other bytes, it *fits*: its delivery is built from slices of it and from the fields of the first.
+
+The decoder tries three ways in turn: the layout that it has for the envelope's length, and then `decode_by_shape` and
+`decode_delivery` from `celeriac.adapters.redis.deliveries`. It *learns* a layout from an envelope that
+`decode_by_shape` has decoded, and keeps it only if it gives the same delivery for that envelope.
+
+Learning is much slower than decoding, and is wasted if the lengths keep changing. It is therefore paid for with
+*credit*, of which every envelope earns a little, and one that fits a layout earns more.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +47,12 @@ _find_strings = re.compile(r'"([^"]*)"(\s*:\s*)?(?:"([^"]*)"|(\d+))?').finditer
 
 
 class Layout(msgspec.Struct, gc=False):
-    """Where the varying values of an envelope are, and what all its other bytes are and mean."""
+    """The positions of the varying values in envelopes of one length, and the contents of everything else.
+
+    `learn_layout` creates it from one envelope. `fixed` holds the bytes between the values, which `cut_fixed` extracts
+    from another envelope for comparison. `message` and `head` were decoded from the first envelope, and supply the
+    fields that do not vary.
+    """
 
     cut_fixed: Callable[[bytes], tuple[bytes, ...]]
     fixed: tuple[bytes, ...]
@@ -129,7 +147,11 @@ def learn_layout(raw: bytes, delivery: Delivery, key: int) -> Layout | None:
 
 
 class DeliveryDecoder:
-    """Decodes each envelope in the fastest way that fits it. Races between threads affect only its speed."""
+    """The decoder of one `RedisClaims`, which keeps the layouts that it has learned, one for each envelope length.
+
+    It decodes each envelope in the fastest way that fits it. It has no lock, because races between threads affect only
+    its speed.
+    """
 
     def __init__(self) -> None:
         self._layouts: dict[int, Layout] = {}

@@ -1,7 +1,15 @@
-"""The sends that wait for a connection. Those that arrive during one request share the next.
+"""The queue in which threads wait to publish through one Redis connection, so that they can share requests.
 
-There is no background thread. One of the waiting callers is the *leader*, and makes the request for all. A caller can be
-interrupted at any point, for example by ``gevent.Timeout``. Its send then leaves the queue, and another caller leads.
+A connection carries one request at a time. If each of many threads made its own, each would wait for the round trips of
+all before it. Instead, `RedisPublisher.store` describes the messages of each call as a *send* and puts that into a
+`SendQueue`. The sends that arrive while one request is in progress are stored together by the next.
+`celeriac.adapters.redis.writer` makes the requests.
+
+There is no background thread. One of the waiting callers is the *leader*: it makes the request for all, and wakes the
+callers whose sends are done. When its own send is done, it leaves and wakes the next caller, which becomes the leader.
+
+A caller can be interrupted at any point, for example by ``gevent.Timeout``. Its send then leaves the queue. If it was
+the leader, another caller takes over, and first finds out what has become of the request that was in progress.
 """
 
 from __future__ import annotations
@@ -22,7 +30,10 @@ _RECHECK_S = 1.0
 
 
 class PendingSend(Struct, eq=False):
-    """The encoded messages of one call, and its outcome."""
+    """The encoded messages of one call of `RedisPublisher.store`, while its thread waits for them to be stored.
+
+    The leader, which may be another thread, records the outcome in `is_done` and `error`.
+    """
 
     rows: Sequence[tuple[str, str, bytes]]
     """For each message, its queue, its list or "" if it has a lane, and its envelope."""
@@ -58,11 +69,14 @@ class PendingSend(Struct, eq=False):
 
 
 class StoreRequest(Struct):
-    """The sends that are stored in one step."""
+    """One attempt to store one or more sends together, which `MessageWriter` creates.
+
+    Each of the sends refers to it, so that a new leader can resume the request if the previous one was interrupted.
+    """
 
     sends: Sequence[PendingSend]
     number: int
-    """The value of the marker once they are stored."""
+    """The value that the request writes to the writer's marker key, by which it can be recognized as stored."""
     deadline: float
     """The monotonic time by which their outcome has to be known."""
     is_in_doubt: bool = False
@@ -73,6 +87,8 @@ class StoreRequest(Struct):
 
 class SendQueue:
     """The unfinished sends of one connection, in the order of their calls. Thread-safe.
+
+    Each `MessageWriter` has one. A publishing thread calls `complete`, in which it either waits or acts as the leader.
 
     Args:
         store: Tries to store sends, and marks those as done whose outcome it has found. One caller runs it at a time.

@@ -1,4 +1,23 @@
-"""Storing messages in Redis in one round trip, with recovery from lost replies that avoids duplicates."""
+"""Storing new messages in Redis in one round trip, without storing them twice if the reply is lost.
+
+This is the last step of a publish on Redis. The leader of a `SendQueue` (see `celeriac.adapters.redis.sends`) passes
+the waiting *sends*, each of which holds the messages of one call, to a `MessageWriter`. The writer stores them in one
+request: with LPUSH commands, or with the script ``publish.lua`` if a message belongs in a lane.
+
+If the connection fails before the reply arrives, the messages may or may not be stored, and sending them again could
+run the tasks twice. Each request therefore also writes its number to the writer's *marker*, a key that soon expires.
+After a lost reply, the writer connects again and has the server close the old connection, so that the request cannot
+still arrive. It then reads the marker, and repeats the request only if the number is not there. On a server that
+forbids closing connections, a message may still be stored twice.
+
+A request has two further duties:
+
+- It *declares* the queues that this connection has not used before, by registering them in the keys from which Celery
+  and Celeriac learn of queues.
+- Some consumers poll a list instead of blocking on it. For these *polled lists*, the request also publishes a wakeup.
+
+If the server refuses a request that several sends share, only the sends that caused the error fail.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +56,10 @@ _POLLED_REFRESH_S = 1.0
 
 
 class MessageWriter:
-    """Stores the sends of `queue` through one connection, one request at a time.
+    """The object that stores new messages through one Redis connection, one request at a time.
+
+    `RedisPublisher` creates one for ordinary sends and one for large ones. Callers do not pass sends to it directly,
+    but to its `queue`, which calls back with the sends that share the next request.
 
     Args:
         exchanges: Knows which queues belong to a single worker.

@@ -1,4 +1,27 @@
-"""The broker in a SQL database: ``postgresql://``, ``mysql://``, ``mariadb://``, ``sqla+URL``, ``sqlalchemy+URL``."""
+"""The broker that keeps its queues in the tables of a SQL database, through SQLAlchemy.
+
+It handles ``postgresql://``, ``mysql://``, ``mariadb://``, ``sqla+URL`` and ``sqlalchemy+URL``. A message is one row
+from its publication until it is acknowledged. This module implements the methods of `Broker` by deciding which
+statements share a transaction. The statements themselves are in `celeriac.adapters.sql.messages` and
+`celeriac.adapters.sql.leases`.
+
+- `publish` inserts the rows.
+- `take` claims rows by marking them with the id of this broker, their *owner*. On PostgreSQL, a claim from one queue
+  without lanes is a single statement.
+- `settle` applies the verdicts, writes the results if the result backend is in the same database, inserts the
+  follow-ups and claims the next messages, all in one transaction. In a few cases the claim follows in a second one. If
+  all verdicts are acknowledgements, the rows are deleted without being read first. If that fails, for example because a
+  claim was lost, a slower transaction finds out which claims are still held.
+- `extend` renews the owner's lease, and `sweep` requeues the messages of owners whose leases have ended.
+
+A consumer learns of new messages by polling, and on PostgreSQL also by notifications (`celeriac.adapters.sql.wakeups`).
+An idle consumer that can rely on notifications is *quiet*: it leaves out its polls, and most of the work of `extend`
+and `sweep`.
+
+A *lane* is a part of a queue, and an *ordered* lane delivers one message at a time. Settling that message *frees* the
+lane, and other consumers are notified unless the same transaction claims its next message. A *body* in this module is a
+function that `Database` calls with a connection, usually inside a transaction.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +96,10 @@ class _Committed(NamedTuple):
 
 
 class SqlBroker(Broker):
-    """The SQL broker.
+    """One client of the queues in a SQL database, which `celeriac.adapters.registry` creates for a database URL.
+
+    Each instance is one lease owner: all messages that it claims are held under one lease. In a forked process it
+    becomes a new owner without claims.
 
     Args:
         url: A SQLAlchemy URL, optionally after ``sqla+`` or ``sqlalchemy+``.

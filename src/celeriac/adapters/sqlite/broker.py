@@ -1,6 +1,21 @@
-"""The embedded broker, stored in a SQLite file: ``sqlite:///relative.db`` or ``sqlite:////absolute.db``.
+"""The broker that keeps its queues in a SQLite file: ``sqlite:///relative.db`` or ``sqlite:////absolute.db``.
 
-Messages survive the death of any process. With ``durability="power"`` they also survive a power loss.
+It needs no server, because senders and workers on one machine open the same file. The broker of ``memory://`` is
+derived from it. Messages survive the death of any process. With ``durability="power"`` they also survive a power loss.
+
+`SqliteBroker` implements the methods of `Broker`, and leaves the SQL to other modules:
+
+- `publish` inserts the messages. Threads that publish at the same time share a transaction
+  (`celeriac.adapters.sqlite.group_commit`).
+- `take` claims messages (`celeriac.adapters.sqlite.claims`). SQLite allows only one writer at a time, so it normally
+  checks with a read whether there is anything to claim.
+- `settle` commits outcomes and makes the next claim in one transaction (`celeriac.adapters.sqlite.settle`).
+- `extend` renews the lease, and `sweep` requeues the messages of workers that have died
+  (`celeriac.adapters.sqlite.leases`, `celeriac.adapters.sqlite.sweep`).
+
+SQLite cannot tell one process that another has written. After a commit, the broker therefore sends a *wakeup* to the
+processes that wait for the affected queues (`celeriac.adapters.sqlite.channels`). They also poll, because a wakeup may
+not reach them, and because none is sent when a delayed message becomes due.
 """
 
 from __future__ import annotations
@@ -39,7 +54,10 @@ _WAIT_MIN_S = 0.001
 
 
 class SqliteBroker(Broker):
-    """The SQLite broker. Each instance is one lease owner.
+    """One client of the queues in a SQLite file, which `celeriac.adapters.registry` creates for a ``sqlite://`` URL.
+
+    Each instance is one lease owner: all messages that it claims are held under one lease. The instances of a process
+    that use the same file share their connections.
 
     Args:
         url: A ``sqlite:///`` URL.

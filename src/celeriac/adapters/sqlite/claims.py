@@ -1,4 +1,23 @@
-"""Claiming messages in a SQLite store. Each function runs inside the caller's transaction."""
+"""Claiming messages in a SQLite store: choosing the next messages of some queues, and assigning them to one worker.
+
+`SqliteBroker.take` runs `claim` in a write transaction, and `celeriac.adapters.sqlite.settle` calls it after the
+settlements in its own. Every function that takes `conn` runs inside the caller's transaction. `decode_deliveries` is
+called after the commit, so that the writer lock is not held while the messages are decoded.
+
+The state of a message is a small row in one of several tables (`celeriac.adapters.sqlite.schema`). A claim first
+*promotes* the delayed messages that have become due, by moving their rows from ``due`` to ``ready``. It then moves rows
+from ``ready`` to ``claimed``, in the order of their rank and key. The *rank* encodes the priority, with the lowest rank
+delivered first. The *key* identifies the message, and grows in the order of publishing.
+
+Two things change that order:
+
+- A queue may be divided into *lanes*, which have ranks of their own (`celeriac.adapters.sqlite.lanes`). Within a
+  priority the lanes take turns, and a claim takes an equal share from each. An *ordered* lane delivers one message at a
+  time. The first messages of all ordered lanes and the messages without a lane share a single turn, in which the oldest
+  goes first.
+- A message is *starved* if higher priorities have kept it waiting for long. From time to time one such message is
+  claimed ahead of the others (see `StarvationGuard`).
+"""
 
 from __future__ import annotations
 
@@ -32,7 +51,11 @@ _HAS_LANES = f"exists(select 1 from ready indexed by ready_in_lane where queue=q
 
 
 class QueueStatus(Struct, frozen=True, gc=False):
-    """What a claim needs to know about one queue. The last two fields are the same for all queues."""
+    """What a claim needs to know about one queue, as `queue_status` reads it.
+
+    `has_cancellations` and `lease_until` do not depend on the queue. They are read in the same statement to save a
+    query.
+    """
 
     name: str
     id: int
@@ -57,7 +80,7 @@ class TakenRow(Struct, frozen=True, gc=False):
 
 
 class ClaimedRows(NamedTuple):
-    """The result of a claim, before decoding."""
+    """The result of `claim`, which the broker passes to `decode_deliveries` once the transaction has committed."""
 
     rows: list[TakenRow]
     more: list[str]
@@ -65,7 +88,10 @@ class ClaimedRows(NamedTuple):
     cancelled: frozenset[int]
     """Keys of messages whose tasks were cancelled."""
     retries: frozenset[int]
-    """Keys of retries in ordered lanes that are delivered for the first time, although they continue the attempts."""
+    """The keys of retries in ordered lanes that are being delivered for the first time.
+
+    Such a retry continues the attempt count of the message that it replaces, but must not count as redelivered.
+    """
 
 
 NOTHING_CLAIMED = ClaimedRows(rows=[], more=[], cancelled=_NO_KEYS, retries=_NO_KEYS)

@@ -1,4 +1,18 @@
-"""The transaction behind one `settle` call on a SQLite store."""
+"""The transaction with which the SQLite broker commits the outcomes of tasks.
+
+A worker's node passes a batch of settlements to `SqliteBroker.settle`. One transaction applies the verdict of each
+(acknowledge, release or bury), writes the results, inserts the follow-up messages, such as retries, and claims the next
+messages. A crash therefore cannot leave a task acknowledged without its result or its follow-ups.
+
+There are two versions of that transaction. Usually all verdicts are acknowledgements, and `settle_all_acks` handles
+them in bulk. It raises `StaleReceipt` if the worker has lost one of the claims, which rolls the transaction back. In
+that case, and for any other batch, the broker runs `settle_each`, which handles one settlement at a time and leaves out
+those whose claims are lost.
+
+An *ordered lane* is a part of a queue that delivers one message at a time. Settling its first message may *free* the
+lane, so that its next message becomes ready and consumers have to be woken. A retry of that first message instead takes
+over its place in the lane.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +40,11 @@ from celeriac.adapters.sqlite.results import write_records
 
 
 class SettleTransaction:
-    """The input and outcome of one `settle` call.
+    """The input and the outcome of one call of `SqliteBroker.settle`.
 
-    The methods are transaction bodies, and may run again after a rollback.
+    The broker creates an instance, and has its connection run `settle_all_acks` or `settle_each` in a transaction.
+    Either may run again after a rollback. After the commit, the broker reads from the attributes whom to notify
+    (`records`, `touched`) and what to return (`stale`, `claimed_rows`).
     """
 
     def __init__(

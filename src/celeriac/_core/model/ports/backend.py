@@ -1,4 +1,17 @@
-"""The base class of all result backends, and the port for waiting for results."""
+"""The interface that every result backend implements, and the interfaces for waiting for results.
+
+A result backend keeps the latest state of each task, with its return value or exception, as a `Record` under the task's
+id. Workers write the records, and `AsyncResult` reads them through `celeriac._client.results`. Both know only the class
+`Backend`, so they work alike with every system that has an adapter in `celeriac.adapters`. If the broker is in the same
+store, it may write the records itself, in the transaction that acknowledges the message.
+
+A backend has to provide only writing, reading and deleting, and callers then poll it for results. One that can notify
+its callers also provides `ResultWaits`. Its *facts* (`BackendFacts`) state what it guarantees. For example, a backend
+is *addressed* if it sends each record only to the process that sent the task, as ``rpc://`` does.
+
+Features such as limits and schedules need a place for data that all processes share. That place is the *state store*,
+and a `StateBackend` is a backend that can serve as one.
+"""
 
 from __future__ import annotations
 
@@ -20,11 +33,14 @@ PROBE_KEEP_S = 60.0
 
 
 class Backend(StoreAdapter):
-    """A store of task results.
+    """The base class of all result backends. An instance is one client of a store of task results.
 
-    A subclass sets `facts` and implements `open`, `close` and the three abstract methods here. Each further capability
-    is a *part*: an attribute that holds an object or None. Facts and parts can be read before `open`, but the methods
-    of a part need an open backend.
+    Celeriac creates an instance from the backend's URL and options in each process that reads or writes results, and
+    calls `open` before it uses it.
+
+    A subclass sets `facts` and implements `open`, `close`, `write`, `read` and `forget`. Each further capability is a
+    *part*: an attribute that holds an object, or None if the backend lacks the capability. Facts and parts can be read
+    before `open`, but the methods of a part need an open backend.
     """
 
     facts: BackendFacts
@@ -107,7 +123,10 @@ class StateBackend(Backend):
 
 
 class ResultWaits(ABC):
-    """The part `Backend.waits`: waiting for records without polling."""
+    """The methods with which callers wait for records without polling.
+
+    A backend that can notify its callers of new records holds an instance as `Backend.waits`.
+    """
 
     @property
     @abstractmethod
@@ -143,7 +162,11 @@ class ResultWaits(ABC):
 
 
 class ResultWatch(Protocol):
-    """A long-lived wait for result records. One thread calls `wait`, and any thread may call the other methods."""
+    """A wait for the records of a set of tasks, to which tasks can be added while it is in progress.
+
+    `ResultWaits.watch` returns one. It is used to wait for several tasks at once, or to follow the states of a task.
+    One thread calls `wait`, and any thread may call the other methods.
+    """
 
     def add(self, ids: Sequence[str]) -> None:
         """Start watching task ids, including those that already have a record. May be called while `wait` blocks."""

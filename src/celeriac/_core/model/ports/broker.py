@@ -1,4 +1,24 @@
-"""The base class of all brokers."""
+"""The interface that every broker implements, and through which senders and workers reach their queues.
+
+A broker keeps the message of a task from the moment when it is sent until its outcome is committed. Senders and workers
+know only the class `Broker`, so they work alike with every system that has an adapter in `celeriac.adapters`. Four
+methods carry a task through its life:
+
+1. A sender calls `publish` to store the message.
+2. A worker's *node*, the process that talks to the broker, calls `take` to *claim* it. A claimed message stays in the
+   broker, but is not delivered to anyone else.
+3. The claim holds under a *lease*, which the node keeps renewing with `extend`. The open broker object that holds the
+   claims is their *lease owner*. If its process dies, the lease ends and the messages are delivered again. On some
+   brokers the lease is the connection itself.
+4. The node calls `settle` to remove the message, return it to its queue or make it a dead letter.
+
+Systems differ in what they can do, and a broker declares that in two ways. Its *facts* (`BrokerFacts`) state what it
+guarantees, such as whether a settlement is one transaction. Its *parts* are optional capabilities. A system that has no
+place for such data as cancellations keeps them in a *state store*, a separate backend that the setting
+``state_backend`` names.
+
+The values that the methods take and return are described in `celeriac._core.model.message`.
+"""
 
 from __future__ import annotations
 
@@ -47,11 +67,15 @@ class SlotTableFile(NamedTuple):
 
 
 class Broker(StoreAdapter):
-    """A store of message queues.
+    """The base class of all brokers. An instance is one client of a store of message queues, and one lease owner.
 
-    A subclass sets `facts` and implements `open`, `close` and the four abstract methods here. The other methods are
-    hooks whose defaults suit a simple store. Each further capability is a *part*: an attribute that holds an object or
-    None. Facts and parts can be read before `open`, but the methods of a part need an open broker.
+    Celeriac creates an instance from the broker's URL and options wherever it needs one, for example in each process
+    that sends tasks and in each worker's node, and calls `open` before it uses it.
+
+    A subclass sets `facts` and implements `open`, `close`, `publish`, `take`, `settle` and `extend`. The other methods
+    are hooks whose defaults suit a simple store. Each further capability is a *part*: an attribute that holds an
+    object, or None if the broker lacks the capability. Facts and parts can be read before `open`, but the methods of a
+    part need an open broker.
     """
 
     takes_several_urls: ClassVar[bool] = False

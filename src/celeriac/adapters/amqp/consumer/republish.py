@@ -1,7 +1,32 @@
-"""Publishing of new messages, and of copies of deliveries to their task queue, a delay, hold or dead-letter queue.
+"""Publishing to RabbitMQ: new messages, the follow-ups of tasks, and copies of messages that were delivered.
 
-A copy is confirmed before the original is acknowledged, so nothing is lost, but a crash in between leaves both. The
-copy id (`DeliveryMarks.copy`) lets the duplicate be detected when there is a state store.
+`AmqpBroker` publishes every task message through the `Republisher` in this module. The consuming side uses it too,
+because RabbitMQ cannot change a message that it has delivered. To delay such a message, count a crash or turn it into a
+dead letter, a worker has to publish it again and acknowledge the original.
+
+The terms of this module:
+
+- A *copy* is a delivered message that is published again. It goes to its task queue, a delay queue
+  (`celeriac.adapters.amqp.delays`), a dead-letter queue, a hold queue or a front queue. A *hold queue* belongs to one
+  node and keeps the messages that this node holds for long (`celeriac.adapters.amqp.consumer.relay`). A *front queue*
+  lets an interrupted task bypass a backlog (`celeriac.adapters.amqp.consumer.front_queues`). To *move* a delivery is to
+  replace it with a copy.
+- The *marks* of a message (`DeliveryMarks`) are what Celeriac records in it about its past, such as the numbers of
+  deliveries and crashes. They include the *copy id*, which the code also calls the copy's name.
+- A *follow-up* is a message that the outcome of a task causes, such as a retry or the next step of a chain. The
+  delivery of that task is its *parent*.
+- The *lineage* of a parent is a token that is the same in every run of that parent. The copy ids of its follow-ups are
+  derived from it.
+- The mark `follows` says that a message was published as a follow-up with such a copy id. That id is unique, so the
+  message's own lineage can be computed without storing a token for it.
+- A *suspect* is a message whose task may have been running when an earlier consumer died. The mark passes from each
+  copy to the next, so that a node records the start of the task before it runs it, and a further crash is counted.
+
+The server confirms a copy before the original is acknowledged, so nothing is lost, but a crash in between leaves both.
+Likewise, follow-ups are published before their parent is acknowledged, so a parent that runs again publishes them
+again. With a state store, `celeriac.adapters.amqp.dedupe` recognizes both kinds of duplicate by their copy ids, and
+only one of them runs. Without a state store both run, and follow-ups that may have been published before are marked as
+possible repeats.
 """
 
 from __future__ import annotations
@@ -47,7 +72,11 @@ _UNSETTLED = frozenset({Cause.WORKER_LOST, Cause.REDELIVERED, Cause.SENT_TWICE})
 
 
 class CopyRequest(Struct, frozen=True):
-    """A description of one copy to publish."""
+    """A request to publish one copy of the delivery `held`.
+
+    `AmqpSettler` and `HoldRelay` create these and pass them to the `Republisher`. `crashes` and `running` become marks
+    of the copy, and `after_s` delays it. With `death_info`, the copy is a dead letter.
+    """
 
     held: UnackedDelivery
     crashes: int
@@ -65,7 +94,7 @@ class CopyRequest(Struct, frozen=True):
 
 
 class CopyResult(Enum):
-    """What came of a `CopyRequest`."""
+    """The outcome of one `CopyRequest`, as `Republisher.move` reports it."""
 
     STORED = 1
     SUPERSEDED = 2
@@ -75,7 +104,11 @@ class CopyResult(Enum):
 
 
 class Republisher:
-    """A publisher of new messages and copies. Thread-safe; its methods block on the server."""
+    """The object that encodes and publishes all task messages of one `AmqpBroker`, both new ones and copies.
+
+    The broker creates it, and shares it with its `AmqpSettler` and its `HoldRelay`. It never acknowledges the original
+    of a copy; those callers do. It is thread-safe, and its methods block while they wait for the server.
+    """
 
     def __init__(
         self,
