@@ -180,8 +180,8 @@ class ResultFeaturesLike(Protocol):
         """Like `describe_wait`, for a delayed message of a durable task. Return None if it is not the timer of a wait."""
         ...
 
-    def successor_of(self, app: AppLike, task_id: str, *, has_run: bool) -> str | None:
-        """Return the id of the call that has superseded a debounced one, or None."""
+    def successor_of(self, app: AppLike, task_id: str, *, has_run: bool) -> str:
+        """Return the id of the call that has superseded a debounced one, or an empty string."""
         ...
 
 

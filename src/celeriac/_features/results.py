@@ -61,6 +61,6 @@ class ResultFeatures(ResultFeaturesLike):
             return None
         return describe_wait(journal)
 
-    def successor_of(self, app: AppLike, task_id: str, *, has_run: bool) -> str | None:
+    def successor_of(self, app: AppLike, task_id: str, *, has_run: bool) -> str:
         """See `ResultFeaturesLike.successor_of`."""
         return successor_of(app, task_id, has_run=has_run)

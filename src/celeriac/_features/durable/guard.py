@@ -63,6 +63,9 @@ class DurableGuard(RunGuard):
         builder.run.durable = opened
         return final_state
 
+    async def arecord_outcome(self, outcome: Outcome, result: JobResult) -> None:
+        """Do nothing. The journal already has the outcome, so a coroutine need not wait for a thread."""
+
 
 def _answer_duplicate(delivery: DeliveredCall, duplicate: Duplicate) -> JobResult:
     """Give the second call of a durable task, and the steps after it, their outcome. Raises BackendUnavailable."""

@@ -6,14 +6,11 @@ neither its body nor its hooks are called.
 
 from __future__ import annotations
 
-from functools import partial
-
 from msgspec.structs import replace
 
 from celeriac._client.protocols import TaskLike
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.body import raised_outcome
-from celeriac._core.execution.coroutines import run_in_thread
 from celeriac._core.execution.failures import failure_record, require_fit
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
@@ -96,10 +93,6 @@ class EqualCallGuard(RunGuard):
         elif result.state == states.SUCCESS or (result.state == states.FAILURE and run.ended_by is None):
             self.record_final_state(outcome)
         # Otherwise the node decides, and a failure path or another delivery follows.
-
-    async def arecord_outcome(self, outcome: Outcome, result: JobResult) -> None:
-        """Call `record_outcome` on a thread."""
-        await run_in_thread(partial(self.record_outcome, outcome), result)
 
     def stop(self) -> None:
         """Stop showing that the call is running."""

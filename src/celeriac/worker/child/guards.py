@@ -12,11 +12,13 @@ The plain jobs of `celeriac._core.engine.plain` have no guards. The checks of a 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Protocol
 
 from msgspec import Struct
 
 from celeriac._core.engine.effects import FinalState
+from celeriac._core.execution.coroutines import run_in_thread
 from celeriac._core.execution.workflow import fallback_workflow, read_workflow
 from celeriac._core.model import states
 from celeriac._core.model.errors import DecodeError
@@ -67,7 +69,7 @@ class RunGuard(Protocol):
     - A final state is recorded instead, as after a crash or a revocation: `admit`, `record_final_state`.
     - The job ends before either, as when its message has to wait: only `admit`.
 
-    A subclass has to implement `admit`. The other methods do nothing by default.
+    A subclass has to implement `admit`. By default, nothing happens at the other points.
     """
 
     def admit(self, final_state: FinalState | None) -> JobResult | FinalState | None:
@@ -91,8 +93,8 @@ class RunGuard(Protocol):
         return
 
     async def arecord_outcome(self, outcome: Outcome, result: JobResult) -> None:
-        """Like `record_outcome`, for a run on an event loop, which it must not block."""
-        return
+        """Call `record_outcome` for a run on an event loop. It gets a thread, because it may wait for a store."""
+        await run_in_thread(partial(self.record_outcome, outcome), result)
 
     def stop(self) -> None:
         """Release what `start` has taken. It is called however the run ends, and must not wait for a store."""
