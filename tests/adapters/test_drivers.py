@@ -18,6 +18,7 @@ _ROWS = [
 
 _PROGRAM = """
 import json, sys
+from pathlib import Path
 
 asked = []
 
@@ -31,6 +32,7 @@ class NoDrivers:
 sys.meta_path.insert(0, NoDrivers())
 
 from celeriac import Celeriac
+from celeriac.adapters.registry import open_server
 from celeriac.exceptions import ImproperlyConfigured
 from celeriac._settings.adapters import make_backend, make_broker
 
@@ -43,6 +45,11 @@ for role, scheme, _ in json.loads(sys.argv[1]):
         (make_broker if role == "broker_url" else make_backend)(app.conf)
     except ImproperlyConfigured as exc:
         found[f"{role} {scheme}"] = str(exc)
+for scheme in ("pyro", "zeromq"):
+    try:
+        open_server(f"{scheme}://127.0.0.1:1/name", Path(), any_name=False)
+    except ImproperlyConfigured as exc:
+        found[f"serve {scheme}"] = str(exc)
 print(json.dumps(found))
 """
 
@@ -57,8 +64,9 @@ def test_an_app_on_sqlite_imports_no_driver(without_drivers):
     assert without_drivers["asked"] == []
 
 
-@pytest.mark.parametrize(("role", "scheme", "extra"), _ROWS)
+@pytest.mark.parametrize(("role", "scheme", "extra"), [*_ROWS, ("serve", "pyro", "pyro"), ("serve", "zeromq", "zeromq")])
 def test_a_missing_driver_names_the_extra(without_drivers, role, scheme, extra):
     message = without_drivers[f"{role} {scheme}"]
     assert f"[{'postgresql' if scheme == 'postgresql' else extra}]" in message.partition("pip install")[2]
+    assert "No module named 'celeriac" not in message  # a wrong path of our own would get the same advice
     assert "secret" not in message

@@ -228,8 +228,8 @@ def open_server(url: str, directory: Path, any_name: bool) -> Any:
     row = broker_row(_scheme(url, BrokerMisconfigured))
     if not row.path.startswith("extra.remote."):
         raise BrokerMisconfigured(f"{mask_url(url)} is not a zeromq:// or pyro:// URL")
-    listener = _load(row._replace(path=f"remote.{row.name}:{row.name.title()}Listener"), url, BrokerMisconfigured)
-    server = _load(row._replace(path="remote.server:StoreServer"), url, BrokerMisconfigured)
+    listener = _load(row._replace(path=f"extra.remote.{row.name}:{row.name.title()}Listener"), url, BrokerMisconfigured)
+    server = _load(row._replace(path="extra.remote.server:StoreServer"), url, BrokerMisconfigured)
     return server(url, listener, directory, any_name)
 
 
