@@ -1,4 +1,4 @@
-"""Resolution of a task's options for rate limits, concurrency limits and uniqueness."""
+"""Resolution of a task's options for rate limits, concurrency limits, uniqueness and debounce."""
 
 from __future__ import annotations
 

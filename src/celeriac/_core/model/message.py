@@ -37,7 +37,7 @@ PriorityName = Literal["high", "normal", "low"]
 PRIORITY_MAX = 255
 """The highest priority number on RabbitMQ. On other brokers it is 9."""
 Priority = Union[int, PriorityName, None]
-"""A number from 0 to 9, a name, or None.
+"""A number from 0 to 9 (to 255 on RabbitMQ), a name, or None.
 
 On the memory and SQLite brokers, larger numbers go first and None equals ``normal``. On Redis, as in Celery, smaller
 numbers go first and None equals 0; ``high`` goes before all numbers.

@@ -338,7 +338,7 @@ class SqlBroker(Broker):
     # ---------------------------------------------------------------- settling
 
     def settle(self, settlements: Sequence[Settlement], then_take: Claim | None = None) -> SettleResult:
-        """Apply verdicts, write records, publish follow-ups and make the next claim, in one transaction."""
+        """Apply verdicts, write records and publish follow-ups in one transaction, and make the next claim."""
         if self._results is None and any(each.records for each in settlements):
             raise StoreRejected("the result backend is not in the broker's database, so results cannot be committed")
         offset_s = self._clock.offset_s
