@@ -1,4 +1,27 @@
-"""The start of a worker in its main process, and the choice of the processes that it consists of."""
+"""The start of a worker in its main process, and the choice of the processes that it consists of.
+
+`celeriac.app.worker` calls `run_worker` once the worker's configuration is complete. `run_worker` sets up signals and
+logging, imports the app's tasks, and then runs the worker until it stops. After SIGHUP, it executes the command line
+again.
+
+A worker has three roles. The *children* run tasks. The *node* claims messages from the broker, assigns them to children
+and commits the outcomes. The *supervisor* starts the other two, and replaces a node that dies. Which process has which
+role depends on the pool and on the system. The first of these cases applies:
+
+1. With ``--single-process``, the main process is both the node and the only child, and there is no supervisor
+   (`celeriac.worker.single_process`).
+2. If a store exists only in this process's memory, no other process could reach it. If the configuration allows it, the
+   node and the children are then threads of the main process (`celeriac.worker.embedded`).
+3. Where forking is unavailable or unsafe (`WorkerConfig.spawns_all`), the main process is the supervisor, and starts
+   the node and the children as new interpreters (`celeriac.worker.spawning`).
+4. With the solo, threads, gevent and eventlet pools, the main process runs the tasks in the role of a child. It forks
+   the supervisor, which forks the node (`celeriac.worker.main_process`).
+5. Otherwise, as with the prefork pool, the main process is the supervisor and forks the node and the children
+   (`celeriac.worker.supervisor`).
+
+In the last two cases, the supervisor starts its children as new interpreters instead of forking them if
+`starts_by_exec` says so.
+"""
 
 from __future__ import annotations
 

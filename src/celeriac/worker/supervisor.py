@@ -1,8 +1,22 @@
-"""The supervisor of a worker, which is also its fork server.
+"""The supervisor, which starts a worker's other processes and replaces its node if that dies.
 
-It has no threads and no connections, so forking it is cheap and safe. It forks the node and the children that the node
-requests, reaps them, reports exits and signals to the node, and replaces a node that dies. Its behavior never depends
-on the contents of a queue. It is the worker's main process, unless that runs tasks (`celeriac.worker.main_process`).
+A worker consists of the *children*, which run tasks, and the *node*, which talks to the broker and assigns the tasks.
+The node decides when a child is needed, but it has threads and open connections, so forking it would be unsafe. It
+therefore asks the supervisor, which `celeriac.worker.start` runs after the app has been imported. The supervisor starts
+no threads and opens no connections, so forking it is cheap and safe. It never sees a task message, so its behavior does
+not depend on the contents of a queue.
+
+The supervisor does the following, and talks to the node with the messages in `celeriac.worker.ipc`:
+
+- It starts the node, and each child that the node requests. It passes the node its ends of the child's sockets, so jobs
+  and outcomes do not go through the supervisor. It also gives each child access to the *slot table*, the shared memory
+  in which children note what they are running.
+- It sends signals to children on the node's behalf, reaps the children that exit, and reports their exits to the node.
+- It forwards shutdown signals to the node, and kills a node that has not exited some seconds after the grace period.
+- When the node ends, it kills all remaining children. Unless the node has exited on purpose, or has failed before any
+  node was ready, it then starts a new one after a backoff.
+
+The supervisor is the worker's main process, unless that process runs tasks itself (`celeriac.worker.main_process`).
 `celeriac.worker.spawning` starts the processes that are not forked.
 """
 
@@ -120,10 +134,12 @@ def starts_by_exec(config: WorkerConfig) -> bool:
 
 
 class Supervisor:
-    """The owner of a worker's node and child processes.
+    """The loop of the supervisor process, which starts and watches the node and the children.
+
+    `celeriac.worker.start` creates one for a worker and calls `run`, which returns when the worker has ended.
 
     Args:
-        rendezvous: The way to the main process, if that is another process.
+        rendezvous: The means to connect to the main process, if that is another process and runs tasks.
         starter: Starts the children as new interpreters, and with `spawns_all` the node too. None to fork them.
     """
 

@@ -1,4 +1,25 @@
-"""Demand for messages. One request is outstanding at a time, and it is replaced when the capacity changes."""
+"""The decision of whether to claim more messages from the broker, and how many.
+
+`step` calls `request_messages` after it has assigned the waiting jobs to children. The node should claim enough
+messages to keep its children busy, but no more, because other workers cannot run a message that this node holds.
+
+Each child may hold a number of jobs that is called its *depth* (`celeriac._core.engine.prefetch`). The *capacity* of a
+pool is the number of jobs that would bring all its children to their depth, less the jobs that already wait in the
+node. A request asks for the capacity of all pools together. The engine does not make one as soon as a single job fits,
+because larger batches cost fewer requests. It waits until a slot is idle, or until a child holds less than half of its
+depth or too few jobs to stay busy while a distant broker answers.
+
+Only one request is outstanding at a time. It stays open until messages arrive, which can take long if the queues are
+empty. Meanwhile, the engine replaces it if it has become larger than the capacity, or too small to fill the idle slots.
+
+Two cases reduce the request:
+
+- An at-most-once job is acknowledged before it starts, so it must wait for an idle slot and cannot be queued in a
+  child. The larger the share of such jobs among recent messages, the fewer messages are requested.
+- In a worker with several pools, a claim may return messages for a pool that is full. If the broker allows it, the node
+  *searches*: it sets those messages aside and claims the ones behind them (`celeriac._core.engine.deferral`). Otherwise
+  it stops claiming from that queue for a while (`celeriac._core.engine.blocked_queues`).
+"""
 
 from __future__ import annotations
 
@@ -18,14 +39,14 @@ _LIMITED_PER_SLOT = 3
 
 
 class _Room(Struct, frozen=True, gc=False):
-    """The room in one pool. Both numbers are negative if the node holds too many jobs for it."""
+    """How many more jobs one pool can take. Both numbers are negative if the node holds too many jobs for it."""
 
     capacity: int
     """The number of additional jobs that fit, in idle slots and as prefetch."""
     idle_slots: int
     """The number of additional jobs that fit in idle slots."""
     needs_refill: bool
-    """Whether a slot is idle or a child has less than half its prefetch depth, or less than its lead."""
+    """Whether a claim is due: a slot is idle, or a child holds less than half of its depth or less than its lead."""
 
 
 def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:

@@ -1,8 +1,19 @@
-"""Assignment of jobs to children.
+"""The assignment of waiting jobs to the children that will run them.
 
-A job goes to an idle slot if there is one. Otherwise it is *prefetched*: queued in a busy child, from which the node can
-*recall* it until it starts. A job that the broker must first acknowledge or record is never prefetched. It reserves an idle
-slot, and is sent when the broker has confirmed that.
+A *job* is a message that the node has claimed. It waits in the *backlog* of its pool until `step` calls
+`dispatch_backlog`, which happens in every step in which the backlog is not empty, unless the idle slots are being kept
+for jobs with limits. The result is one `RunJobs` effect for each child that gets jobs.
+
+A *slot* is a child's capacity for one running job. Jobs go to idle slots first, one to each child in turn and beginning
+with the child that has the least load. The remaining jobs are *prefetched*: they are queued in busy children, up to
+each child's *depth* (`celeriac._core.engine.prefetch`). Until such a job starts, the node can *recall* it, which means
+asking the child to return it.
+
+Some jobs must not start before the broker knows of it. An at-most-once job has to be acknowledged first, and a job that
+may have crashed a worker has to have its start recorded. The broker then regards the job as started, so it must not
+wait in a child's queue, and is never prefetched. It reserves an idle slot instead, and `on_confirmed` sends it to the
+child when the broker has confirmed the request. While it waits for an idle slot, the jobs behind it in the backlog wait
+too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""The effects that the engine returns. The node carries them out in order."""
+"""The effects through which the engine tells the node what to do.
+
+The engine makes the node's decisions, but does no I/O. `celeriac._core.engine.step.step` therefore returns a list of
+the immutable values of this module, and the node's loop (`celeriac.worker.node.loop`) carries them out in order. If an
+effect has an answer, that arrives in a later step as one of the events in `celeriac._core.engine.events`.
+
+A *job* is a message that the node has claimed and not yet settled. In all effects, `seq` is the number of a job and
+`child` is the number of a child. A *settlement* holds what is committed for one message: the *verdict* (acknowledge,
+release or bury it), the result records, and the *follow-ups*, which are new messages such as a retry or the next step
+of a chain. `celeriac._core.engine.state` defines the engine's other terms.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +24,15 @@ from celeriac._core.model.run import DiscardReason
 
 
 class FinalState(Struct, frozen=True, gc=False):
-    """A final task state that the engine decided and no child reported. The node encodes its record.
+    """The state and the error with which a task ends when no run of its body provides them.
 
-    `error` names a class in `celeriac._core.model.errors` (WorkerLostError, TimeLimitExceeded, TaskRevokedError,
-    NotRegistered, DecodeError, BrokerRejected or BackendRejected), and `args` are its arguments.
+    The engine creates one after a crash, a hard time limit or a revocation, and for a message that cannot run. The node
+    creates one if a store refuses an outcome, and a child does if it cannot process one. If hooks have to run or other
+    tasks depend on the task, a child encodes the result record in the task's failure path (see `Job.final_state`).
+    Otherwise the node encodes it.
+
+    `error` names a class in `celeriac._core.model.errors`, such as WorkerLostError, TimeLimitExceeded,
+    TaskRevokedError, NotRegistered, DecodeError, BrokerRejected or BackendRejected, and `args` are its arguments.
     """
 
     state: str
@@ -32,7 +47,7 @@ class FinalState(Struct, frozen=True, gc=False):
 
 
 class Job(Protocol):
-    """One run of a task in a child: what a node may read of an `InFlightJob`."""
+    """The fields of an `InFlightJob` that the node may read when it sends the job to a child."""
 
     seq: int
     arrival: Arrival
@@ -46,7 +61,11 @@ class Job(Protocol):
 
 
 class SettleItem(Settlement, frozen=True, gc=False):
-    """One settlement to commit. If `final` is set, the node adds a record of that state for `head`."""
+    """A settlement as the engine decides it, which the node completes and commits.
+
+    The engine encodes nothing. If `final` is set, the node therefore adds a result record with that state for the task
+    that `head` describes.
+    """
 
     final: FinalState | None = None
     reply_to: str = ""
@@ -59,7 +78,11 @@ class SettleItem(Settlement, frozen=True, gc=False):
 
 
 class RecordStart(Struct, frozen=True, gc=False):
-    """Record in the broker that a delivery is about to run. A `Confirmed` event follows."""
+    """Record in the broker that a message is about to run. A `Confirmed` event follows.
+
+    The engine requests this for a message that may have crashed a whole worker before, so that another such crash is
+    counted.
+    """
 
     receipt: Receipt
 
@@ -76,13 +99,17 @@ class RequestMessages(Struct, frozen=True, gc=False):
 
 
 class SkipLanes(Struct, frozen=True, gc=False):
-    """Leave these lanes out of later claims. This replaces the previous set."""
+    """Leave these lanes (parts of a queue, one for each key) out of later claims. This replaces the previous set."""
 
     names: frozenset[str]
 
 
 class BucketRequest(Struct, frozen=True, gc=False):
-    """One of the buckets (`_core/limits/buckets.py`) that a start needs."""
+    """The part of a `RequestPermits` that concerns one bucket.
+
+    A bucket is the record in the state store that enforces one cluster-wide limit for one key
+    (`celeriac._core.limits.buckets`).
+    """
 
     limit: SharedLimit
     """As this node's code defines it."""
@@ -94,9 +121,10 @@ class BucketRequest(Struct, frozen=True, gc=False):
 
 
 class RequestPermits(Struct, frozen=True, gc=False):
-    """Ask the state store for permits to start `count` jobs of a limiter, from all its buckets or from none.
+    """Ask the state store for permits to start `count` jobs that are under cluster-wide limits.
 
-    `PermitsAnswered` follows.
+    `limiter` identifies the group of jobs that share these limits. A permit is taken from all of the buckets or from
+    none. `PermitsAnswered` follows.
     """
 
     limiter: str
@@ -173,7 +201,11 @@ class ResizeChild(Struct, frozen=True, gc=False):
 
 
 class Settle(Struct, frozen=True, gc=False):
-    """Commit settlements. The node retries while the broker is unavailable, and drops stale ones."""
+    """Commit settlements.
+
+    The node retries while the broker is unavailable. It drops a settlement that is stale, which means that the node no
+    longer holds the message.
+    """
 
     items: tuple[SettleItem, ...]
 

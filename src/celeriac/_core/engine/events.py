@@ -1,4 +1,14 @@
-"""The events that the engine consumes. The node passes them to `step` in batches, in the order they occurred."""
+"""The events through which the node tells the engine what has happened.
+
+The engine makes the node's decisions, but does no I/O. The node's loop (`celeriac.worker.node.loop`) therefore turns
+everything that it learns from the broker, its children, signals and remote control into the immutable values of this
+module. It passes them to `celeriac._core.engine.step.step` in batches, in the order in which they occurred. The engine
+answers with the effects in `celeriac._core.engine.effects`.
+
+A *job* is a message that the node has claimed and not yet settled with the broker. In all events, `seq` is the number
+that the engine has given to a job, and `child` is the number that it has given to a child. A *slot* is a child's
+capacity for one running job. `celeriac._core.engine.state` defines the engine's other terms.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +32,11 @@ class Now(Struct, frozen=True, gc=False):
 
 
 class Arrival(Struct, frozen=True, gc=False):
-    """A delivery with its decoded head, or with the reason why the head cannot be decoded."""
+    """A claimed message, with its decoded head or with the reason why the head cannot be decoded.
+
+    The head holds the fields that can be read without decoding the arguments, such as the id and the task name. The
+    node creates an arrival for each message of a claim, and the engine keeps it in the message's job.
+    """
 
     delivery: Delivery
     head: Head | None = None
@@ -67,7 +81,11 @@ class JobFinished(Struct, frozen=True, gc=False):
 
 
 class RunReport(Protocol):
-    """What a child reports of every finished job."""
+    """The fields that a child reports for every finished job.
+
+    Both `JobFinished` and the `DoneFrame` that the node receives from a child have them, so the node can pass such
+    frames in `JobsSucceeded` without converting them.
+    """
 
     @property
     def seq(self) -> int:
@@ -86,7 +104,11 @@ class RunReport(Protocol):
 
 
 class JobsSucceeded(Struct, frozen=True, gc=False):
-    """The same as a `JobFinished` for each of several successes, with `Ack`, no follow-ups and a child that stays."""
+    """Several plain jobs (`celeriac._core.engine.plain`) of one child have succeeded.
+
+    This means the same as one `JobFinished` for each job, with the verdict `Ack`, no follow-up messages and a child
+    that is not retiring. A single event is cheaper to create and to handle.
+    """
 
     child: int
     successes: Sequence[RunReport]
@@ -125,14 +147,22 @@ class ChildDied(Struct, frozen=True, gc=False):
 
 
 class Confirmed(Struct, frozen=True, gc=False):
-    """The result of settlements with `SettleItem.confirm` and of `RecordStart` effects."""
+    """The broker has answered for jobs that must not start before it has acknowledged or recorded them.
+
+    This follows a `SettleItem` with `confirm`, or a `RecordStart`. The jobs in `done` may start. Those in `stale` must
+    not, because the node no longer holds their messages.
+    """
 
     done: tuple[Receipt, ...]
     stale: tuple[Receipt, ...]
 
 
 class OutcomeRefused(Struct, frozen=True, gc=False):
-    """A store has refused a part of a job's outcome for good. `final` has the fields of a `FinalState`."""
+    """A store has permanently refused a part of a job's outcome, such as a result that is too large.
+
+    The engine has already dropped the job by then, so the event has what it needs to create a new one, with which a
+    child records the failure. `final` has the fields of a `FinalState`.
+    """
 
     arrival: Arrival
     head: Head
@@ -186,13 +216,21 @@ class PausesChanged(Struct, frozen=True, gc=False):
 
 
 class PrefetchChanged(Struct, frozen=True, gc=False):
-    """User code has fixed the default pool's prefetch at `extra` messages more than its base. None undoes that."""
+    """User code has fixed the prefetch of the default pool.
+
+    The pool is to hold `extra` messages more than its base, which is its number of slots times the prefetch multiplier.
+    None undoes that.
+    """
 
     extra: int | None
 
 
 class BucketAnswer(Struct, frozen=True, gc=False):
-    """The state of one bucket after a request. Times are POSIX seconds."""
+    """The state of one bucket after a request for permits.
+
+    A bucket is the record in the state store that enforces one cluster-wide limit for one key
+    (`celeriac._core.limits.buckets`). Times are POSIX seconds.
+    """
 
     id: str
     limit: SharedLimit
@@ -206,7 +244,7 @@ class BucketAnswer(Struct, frozen=True, gc=False):
 
 
 class PermitsAnswered(Struct, frozen=True, gc=False):
-    """The answer to `RequestPermits`."""
+    """The state store has answered a `RequestPermits`. Each permit lets one job with cluster-wide limits start."""
 
     limiter: str
     buckets: tuple[BucketAnswer, ...]

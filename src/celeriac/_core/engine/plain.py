@@ -1,7 +1,20 @@
-"""The allow-list of plain jobs, which need no decision of their own and are therefore handled in bulk.
+"""The rule for which messages are plain, and the creation of their jobs in bulk.
 
-A plain job is an ordinary `InFlightJob`, so a crash, a revocation or a time limit finds it where it finds any other.
-Only its way to a success is shorter: see `on_delivered`, `on_succeeded` and the child's `JobSlot`.
+Most messages need no decision of their own. They are delivered for the first time, are not revoked, have no expiry and
+belong to no workflow. Their task is acknowledged after its run, and uses no feature such as a rate limit or uniqueness.
+Such a message, and the job that stands for it in the engine, is called *plain*. For a very short task, checking each
+feature for each message would be a large part of the cost, so plain jobs take a shorter path:
+
+- `celeriac._core.engine.arrivals.on_delivered` calls `split_claim`, and queues consecutive plain jobs together.
+- The child decodes their headers only if something reads them (`celeriac.worker.child.execute.JobSlot`).
+- `celeriac._core.engine.running.on_succeeded` acknowledges many of their successes in one event.
+
+Only the way to a success is shorter. A plain job is an ordinary `InFlightJob` in the usual places, so the code that
+handles a crash, a revocation or a time limit treats it like any other job.
+
+The task options that a plain job may have are an allow-list, `PLAIN_OPTIONS`. A task that uses a newly added option
+therefore takes the full path until someone adds that option to the list. `_names_if_plain` has the conditions on the
+message itself.
 """
 
 from __future__ import annotations
@@ -44,7 +57,7 @@ _head_of = attrgetter("head")
 
 
 class DeliveryBatch(Struct, frozen=True, gc=False):
-    """The jobs of consecutive plain messages of a claim."""
+    """The jobs of consecutive plain messages of one claim, which `split_claim` yields to `on_delivered`."""
 
     jobs: list[InFlightJob]
 

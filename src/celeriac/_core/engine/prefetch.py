@@ -1,6 +1,33 @@
-"""Adaptive prefetch: reserve about a tenth of a second of work, and recall jobs when the estimate is wrong.
+"""The decision of how many jobs each child holds ahead of time, and the recall of jobs that wait for too long.
 
-If the broker is far away, a child also holds the jobs that it starts before the next ones can arrive: its *lead*.
+A child that got its next job only after finishing the previous one would be idle during every request to the broker.
+The node therefore *prefetches*: it queues further jobs (claimed messages) in a child whose slots are all busy. A slot
+is the capacity for one running job. Prefetching too much is harmful as well, because a job that is queued behind a long
+one waits while other children or workers may be idle.
+
+The number of jobs that a child may hold, running and queued together, is its *depth*. This module sets the depth.
+`celeriac._core.engine.dispatch` fills the children up to it, and `celeriac._core.engine.demand` requests the messages
+for that.
+
+By default, the depth adapts to the speed of the jobs. A new child gets one job for each slot. After every step in which
+a child has finished jobs, `step` calls `update_prefetch`. It updates the child's average time per job, and sets the
+depth to the number of jobs that the child finishes in `EnginePolicy.reserve_s`, which is about a tenth of a second. For
+example, a child with one slot holds 100 jobs that take 1 ms each, but only one job that takes a second. The depth at
+most doubles in one update. It never exceeds `EnginePolicy.depth_max`, unless the child has more slots than that.
+
+A tenth of a second of work may not be enough if the broker is far away. A *refill* is the time that it takes to commit
+an outcome and receive the next message. If a refill is slow, the depth also covers the jobs that the child starts
+during two refills. These extra jobs are the child's *lead*. A child gets no lead if its jobs are much longer than a
+refill, or if its usual depth is large enough anyway.
+
+The average can be wrong, as when a slow task follows many fast ones. `step` therefore calls `check_overruns` on a
+timer. A child *overruns* if it has finished no job for `EnginePolicy.overrun_s`. The engine then *recalls* the queued
+jobs, which means that it asks the child to return them. It does the same if a job has been queued for twice
+`reserve_s`. Both times are longer for a child with a lead. A returned job goes to another child or, if none has room in
+time, back to the broker.
+
+If the user has set `worker_prefetch_multiplier`, the depth is fixed at that many jobs for each slot. Jobs are still
+recalled from a child that overruns, but they then wait in the node instead of returning to the broker.
 """
 
 from __future__ import annotations
@@ -17,8 +44,9 @@ from celeriac._core.model.message import Message
 NOMINAL_MULTIPLIER = 4
 """What user code sees of an adaptive prefetch: Celery's default, because programs calculate with the value."""
 _SLOWER = 0.5
+"""The weight of the newest measurement in the average if jobs have become slower."""
 _FASTER = 0.25
-"""The weight of the newest batch in the average. A slowdown counts more, because it delays the queued jobs."""
+"""The weight if they have become faster. A slowdown counts more, because it delays the queued jobs."""
 _WAIT_FACTOR_MAX = 2.0
 """A job that is queued in a child for this multiple of `reserve_s` shows that the estimate was wrong."""
 _BYTES_PER_S = 20_000_000
@@ -57,7 +85,10 @@ def on_prefetch(state: EngineState, event: PrefetchChanged, _now: Now, _out: Ste
 
 
 def least_time_s(job: InFlightJob, event: RunReport, follow_ups: Sequence[Message] = ()) -> float:
-    """Return the time of a finished job as far as it is known without the node's clock."""
+    """Estimate the least time that a finished job took, from its run time and the size of its payloads.
+
+    This is used after a slow commit, during which the node could not observe when its children finished their jobs.
+    """
     size = len(job.arrival.delivery.message.body) + sum(len(record.payload) for record in event.records)
     return event.runtime_s + (size + sum(len(message.body) for message in follow_ups)) / _BYTES_PER_S
 
@@ -104,7 +135,7 @@ def _set_depth(state: EngineState, child: ChildState, average_s: float) -> None:
 
 
 def _allowance_s(state: EngineState, child: ChildState) -> float:
-    """Return how much longer than usual the jobs of a child with a lead may be queued, since that is their purpose."""
+    """Return the extra seconds before jobs are recalled from a child with a lead, whose jobs are meant to wait."""
     if not child.lead:
         return 0.0
     return _WAIT_FACTOR_MAX * (_REFILLS_AHEAD * state.refill_s + (child.avg_s or 0.0))

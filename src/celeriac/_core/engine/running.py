@@ -1,4 +1,27 @@
-"""Handlers for dispatched jobs: start, finish, return, time limits, cancellation and lost leases."""
+"""The engine's handlers for what happens to a job after it has been sent to a child.
+
+A *job* is a message that the node has claimed and not yet settled. `step` calls the functions of this module for the
+following events. The death of a child is handled in `celeriac._core.engine.crashes`.
+
+- A job starts (`on_started`). Children only note a start in shared memory, which the node reads from time to time, so
+  most short jobs are never *seen to start*. For one that is, the engine sets *alarms*, which are the timers for its
+  time limits. `fire_alarms` interrupts the job when one is due, and has the child killed if a job ignores a hard
+  interrupt.
+- A job finishes (`on_finished`, or `on_succeeded` for many plain jobs). The engine normally *settles* it as the child
+  has reported: the result, the follow-up messages and the acknowledgement are committed together.
+- A child returns jobs that it has not started (`on_returned`), usually because the engine has *recalled* them. They
+  wait for a child again, or return to the broker.
+- A task is revoked or terminated, or its time limits are changed (`on_cancelled`, `on_terminated_to_keep`,
+  `on_limits`).
+- The node loses its lease on a message, so that another worker may run it (`on_lease_lost`). The job is stopped, and
+  its outcome is discarded.
+- A store refuses a job's outcome (`on_refused`), so that the task has to fail.
+
+The engine does not always accept a child's report. If the node has interrupted a job, the task only sees an exception,
+and the child reports FAILURE or RETRY. The engine knows the cause, such as a time limit or a shutdown, and ends the job
+accordingly. Unless the message returns to its queue, that takes a *failure path*: a second job in which a child calls
+the hooks and records the final state without running the body (`celeriac._core.engine.settle`).
+"""
 
 from __future__ import annotations
 

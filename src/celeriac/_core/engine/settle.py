@@ -1,4 +1,26 @@
-"""The ways in which a job leaves the node: settled, handed back, or concluded in another child."""
+"""The ways in which the engine ends a job, other than by committing what a child has reported.
+
+A *job* is a message that the node has claimed. Every job whose lease the node still holds has to be *settled*: the node
+commits a *verdict*, which tells the broker to acknowledge the message, to release it to its queue, or to bury it as a
+dead letter. The engine's event handlers call this module when a job is revoked, crashes, is interrupted or cannot
+start. There are three ways to end such a job:
+
+- It returns to the broker and will be delivered again. `hand_back` does that for a job that has not started, and
+  `count_crash` for one whose process has died.
+- The node settles it with a *final state*, which is a state and an error that the engine has decided, such as REVOKED
+  or FAILURE with `WorkerLostError` (`settle_arrival`, `settle_final`).
+- A child runs its *failure path* first (`schedule_failure_path`). Ending a task can require user code: hooks such as
+  `on_failure`, error callbacks, and the update of a workflow. The node runs no task code, so the engine queues a second
+  job for the same message. The child skips the body and does the rest, and the message is settled afterwards.
+
+A task is *linked* if its message may have callbacks, a chain or a chord. Other tasks would wait forever if its failure
+path were skipped, so if no child is available, the message returns to the broker as long as that is possible
+(`settle_without_child`).
+
+Two kinds of message are buried. A *dead letter* could not be processed, as after too many crashes. A *kept failure*
+belongs to a task that has failed in the ordinary way, and is kept only so that it can be retried. `final_verdict`
+decides whether a failure is kept.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +69,7 @@ def should_store(final: FinalState, head: Head, task: TaskPolicy | None) -> bool
 
 
 def failure_of(error: ErrorSummary) -> Bury:
-    """Return the verdict that keeps a failure."""
+    """Return the verdict that keeps the message of a failed task, so that it can be retried."""
     return Bury(f"failed: {error.exception}", by_task=True, error=error, failed=True)
 
 
@@ -203,7 +225,7 @@ def needs_failure_path(job: InFlightJob) -> bool:
 
 
 def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0) -> None:
-    """Settle a concluding job for which no child is available.
+    """Settle a failure path for which no child is available.
 
     The job returns to the broker if other tasks depend on its failure path. Otherwise, and always for at-most-once
     jobs, only its final state is recorded.
@@ -221,7 +243,7 @@ def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0
 
 
 def give_up_failure_path(out: StepOutput, job: InFlightJob, verdict: Verdict, final: FinalState, why: str) -> None:
-    """Record only the final state of a concluding job, and log what may not have run."""
+    """Record only the final state of a failure path that cannot run, and log which user code may not have run."""
     if job.head.linked or final.state == FAILURE:
         skipped = "Error callbacks" if job.head.linked else "on_failure and the receivers of task_failure"
         text = (

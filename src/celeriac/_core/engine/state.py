@@ -1,8 +1,36 @@
-"""The engine's state: children, pools, claimed jobs and alarms.
+"""The engine's state, which describes the node's pools, children, claimed messages and timers.
 
-This is plain mutable data that only `step` changes. Each claimed job is an `InFlightJob` and is always in exactly one
-location: in a child, in a backlog of its pool, in the line of limited jobs, or (for an at-most-once job whose child is
-gone) among the jobs that await the confirmation of their acknowledgement.
+The node creates one `EngineState` at its start and passes it to every call of `celeriac._core.engine.step.step`. The
+state is mutable data without I/O. While the node runs, only the engine changes it, although other parts of the node
+read it.
+
+The modules of the engine use these terms:
+
+- A *job* is a message that this node has claimed from the broker and has not yet settled (`InFlightJob`). To *settle* a
+  message is to tell the broker what becomes of it. The *verdict* says what that is: the message is acknowledged,
+  released to its queue, or buried as a dead letter.
+- A *child* is a process that runs jobs (`ChildState`), and a *pool* is a group of children of one kind (`PoolState`).
+- A *slot* is a child's capacity for one running job. A prefork child has one slot, and a child with threads or
+  coroutines has many.
+- A job is *prefetched* if it is queued in a child whose slots are all busy. Until it starts, the node can *recall* it,
+  which means asking the child to return it.
+- The *backlog* of a pool holds the jobs that are not in any child. A job that waits there for too long is *handed
+  back*: its message returns to the broker unstarted, so that another worker can take it.
+- A job is *seen to start* when the node learns that it is running, usually from shared memory. The node looks only from
+  time to time, so most short jobs finish without having been seen to start.
+- A *final state* is the state that a task is given when no run reports one, as after a crash, a hard time limit or a
+  revocation (`FinalState`).
+- A *failure path* is a job that ends a task in a final state. A child skips the task's body, calls its hooks and error
+  callbacks, and encodes the result. It is needed because the node runs no task code.
+- A task is *linked* if its message may have callbacks, a chain or a chord, so that other tasks depend on how it ends.
+- An *at-most-once* job (``acks_late=False``) is acknowledged before it starts, and waits until the broker has confirmed
+  that.
+- A *limited* job belongs to a task with a rate limit or a concurrency limit (`celeriac._core.engine.limits`).
+- A *suspect* job may have crashed a process that ran several jobs, and must now run alone (`EngineState.is_suspect`).
+
+Each job is always in exactly one location: in a child, in the backlog or among the suspects of its pool, or in the line
+of limited jobs. The only other location is `EngineState.confirming`. It lists the jobs that wait for a confirmation
+from the broker, and keeps such a job if the child that has reserved a slot for it is gone.
 """
 
 from __future__ import annotations
@@ -102,9 +130,15 @@ NodePhase = Literal["serving", "draining", "interrupting", "overdue", "exited"]
 
 
 class InFlightJob(Struct, gc=False):
-    """A job that this node has claimed and not yet settled."""
+    """A message that this node has claimed and not yet settled.
+
+    The engine creates a job when a message arrives (`celeriac._core.engine.arrivals`), and drops it when it settles the
+    message. If the task needs a failure path, the engine replaces the job with a new one for the same message, in which
+    `verdict` and `final` are set.
+    """
 
     seq: int
+    """The job's number, which is unique in this node. The node and its children refer to the job by this number."""
     arrival: Arrival
     head: Head
     task: TaskPolicy
@@ -123,13 +157,13 @@ class InFlightJob(Struct, gc=False):
     cancel: str | None = None
     """Set if the job was cancelled before it was seen to start: the signal to terminate it with, or "" for none."""
     final: FinalState | None = None
-    """The state to record if the child dies. For a concluding job, the state that it concludes with."""
+    """The state to record if the node has interrupted the run. For a failure path, the state that it records."""
     verdict: Verdict | None = None
-    """For a concluding job, the verdict that was already decided."""
+    """For a failure path, the verdict that the engine has already decided. None for a job that runs its task."""
     tries: int = 0
-    """For a concluding job: the number of children that died while handling it, or were started for it at shutdown."""
+    """For a failure path, the number of children that died while running it, or were started for it at shutdown."""
     ran: bool = False
-    """For a concluding job: whether the body was started in this delivery."""
+    """For a failure path, whether the task's body was started in this delivery."""
     limiter: Limiter | None = None
     """The limiter of a job whose task has limits. The next four fields apply only to such a job."""
     ticket: int = 0
@@ -153,7 +187,7 @@ class InFlightJob(Struct, gc=False):
 
     @property
     def is_failure_path(self) -> bool:
-        """Whether this job is the failure path of a task whose own child is gone."""
+        """Whether this job only ends its task in a final state, without running the body."""
         return self.verdict is not None
 
     @property
@@ -173,7 +207,11 @@ class InFlightJob(Struct, gc=False):
 
 
 class ChildState:
-    """The state of a child, which runs jobs in order in one or more slots."""
+    """What the engine knows about one child: its slots, the jobs that it holds, and how fast it finishes them.
+
+    `celeriac._core.engine.children.spawn` creates an instance when it requests the child, and the engine drops it on
+    `ChildDied`. The node's connection to the actual process is in `celeriac._core.pools.pool`.
+    """
 
     __slots__ = (
         "alone",
@@ -250,10 +288,11 @@ class ChildState:
         self.avg_s: float | None = None
         """The moving average of seconds per job while the child had work."""
         self.depth = 1
+        """How many jobs the child may hold, running and queued together (`celeriac._core.engine.prefetch`)."""
         self.lead = 0
         """The part of `depth` that is queued behind the slots to keep them busy while a distant broker answers."""
         self.blocked = False
-        """Whether all slots are occupied by jobs that overrun."""
+        """Whether all slots are occupied by jobs that take longer than expected, so that no job is queued here."""
         self.progress_at = 0.0
         """When the child last finished a job, or received one while a slot was idle."""
         self.check_at = inf
@@ -280,7 +319,11 @@ class ChildState:
 
 
 class PoolState:
-    """The state of a pool: its children and the jobs that wait for them."""
+    """What the engine knows about one pool: its children, and the jobs that wait for them.
+
+    `EngineState` creates an instance for each of the worker's pools. Most workers have only one, the default pool. A
+    further pool, such as that of a batch task, may be *on demand*: its children start when the first task needs them.
+    """
 
     __slots__ = (
         "alone",
@@ -312,6 +355,7 @@ class PoolState:
         self.policy = policy
         self.name = policy.name
         self.shared = policy.is_shared
+        """Whether one child of the pool may run several jobs at once."""
         self.target = policy.children
         self.dormant = on_demand
         """True until the first task needs this on-demand pool."""
@@ -380,7 +424,12 @@ class PendingSpawn(NamedTuple):
 
 
 class LaneSearch(Struct):
-    """What a node with several pools knows while the backlog of its queues is in the fair lanes of one pool."""
+    """The progress of a search for the messages of other pools, while the queues hold a backlog for `pool`.
+
+    A lane is the part of a queue that holds the calls with one value of a task's `fair_by`. The broker serves lanes in
+    turn, so if the backlog is in the lanes of one full pool, one round through the lanes reaches all other messages.
+    `celeriac._core.engine.deferral` creates and uses this record.
+    """
 
     pool: PoolState
     size: int
@@ -390,7 +439,11 @@ class LaneSearch(Struct):
 
 
 class Skipped(NamedTuple):
-    """The most messages of a queue that were set aside together since a monotonic time, and in the period before."""
+    """How many messages of one queue the node has had to set aside at once because their pool was full.
+
+    `messages` is the largest such number since the monotonic time `since_at`, and `earlier` is that of the period
+    before. `celeriac._core.engine.deferral` keeps one record for each queue.
+    """
 
     since_at: float = -inf
     messages: int = 0
@@ -398,7 +451,10 @@ class Skipped(NamedTuple):
 
 
 class QueueBlock(NamedTuple):
-    """A queue whose next message is for a full pool. The times are monotonic."""
+    """A note that the next message of a queue is for a full pool, so that the node stops claiming from that queue.
+
+    The times are monotonic. `celeriac._core.engine.blocked_queues` creates and ends the blocks.
+    """
 
     pool: PoolState
     since_at: float
@@ -406,7 +462,11 @@ class QueueBlock(NamedTuple):
 
 
 class EngineState:
-    """The complete state of one node's engine."""
+    """Everything that the engine of one node remembers between steps.
+
+    `celeriac._core.engine.step.new_state` creates it from the worker's settings and the policies of the registered
+    tasks. Every event handler receives it and changes it in place.
+    """
 
     __slots__ = (
         "alarms",
@@ -456,6 +516,7 @@ class EngineState:
         self.policy = policy
         self.tasks = tasks
         self.pinned = policy.prefetch_multiplier is not None
+        """Whether the user has fixed the prefetch, with the setting or from code, instead of letting it adapt."""
         # The default pool is never started on demand, because its demand is what brings in the first messages.
         self.pools = {
             pool.name: PoolState(pool, on_demand=pool.on_demand and index > 0)
@@ -467,6 +528,7 @@ class EngineState:
         self.default_pool = next(iter(self.pools.values()))
         """The default pool."""
         self.mixed = len(self.pools) > 1
+        """Whether the worker has several pools, so that one queue may hold messages for different pools."""
         self.limited: deque[InFlightJob] = deque()
         """The jobs that wait for their rate limit or concurrency limit."""
         self.first_calls: dict[Limiter, InFlightJob] = {}
@@ -602,7 +664,11 @@ class EngineState:
 
 
 class StepOutput(Struct):
-    """The effects collected during one step."""
+    """The effects that the handlers collect during one step.
+
+    `step` creates an instance and passes it to every handler. At the end it returns `effects`, followed by one `Settle`
+    effect with all `items`, the request for messages in `take`, and `exit`.
+    """
 
     effects: list[Effect] = []
     items: list[SettleItem] = []

@@ -1,7 +1,26 @@
-"""The engine's entry point: `step(state, events, now) -> effects`.
+"""The entry point of the engine, which makes a worker's decisions: `step(state, events, now) -> effects`.
 
-The node passes batches of events and carries out the returned effects in order. Between steps it waits for events, at
-most until `wake_at`. It then reads its children's slot table, reports new starts as `JobStarted`, and sends `Tick`.
+In a worker, the *node* claims messages from the broker, and its *children* run the tasks. The *engine* is the part of
+the node that decides what to do: which child runs which task, how many messages to claim, and what becomes of a task
+whose child has died. It does no I/O and reads no clock, so it can be tested with any order of events and without a
+worker.
+
+The node's loop (`celeriac.worker.node.loop`) describes what has happened as *events* (`celeriac._core.engine.events`)
+and passes a batch of them to `step`. `step` updates the engine's state and returns *effects*
+(`celeriac._core.engine.effects`), which are instructions that the node carries out in order.
+`celeriac._core.engine.state` defines the terms that all modules of the engine use, such as job, slot and backlog.
+
+One step does the following:
+
+1. It passes each event to its handler in `_HANDLERS`.
+2. It handles the timers that are due, such as time limits, and applies rate limits and concurrency limits.
+3. It assigns waiting jobs to children (`celeriac._core.engine.dispatch`).
+4. It decides how many messages to request from the broker (`celeriac._core.engine.demand`).
+5. If the node is stopping, it advances the shutdown (`celeriac._core.engine.drain`).
+
+Between steps, the node waits for events, but no longer than until `EngineState.wake_at`. When that time has come, the
+node passes a `Tick`. Children send no message when they start a job. They only note it in shared memory, the *slot
+table*, so the node reads that table before each `Tick` and reports the new starts as `JobStarted`.
 """
 
 from __future__ import annotations

@@ -1,11 +1,24 @@
-"""Execution of one task's body and hooks, in the same order in a worker child and in eager mode.
+"""The call of one task's body and hooks, in the same order in a worker and in eager mode.
 
-The order is the preload if this process has not called it yet, `before_start`, the body, `finalize` (the caller encodes
-the result and may turn a success into a failure), then `on_success`, `on_failure` or `on_retry`, `Run.on_outcome`, and
-finally `after_return` for SUCCESS and FAILURE.
+The *body* is the task's function, and the *hooks* are the methods that a task class may define around it, such as
+`on_success`. A worker's child (`celeriac.worker.child.execute`) and eager mode (`celeriac.canvas.eager`) both prepare a
+`Run` and pass it to `execute`, so a task behaves alike in both. A pool with an event loop uses `execute_async` for
+coroutine tasks. Both functions return an `Outcome`, and leave it to their caller to store it.
 
-Every exception of a body is an outcome, SystemExit and MemoryError included: the body has run, and must not run again
-because of how it ended. Only the classes in `Run.propagates` leave `execute`.
+The order of the calls is:
+
+1. The task's `preload` function, if this process has not called it yet.
+2. `before_start`.
+3. The body.
+4. The caller's `finalize` function, which encodes the result and may turn a success into a failure.
+5. `on_success`, `on_failure` or `on_retry`.
+6. `Run.on_outcome`, which sends the signal for the outcome.
+7. `after_return`, for SUCCESS and FAILURE only.
+
+A time limit can interrupt only the first three. Whatever these raise becomes the outcome, including SystemExit and
+MemoryError, because the body has run and must not run again because of how it ended. An exception in a later hook does
+not change the outcome. The only exceptions of a body or a hook that leave `execute` are those whose classes are in
+`Run.propagates`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,17 @@
-"""The request of a running task (`Context`) and the tracking of the current run (`Run`).
+"""The request of a running task (`Context`), and the tracking of which task is running (`Run`).
 
-A context variable holds the innermost run, and each run links to the run that called it. Threads, greenlets and
-coroutines therefore each see their own run, and a task that another task calls as a plain function has its own context.
+A *run* is one execution of a task: for a message in a worker, for an eager call, or for a call as a plain function.
+Whoever starts it creates a `Run`, which holds Celeriac's own state of that execution, and a `Context`, which is the
+part that the task sees as ``self.request``.
+
+Code that a task calls, such as `Task.retry` or `delay`, has to find the run that it belongs to without being passed it.
+A context variable therefore holds the *current run*, and each run links to the run that called it. Threads, greenlets
+and coroutines each see their own run, and a task that another task calls as a plain function has its own context.
+`enter_run` and `leave_run` set and restore the current run, and `get_current_run` and `context_for` look it up.
+
+Most tasks read few attributes of their request, so a context computes each one on first access, from a `RequestSource`.
+A task may also change its request, for example to cancel the rest of its chain. `amend_fields` applies such changes to
+the messages that follow from the run.
 """
 
 from __future__ import annotations
@@ -31,7 +41,10 @@ from celeriac._core.model.streams import OutputControl
 
 
 class RunEnvironment(Struct, frozen=True):
-    """The values that all runs in one process share."""
+    """The values that a request takes from the process that runs it, and not from its message.
+
+    A worker's child creates one for all its runs, and eager mode has its own.
+    """
 
     hostname: str = ""
     """The node name, such as ``celery@machine``."""
@@ -51,9 +64,13 @@ class RunEnvironment(Struct, frozen=True):
 class Context:
     """The current call of a task (`task.request`), with Celery's attribute names.
 
-    Custom headers are available as attributes unless a built-in attribute has the same name. The context is private to
-    the run. Changing it does not alter the message that was sent, but does affect the messages that follow from the run
-    (see `amend_fields`).
+    It describes the message that is being run, such as its id, its arguments and its number of retries. Custom headers
+    are available as attributes unless a built-in attribute has the same name. If the task is called as a plain
+    function, there is no message: `called_directly` is true, and most attributes are None.
+
+    Each run has a context of its own. Changing it does not alter the message that was sent, but does affect the
+    messages that follow from the run, such as retries and callbacks. For example, ``self.request.chain = None`` keeps
+    the remaining steps of a chain from being sent.
     """
 
     id: str | None
@@ -211,7 +228,11 @@ _WITHOUT_MESSAGE: Mapping[str, Any] = {
 
 
 class UndecodedRequest(Protocol):
-    """A message whose headers are decoded on demand."""
+    """A message whose arguments are decoded, and whose headers are decoded only on demand.
+
+    A worker uses it for simple messages, because many tasks never read their headers. The *labels* are the few headers
+    that the result record and the log line of a success need, such as the id and the parent's id.
+    """
 
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
@@ -226,7 +247,10 @@ class UndecodedRequest(Protocol):
 
 
 class RequestSource(Struct):
-    """The inputs from which the context of a message is computed."""
+    """The inputs from which a `Context` computes its attributes: the message, the task's options and the environment.
+
+    One is created for each run of a message. `context` returns a context that keeps it in the attribute `_source`.
+    """
 
     request: RequestFields | UndecodedRequest
     policy: TaskPolicy
@@ -376,7 +400,11 @@ _FROM_MESSAGE: Mapping[str, Callable[[RequestSource], Any]] = {
 
 
 class DeferredStart(Struct):
-    """A STARTED record that another process was asked to write."""
+    """A STARTED record that a child has asked its node to write, and that may not have been written yet.
+
+    If the task wrote a custom state directly to the result store meanwhile, the STARTED record could arrive later and
+    overwrite it. The run keeps this value in `Run.started`, so that such a state can be sent through the node as well.
+    """
 
     record: Record
     write: Callable[[Record], None]
@@ -386,7 +414,11 @@ class DeferredStart(Struct):
 
 
 class HookCaller(Protocol):
-    """Calls the user's hooks and signal receivers of one run, which may be plain functions or coroutine functions."""
+    """The caller of one run's hooks and signal receivers, which may be plain functions or coroutine functions.
+
+    `celeriac._core.execution.hooks.RunHooks` implements it, and the run keeps it in `Run.hooks`. For a run on an event
+    loop, the calls are first collected with `defer`, and the run then awaits them with `call_deferred`.
+    """
 
     @property
     def deferred(self) -> Sequence[object]:
@@ -411,14 +443,23 @@ class HookCaller(Protocol):
 
 
 class Run(Struct, eq=False):
-    """One run of one task."""
+    """Celeriac's own state of one execution of a task.
+
+    A worker's child creates one for each message that it runs (`celeriac.worker.child.execute`). Eager mode and a call
+    as a plain function create one too. While the task runs, this is the current run, through which the worker and the
+    code that the task calls reach each other. For example, `Task.retry` leaves its call in `retry_calls`, and the
+    handler of a time limit reads `in_body`. Features such as durable and atomic tasks keep their state for the run here
+    as well. Tasks themselves see only `context`.
+    """
 
     task: Runnable
     context: Context
     """The run's `task.request`."""
     collects: bool = False
-    """True in a worker, where retries are collected in `retry_calls` and committed with the end of the run. If False,
-    the app sends or runs them itself.
+    """Whether retries are collected in `retry_calls`, for the code that started the run to handle at its end.
+
+    That is so in a worker, which commits them with the outcome, and in eager mode. If False, the app sends or runs them
+    itself.
     """
     log: LogTail | None = None
     """Keeps the last lines that the run logs. None outside a worker."""
@@ -428,7 +469,10 @@ class Run(Struct, eq=False):
     It is reentrant, and several coroutines or threads of one run may enter it at once. None outside a worker.
     """
     propagates: tuple[type[BaseException], ...] = ()
-    """Exceptions that go from the body or a hook straight to the caller. In a worker there are none."""
+    """The exceptions that go from the body or a hook straight to the caller, instead of becoming the outcome.
+
+    In a worker there are none, except for the one that ends a prefork child whose task is being terminated.
+    """
     guard: Guard | None = None
     """The thread's guard, if another thread may interrupt the run."""
     retry_calls: list[Call] = []

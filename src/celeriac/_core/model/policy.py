@@ -1,4 +1,17 @@
-"""The task options and worker settings that the layers below the app need."""
+"""The task options and worker settings, as immutable values for the code that cannot import the app.
+
+An option can come from a task's declaration, from the app's settings or from the command line. The worker and the other
+packages below `celeriac.app` in the import order should not have to know that. The options are therefore validated and
+merged beforehand, and the result is passed down as a *policy*:
+
+- `TaskPolicy` has the options of one task. The classes before it describe single options, such as limits and
+  uniqueness. Several of them apply by a *key*, which is the combination of the values of some of a call's arguments,
+  such as a customer id (`KeyArgument`).
+- `PoolPolicy` describes one *pool*, a group of children of one kind. A *child* is a process that runs tasks, and a
+  *slot* is its capacity for one running task.
+- `EnginePolicy` has the settings of the *engine*, the part of a worker's node that decides which messages to claim and
+  where to run them. `celeriac._core.engine.state` defines its terms, such as job and failure path.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +42,10 @@ ISOLATED_CHILDREN_MAX = 80
 
 
 class KeyField(Struct, frozen=True):
-    """A field of a model, or a key of a mapping."""
+    """One step from an argument to a value inside it: a field of a model, or a key of a mapping.
+
+    For ``request.tenant``, the `KeyArgument` has one such step, named ``tenant``.
+    """
 
     name: str
     alias: str
@@ -39,7 +55,12 @@ class KeyField(Struct, frozen=True):
 
 
 class KeyArgument(Struct, frozen=True):
-    """A parameter of a task whose value is part of a key, or a field of one."""
+    """The place in a call's arguments from which one value of a key is read.
+
+    Options such as `limit_by` and `fair_by` name parameters of the task, or fields of them. Each name is resolved
+    against the task's signature once, so that the value can be found in any call, whether it is passed by position or
+    by name.
+    """
 
     name: str
     """As it was declared, such as ``tenant`` or ``request.tenant``."""
@@ -56,7 +77,10 @@ class KeyArgument(Struct, frozen=True):
 
 
 class SharedLimit(Struct, frozen=True):
-    """A limit that holds for all workers together, as it applies to one task."""
+    """A rate limit or concurrency limit that holds for all workers together, as it applies to one task.
+
+    Before a node starts such a task, it gets a permit for each of these limits from the state store.
+    """
 
     name: str
     """The name of its `Limit`, or that of the task for the task's own `max_concurrency` and global `rate_limit`."""
@@ -108,7 +132,11 @@ def key_label(arguments: tuple[KeyArgument, ...]) -> str:
 
 
 class LaneRule(Struct, frozen=True):
-    """A task's `fair_by` or `ordered_by`."""
+    """A task's `fair_by` or `ordered_by`, which puts its calls into lanes by the values of some arguments.
+
+    A *lane* is the part of a queue that holds the calls with one key. The broker serves the lanes in turn. In an
+    ordered lane, a call does not start before the previous one has ended.
+    """
 
     by: tuple[KeyArgument, ...]
     is_ordered: bool
@@ -142,7 +170,10 @@ class Debounce(Struct, frozen=True):
 
 
 class Batching(Struct, frozen=True):
-    """How the messages of a task wait, as coroutines, for one call that processes many of them."""
+    """The options of a batch task, whose function processes many calls at once.
+
+    Each message waits in a child, as a coroutine, until `size` of them are there or `wait_s` has passed.
+    """
 
     size: int
     wait_s: float
@@ -152,7 +183,12 @@ class Batching(Struct, frozen=True):
 
 
 class TaskPolicy(Struct, frozen=True, gc=False):
-    """The resolved options of one task that a node needs. None means that the worker's default applies."""
+    """The options of one task, after the task's declaration has been merged with the app's settings.
+
+    `celeriac._client.options.make_task_policy` creates it, and it is available as ``task._celeriac.policy``. A worker's
+    node uses it to decide when and where a message runs, and a child to decide what to commit. Senders read it too, for
+    options such as `unique`. For a time limit, `track_started` or `pool`, None means that the worker's default applies.
+    """
 
     name: str
     time_limit_s: float | None = None
@@ -194,7 +230,7 @@ class TaskPolicy(Struct, frozen=True, gc=False):
 
     @property
     def ends_in_child(self) -> bool:
-        """Whether a node must not give the task a final state without running its failure path."""
+        """Whether a child must record even a state that the node has decided, because a feature has to learn of it."""
         return self.is_durable or self.is_atomic or self.unique is not None
 
     @property
@@ -221,7 +257,11 @@ def extra_slots_max(pool: str, slots: int, least: int) -> int:
 
 
 class PoolPolicy(Struct, frozen=True, gc=False):
-    """The configuration of one worker pool, whose children are all of one kind."""
+    """The configuration of one pool of a worker, whose children are all of one kind.
+
+    The default pool comes from ``-P`` and the concurrency. A worker has further pools if its tasks need them, as batch
+    tasks do. The engine, the slot table and the children all take their sizes from this value.
+    """
 
     name: str
     """`prefork`, `threads`, `asyncio`, `gevent`, `eventlet`, `solo`, or that of a batch task."""
@@ -271,14 +311,23 @@ class PoolPolicy(Struct, frozen=True, gc=False):
 
 
 class EnginePolicy(Struct, frozen=True, gc=False):
-    """The worker settings that the engine uses. Durations are in seconds."""
+    """The worker settings and the tuning constants that the engine uses. Durations are in seconds.
+
+    `celeriac.app.worker_options` creates it from the settings and the command line, and `celeriac.worker.node.build`
+    adapts the prefetch to the broker. `celeriac._core.engine.prefetch` explains how `reserve_s`, `depth_max` and
+    `overrun_s` work together.
+    """
 
     pools: tuple[PoolPolicy, ...] = (PoolPolicy("prefork"),)
     """The worker's pools. The first is the default, for tasks that request no other."""
     time_limit_s: float | None = None
     soft_time_limit_s: float | None = None
     prefetch_multiplier: int | None = None
-    """Messages per slot, which are never handed back. None adapts the prefetch, and 0 uses `depth_max`."""
+    """A fixed number of messages to hold for each slot. None adapts the prefetch, and 0 uses `depth_max`.
+
+    Under a fixed prefetch, a message does not return to the broker for waiting too long, unless it could keep the node
+    from claiming for another pool or past a paused task.
+    """
     task_unknown: str = "park"
     """The handling of unregistered tasks: `park`, or `fail` to record NotRegistered as Celery does."""
     unfit_wait_s: float = 3600.0

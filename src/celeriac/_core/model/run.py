@@ -1,4 +1,14 @@
-"""The interface of a runnable task, which `Task` implements, and the outcome of a run."""
+"""The interface of a task that can be run, and the values that describe how a run has ended.
+
+A *run* is one execution of a task, in a worker or in eager mode. The code that carries it out is below `celeriac.app`
+in the import order, and cannot import `Task`. It uses the protocols `Runnable` and `RunnableInternals` instead, which
+`Task` and its attribute `_celeriac` implement.
+
+The end of a run is described in two stages. An `Outcome` holds the Python objects that the task's body has returned or
+raised, and stays in the process that ran it. In a worker, the child then encodes it as a `JobResult`, whose contents it
+sends to the node to be committed. `OutcomeSummary` and `Usage` are the parts of a `JobResult` that serve monitoring,
+and `ResultPolicy` has the settings for the encoding.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +36,11 @@ DiscardReason = Literal[
 
 
 class ResultPolicy(Struct, frozen=True):
-    """The settings for encoding and storing results."""
+    """The settings for encoding and storing results.
+
+    A worker reads them from the app's configuration at its start, and its node and children use the same values. Eager
+    mode creates its own instance.
+    """
 
     serializer: str = "json"
     compression: str | None = None
@@ -58,7 +72,10 @@ class ResultPolicy(Struct, frozen=True):
 
 
 class _Base:
-    """Python allows adding a base to a class later only if it has one already. The `celery` package adds billiard's."""
+    """An empty base class of `ExceptionInfo`, so that the `celery` package can add billiard's class as a further base.
+
+    Python allows adding a base to a class later only if it already has one other than `object`.
+    """
 
 
 class ExceptionInfo(_Base):
@@ -93,7 +110,10 @@ class ExceptionInfo(_Base):
 
 
 class Outcome(Struct, frozen=True):
-    """The outcome of one run.
+    """How one run has ended, with the value or the exception as a Python object.
+
+    `celeriac._core.execution.body.execute` returns it. The hooks and signals get their arguments from it, and its
+    caller encodes it for the result store.
 
     Attributes:
         state: SUCCESS, FAILURE, RETRY, IGNORED, REJECTED, or for a durable task SUSPENDED or REVOKED.
@@ -116,7 +136,11 @@ class Outcome(Struct, frozen=True):
 
 
 class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
-    """The outcome of a run as text, for task events."""
+    """The outcome of a run as text, for task events, the history and failure mail.
+
+    The node does not decode results, so the child prepares what the node's observers show, and sends it with the
+    outcome.
+    """
 
     text: str | None = None
     """The result or the exception as text."""
@@ -136,7 +160,12 @@ class OutcomeSummary(Struct, frozen=True, gc=False, array_like=True):
 
 
 class Usage(Struct, frozen=True, gc=False, array_like=True):
-    """What a run has used, together with the very short runs of its task just before it."""
+    """The CPU time and the memory that a run has used, for the task statistics.
+
+    A measurement is expensive compared with a very short task, so one instance may also cover the very short runs of
+    the same task just before this one. `runs` is the number of runs that it covers. `celeriac._core.pools.meters`
+    creates it.
+    """
 
     runs: int
     cpu_s: float
@@ -147,7 +176,12 @@ class Usage(Struct, frozen=True, gc=False, array_like=True):
 
 
 class JobResult(Struct, frozen=True, gc=False):
-    """The outcome of one job, with the encoded records and messages that must be committed with it."""
+    """The encoded outcome of one job, which is a message that a worker's node has given to a child.
+
+    `celeriac.worker.child.execute` returns it, and the child sends its contents to the node. The node commits three
+    parts together: the `records` for the result store, the `follow_ups` (new messages, such as a retry or the next step
+    of a chain), and the `verdict`, which says whether the job's own message is acknowledged, released or buried.
+    """
 
     state: str
     verdict: Verdict
@@ -164,7 +198,10 @@ class JobResult(Struct, frozen=True, gc=False):
 
 
 class ChordCounter(Protocol):
-    """The access to the chord store that a workflow needs."""
+    """The methods with which a workflow counts the finished tasks of a chord's header.
+
+    In a worker, the task's `RunnableInternals` provides them through the result store. Eager mode counts in memory.
+    """
 
     def has_chord_store(self) -> bool:
         """Return whether a chord store is available."""
@@ -180,9 +217,13 @@ class ChordCounter(Protocol):
 
 
 class RunnableInternals(ChordCounter, Protocol):
-    """The engine's side of a registered task, as workers and workflows use it.
+    """The members of a registered task that only Celeriac uses, which are reached as ``task._celeriac``.
 
-    Header results are counted by the result backend of the task's app, which is opened on demand.
+    They are separate from `Runnable` because users subclass `Task`, and their own names must not collide with these.
+    `celeriac.app.task_internals.TaskInternals` implements the protocol. Workers and workflows also use it to reach the
+    task's app, such as its stores and its routing.
+
+    The results of a chord's header are counted by the result backend of the task's app, which is opened on demand.
     """
 
     is_durable: bool

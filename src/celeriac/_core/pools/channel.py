@@ -1,4 +1,14 @@
-"""The thread-safe connection of a multi-slot child to its node."""
+"""The connection to the node for a child that runs several jobs at once.
+
+The hosts (main loops) of the threads, asyncio and green pools use a `NodeChannel` to receive jobs and to send outcomes.
+Their jobs finish on different threads, so the channel uses a lock to keep the messages, which are called *frames*, from
+being interleaved. A host can also buffer several outcomes and send them in one write.
+
+Jobs and outcomes use the *data* socket. On the *control* socket, the node asks the child to return queued jobs, to
+interrupt a job, to change its number of slots or to exit. These requests must be handled even while tasks occupy all
+other threads or block the event loop. The channel therefore reads them on a *control thread* of its own, and passes
+them to the host, which implements `ControlHandler`.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +34,7 @@ from celeriac._core.wire.ipc import (
 
 
 class ControlHandler(Protocol):
-    """The handler of the node's control frames. Its methods are called on the control thread."""
+    """The methods with which a host carries out the node's control frames. They are called on the control thread."""
 
     def receive_jobs(self) -> bool:
         """Queue the jobs that the node has sent. Return False if it has disconnected."""
@@ -52,7 +62,11 @@ class ControlHandler(Protocol):
 
 
 class NodeChannel:
-    """The data and control sockets to the node. Thread-safe, except that callers must serialize `receive`."""
+    """A child's ends of the data socket and the control socket to its node.
+
+    The child's host creates one and shares it with the threads that run jobs. It is thread-safe, except that callers
+    must serialize `receive`.
+    """
 
     def __init__(self, sockets: Sockets) -> None:
         self.data, self._control = sockets

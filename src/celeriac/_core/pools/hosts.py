@@ -1,4 +1,16 @@
-"""What the hosts of all pools share. A host is the part of a child that takes jobs from the node and runs them."""
+"""The types and functions that the hosts of all pools share.
+
+A *host* is the main loop of a child. It receives *jobs* (claimed messages) from the node, decides when and on which
+thread each one starts, and sends the outcomes back. Each kind of pool has its own host, in
+`celeriac._core.pools.prefork`, `celeriac._core.pools.threads`, `celeriac._core.pools.asyncio` and
+`celeriac._core.pools.green`. A host does not run task code itself. For that it calls a `Performer`, which
+`celeriac.worker.child.execute` provides.
+
+Node and child exchange the messages of `celeriac._core.wire.ipc`, which are called *frames*, over two sockets
+(`Sockets`). This module has the parts of that exchange that are the same in every host: reading the control socket,
+choosing the exception for an interrupt, removing the jobs that the node *recalls* (asks to have back), and encoding an
+outcome. It also has the limits after which a child is replaced.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +52,11 @@ SeriesPerformer = Callable[[JobFrame], JobResult | float]
 
 
 class ChildLimits(Struct, frozen=True, gc=False):
-    """The limits after which a child is replaced. None means unlimited."""
+    """The number of jobs and the amount of memory after which a child exits and is replaced.
+
+    They come from `worker_max_tasks_per_child` and `worker_max_memory_per_child`, and the host checks them when a job
+    has finished. None means unlimited.
+    """
 
     tasks_max: int | None = None
     memory_max_kib: int | None = None
@@ -70,9 +86,9 @@ class Sockets(NamedTuple):
     """The two sockets that connect a child to its node."""
 
     data: socket.socket
-    """Stream of jobs and outcomes."""
+    """Carries jobs to the child, and outcomes and other reports to the node."""
     control: socket.socket
-    """Stream of recalls."""
+    """Carries the node's requests that must not wait behind jobs: recalls, interrupts, resizing and the exit."""
 
 
 def control_frames(

@@ -1,7 +1,21 @@
-"""The node's side of its children: their sockets, slot table records and interrupts.
+"""The node's side of its children: their sockets, their records in the slot table, and their interrupts.
 
-The pool converts between bytes and frames. It never blocks: data that a child's socket does not accept is buffered
-until the socket is writable.
+The engine decides which child runs which *job* (a claimed message), and refers to children and jobs only by number. The
+node's loop (`celeriac.worker.node.loop`) carries out those decisions through `HostedPool`, which hides how each kind of
+child is reached. The child's side is its *host* (`celeriac._core.pools.hosts`).
+
+The node reaches a child in three ways:
+
+- Two sockets carry the messages of `celeriac._core.wire.ipc`, which are called *frames*. Jobs and outcomes use the
+  *data* socket. Requests that must not wait behind queued jobs, such as the recall of a job, use the *control* socket.
+  The pool never blocks: data that a socket does not accept is buffered until the socket is writable.
+- The *slot table* (`celeriac._core.pools.slot_table`) is shared memory with one record for each *slot*, which is a
+  child's capacity for one running job. The pool gives each child a range of records. From them it reads which jobs have
+  started, which were running when a child died, and which have succeeded without having been reported yet.
+- The `Spawner`, which usually stands for the supervisor, starts children and sends them signals.
+
+A child that runs one job at a time is interrupted with a signal (`PoolFacts.by_signal`). A child with several slots is
+sent a frame that names the job, so that its other jobs go on.
 """
 
 from __future__ import annotations
@@ -89,7 +103,11 @@ _EXITED_MAX = 64
 
 
 class ChildExit(Struct, frozen=True, gc=False):
-    """The exit of a child, with the jobs it was `running` and the `unread_frames` it had sent."""
+    """What the pool knows about a child that has exited. `HostedPool.gone` returns it to the node's loop.
+
+    `running` has the numbers of the jobs that the child was running. `unread_frames` has what the child had reported
+    and the node had not yet read, which the node handles before the exit itself.
+    """
 
     child: int
     pid: int
@@ -113,7 +131,12 @@ class ChildInfo(Struct, frozen=True, gc=False):
 
 
 class _ChildSlots:
-    """The kind of a child, its index in the spawner, and its records in the slot table."""
+    """The kind of one child, its index in the spawner, and its records in the slot table.
+
+    It exists from the request for the child until its exit. A child with one slot notes short successes in the slot
+    table before it sends them in a `SuccessesFrame`, so the node may learn of a success twice. This class makes sure
+    that each is reported only once.
+    """
 
     __slots__ = ("alone", "collected", "count", "facts", "first", "index", "last_sent", "records", "seen")
 
@@ -162,7 +185,7 @@ class _ChildSlots:
 
 
 class _ChildConnection:
-    """The sockets of one child and their buffers."""
+    """The node's ends of one child's sockets, with their buffers. It exists from the child's start until its exit."""
 
     __slots__ = ("broken", "child", "control", "control_out", "data", "out", "pid", "reader", "submitted_bytes")
 
@@ -182,7 +205,10 @@ class _ChildConnection:
 
 
 class HostedPool:
-    """A pool of children of several kinds, started through a `Spawner`.
+    """The node's connection to all its children, whichever of the worker's pools they belong to.
+
+    A node has one instance. Its loop calls `start`, `submit`, `interrupt` and similar methods for the engine's effects,
+    and `readable`, `writable`, `adopt` and `gone` when a socket or the spawner has something to report.
 
     Args:
         slot_table: A table of at least `records_needed` records.

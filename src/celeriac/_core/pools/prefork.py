@@ -1,11 +1,24 @@
-"""The host of a prefork child: it runs jobs one at a time and reports each outcome before starting the next job.
+"""The loop of a child that runs one job at a time, as in the prefork and solo pools.
 
-Two sockets connect it to the node. Jobs and outcomes use *data*. Recalls use *control*, where a thread answers them
-while the main thread runs a task. One lock guards the job queue, so a job is either started or returned, never both.
+`celeriac.worker.child.main` creates a `PreforkHost` in such a child. It receives *jobs* (claimed messages) from the
+node, queues them, passes each to a function that runs the task, and sends the outcome back. Before a job starts, the
+host notes it in the *slot table*, the shared memory from which the node learns what the child is running.
 
-Consecutive short plain jobs of one task are a *series*, for which the task's options are read once. Those that only need
-an acknowledgement share one frame. Until it is sent, they are noted in the slot table, where the node finds them if the
-next job is slow or ends the process.
+Two sockets connect the child to the node. Jobs and outcomes use the *data* socket. The *control* socket carries
+*recalls*, with which the node asks for queued jobs back, and the request to exit. A second thread reads that socket, so
+that a recall is answered while a long task runs. One lock guards the job queue, so a job is either started or returned,
+never both.
+
+The host normally sends each outcome before it starts the next job. For very short tasks that would be a large part of
+the cost, so there is a faster way for *plain* jobs, which use no special feature (`celeriac._core.engine.plain`). If a
+plain job was short and more plain jobs of the same task are queued, the host runs these as a *series*, which lasts a
+few milliseconds:
+
+- The task's options are read once for the whole series.
+- Short successes that need only an acknowledgement, because they have no result to store, are held back and sent
+  together in one `SuccessesFrame`.
+- Until that frame is sent, those successes are noted in the slot table. The node finds them there if the next job is
+  slow or ends the process, so they are neither delayed for long nor run again.
 """
 
 from __future__ import annotations
@@ -63,23 +76,28 @@ from celeriac._core.wire.ipc import (
 _WAIT_MS = 1000
 _PART_WAIT_S = 1.0
 _SERIES_S = 0.004
-"""No job of a series starts later than this after the job before the series."""
+"""A series starts no further job once this time has passed since the start of the job before the series."""
 
 
 class SlotRef(NamedTuple):
-    """The slot table record of a single-slot child."""
+    """The slot table, and the index of the record in which a child with one slot notes its running job."""
 
     slot_table: SlotTable
     record: int
 
 
 class PreforkHost:
-    """A host that runs jobs on the calling thread until it is told to exit. Jobs share that thread's context variables.
+    """The main loop of one child, which runs jobs one after another on the thread that calls `serve`.
+
+    It is used by prefork children, by the main process of a solo worker, and by the threads of an embedded worker. All
+    jobs share the context variables of that thread.
 
     Args:
         sockets: The connection to the node.
         slot_ref: The record in which to publish the running job.
+        perform: Runs one job and returns its result.
         break_in: Raises its argument in the running task body, on the calling thread.
+        limits: The number of jobs and the amount of memory after which the child exits to be replaced.
     """
 
     def __init__(
@@ -299,7 +317,11 @@ class PreforkHost:
         return retiring
 
     def defer_count(self, part: HeaderResult) -> bool:
-        """Send the current job's chord result with its outcome if the next job is in the same chord. Return if so."""
+        """Leave it to the node to count the current job's result in its chord, and return whether that is possible.
+
+        It is possible if the next queued job is in the same chord, because this result then cannot be the last one. The
+        result is sent with the job's outcome.
+        """
         if part.group_id != self._group or self._part is not None:
             return False
         with self._lock:

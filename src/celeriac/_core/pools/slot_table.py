@@ -1,11 +1,22 @@
-"""The shared memory table in which children publish the jobs they are running.
+"""The table in shared memory in which children publish the jobs that they are running.
 
-Each slot has a 64-byte record of unsigned 64-bit words in native byte order:
+The node has to know which *jobs* (claimed messages) have started, to enforce their time limits and to tell which of
+them a crash has interrupted. A message for every start would slow short tasks down. A child therefore writes each start
+to this table before it runs the body, and the node reads the table when it needs to (`celeriac._core.pools.pool`). The
+table is still readable after the child has died. A broker on the same machine may provide the memory, so that it can
+also read the table of a node that has died (`Broker.register_owner`).
+
+The node also writes to the table: to name the job that a signal is meant for, to ask a child to stay beyond its limits,
+and to announce a shutdown.
+
+A *slot* is a child's capacity for one running job. Each slot has a 64-byte record of unsigned 64-bit words in native
+byte order:
 
 ====  ==========================================================================
 word  meaning
 ====  ==========================================================================
-0     the broker's integer key of the running message, 0 when idle
+0     the broker's integer key of the running message; 0 when idle, if the
+      broker has no integer keys, or if the job does not run the task's body
 1     the node's number of that job, 0 when idle
 2     the start time, in seconds on the monotonic clock, as a float
 3     the number of the job that is asked to stop, 0 for none
@@ -13,15 +24,16 @@ word  meaning
 5     in record 0 only: 1 once the worker is stopping
 6     for a solo pool, the signal that its interrupt stands for; in the first
       record of a multi-slot child, 1 while it is asked to stay beyond its limits
-7     in a child's first record: the number of its records
+7     in a child's first record: the number of its records that are slots
 ====  ==========================================================================
 
-The slots of one child have consecutive records. A child writes the record before running the body, so after a crash the
-node knows which jobs had started. Aligned 8-byte stores are atomic on supported machines. Word 0 is written last, so a
-reader that sees it set also sees the others.
+The slots of one child have consecutive records. No lock is needed, because aligned 8-byte stores are atomic on
+supported machines. Word 0 is written last, so a reader that sees it set also sees the others.
 
-The record of a single-slot child is followed by `SUCCESS_RECORDS` more, for the successes that it has not sent yet. Words
-1 to 6 are pairs of a job number and a run time in seconds, and word 7 of the first is the number of pairs. Word 0 stays 0.
+A child with a single slot may hold back the reports of very short successes, to send several at once
+(`celeriac._core.pools.prefork`). So that a crash does not lose them, it notes them in the `SUCCESS_RECORDS` records
+that follow its own. In each of those, words 1 to 6 are three pairs of a job number and a run time in seconds, and word
+0 stays 0. Word 7 of the first of them is the number of pairs in use.
 """
 
 from __future__ import annotations
@@ -47,7 +59,10 @@ SUCCESSES_MAX = len(_SUCCESS_PAIRS)
 
 
 class SlotTable:
-    """Slot records in shared memory, numbered from 0.
+    """One process's view of the shared table, whose records are numbered from 0.
+
+    The node and its children each use an instance that maps the same memory. `HostedPool` decides which records belong
+    to which child.
 
     Args:
         memory: A shared mapping of at least ``records * RECORD_BYTES`` bytes.

@@ -1,9 +1,20 @@
-"""The IPC protocol between a node and its children. A frame is a length, a check value and one msgpack value.
+"""The messages that a node and its children exchange, and their encoding on a socket.
 
-The length and the check value are 4 bytes each, little-endian. The check value is the length XOR a constant. It detects
-stray writes to the socket, such as a task writing to a descriptor that it does not own.
+The node sends a child *jobs*, which are the task messages that it has claimed from the broker, and the child answers
+with their outcomes. Each message between the two is a *frame*. The node's side of the exchange is
+`celeriac._core.pools.pool`, and the child's side is its host (`celeriac._core.pools.hosts`). Both encode frames with
+`pack` and decode them with a `FrameReader`.
 
-Both ends run the same release, so the layout can change freely. Message bodies are passed through undecoded.
+Each child has two sockets. The *data* socket carries the jobs, and all frames from the child. The *control* socket
+carries the node's other requests, so that they do not wait behind large jobs. Frames refer to a job by `seq`, the
+number that the node has given to it. A *slot* is a child's capacity for one running job.
+
+On the socket, a frame is a length, a check value and one msgpack value. The length and the check value are 4 bytes
+each, little-endian. The check value is the length XOR a constant. It detects stray writes to the socket, such as a task
+writing to a descriptor that it does not own.
+
+Both ends run the same release, so the layout can change freely. The bodies of task messages are passed through
+undecoded.
 """
 
 from __future__ import annotations
@@ -29,10 +40,14 @@ FRAME_BYTES_MAX = 1 << 31
 
 
 class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
-    """A job for a child. `final_state` has the fields of a `FinalState`, for a run that ended without a stored outcome."""
+    """One job for a child: a task message, with what the node knows about its delivery.
+
+    The node's loop creates it, and sends it as part of a `JobsFrame`. `celeriac.worker.child.execute.JobSlot` runs it.
+    """
 
     seq: int
     key: int
+    """The broker's integer key of the message, for the slot table, or 0 if the broker has no such keys."""
     message: Message
     attempt: int
     history: int
@@ -42,6 +57,7 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     ignore_result: bool | None = None
     """For a plain job, the header of this name."""
     final_state: tuple[str, str, tuple[Any, ...], tuple[Message, ...], bool, DiscardReason | None] | None = None
+    """The fields of a `FinalState`, if the child is to skip the body and only call the hooks and record that state."""
     wants_summary: bool = False
     """Whether the outcome should also be reported as text, for monitors."""
     group: str | None = None
@@ -51,9 +67,10 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     is_store_down: bool = False
     """Whether the node goes on without its state store."""
     may_stay: bool = False
-    """Whether the short waits of a durable task may stay in this run, because no limit counts its time or its runs.
+    """Whether a durable task may spend short waits inside this run, instead of suspending itself.
 
-    Only the node knows the limits that remote control has set.
+    That is allowed if the task has no time limit, rate limit or concurrency limit. The node decides it, because only
+    the node knows the limits that remote control has set.
     """
 
 
@@ -100,7 +117,10 @@ class ReadyFrame(Struct, frozen=True, gc=False, array_like=True, tag="ready"):
 
 
 class DoneFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=True, tag="done"):
-    """Child to node: the outcome of a job."""
+    """Child to node: a job has finished, and this is what the node has to commit and report for it.
+
+    Most fields are those of the job's `JobResult`. `retiring` means that the child takes no more jobs and will exit.
+    """
 
     seq: int
     state: str
@@ -124,7 +144,7 @@ class SuccessesFrame(Struct, frozen=True, gc=False, array_like=True, tag="succes
 
 
 class RecordFrame(Struct, frozen=True, gc=False, array_like=True, tag="record"):
-    """Child to node: store this record (STARTED) immediately."""
+    """Child to node: store this record of a running task immediately. It has STARTED or a later intermediate state."""
 
     record: Record
 
@@ -174,7 +194,13 @@ def pack(frame: ToChild | FromChild | SuccessesFrame) -> bytes:
 
 
 class FrameReader:
-    """An incremental parser that splits a byte stream into frames."""
+    """An incremental parser that splits the bytes from one socket into frames.
+
+    A read may end in the middle of a frame, so the reader keeps the incomplete part until the rest arrives.
+
+    Args:
+        from_child: True in the node, which reads the frames of a child, and False in a child.
+    """
 
     def __init__(self, *, from_child: bool) -> None:
         self._decoder: Any = _decode_from_child if from_child else _decode_to_child

@@ -1,4 +1,14 @@
-"""The state that runs need: per process (`ProcessEnv`) and per slot (`ExecutionSlot`)."""
+"""The state that a child keeps for running tasks: one `ProcessEnv`, and one `ExecutionSlot` for each slot.
+
+A *run* is one execution of a task, and a *slot* is a child's capacity for one run at a time. A prefork child has one
+slot, and a child with threads or coroutines has many. `celeriac.worker.child.main` sets this state up when the child
+starts, and `celeriac.worker.child.execute` uses it for every job that the node sends.
+
+The slot is also where an *interrupt* reaches a task. An interrupt is the exception that stands for a time limit, a
+termination or a shutdown. It can arrive at any moment, but must be raised only in the task's body, because it could
+otherwise leave an outcome half encoded. The slot knows how far the current run has come, so it can keep an interrupt
+that arrives before the body, and ignore one that arrives after it.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +42,10 @@ from celeriac._core.wire.serialization.serializers import accepted_serializer
 
 
 class ProcessEnv:
-    """The state shared by all runs of one process.
+    """The settings and services that all runs of one child share.
+
+    `celeriac.worker.child.main.make_env` creates it, and the code that sets up the child then fills in the attributes
+    that depend on the pool. Each slot refers to it.
 
     Args:
         run_environment: The node name, the log level and the worker's time limits.
@@ -60,6 +73,7 @@ class ProcessEnv:
         self.counter: ChordCounter | None = None
         """The chord counter, or None to use the result store of the task's app."""
         self.deferred: DeferredParts | None = None
+        """The results of chord members that this child has left to its node to count, or None if it leaves none."""
         self.header_values: dict[str, object] | None = None
         self.propagates: tuple[type[BaseException], ...] = ()
         """`Run.propagates` of every run."""
@@ -93,12 +107,17 @@ class ProcessEnv:
 
 
 class ExecutionSlot:
-    """A slot that runs jobs one after another: a process, a thread or a slot on an event loop.
+    """The state of one slot, which runs jobs one after another in a process, on a thread or on an event loop.
+
+    It holds the current job and its run, so that an interrupt can find them. A signal handler interrupts the run with
+    `break_in`, and another thread first asks `accept_interrupt`. The subclass `celeriac.worker.child.execute.JobSlot`
+    adds the methods that run a job.
 
     Create it on the thread that runs the jobs.
 
     Args:
-        guard: The guard of this thread, if other threads may interrupt it.
+        guard: The `Guard` that defers interrupts during this thread's critical sections, if other threads may
+            interrupt it. It is unrelated to the `RunGuard` of a feature.
         waiting: The value of `Run.waiting` for its runs.
     """
 

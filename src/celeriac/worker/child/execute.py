@@ -1,11 +1,37 @@
-"""Execution of a task message, and encoding of everything that is committed with its outcome.
+"""The execution of one job in a child, from the task message to the encoded outcome.
 
-The message is settled as follows (the options are Celery's):
+A *job* is a message that the node has claimed and sent to this child. The child's main loop passes it to a `JobSlot`,
+and gets back a `JobResult`. That holds what the node will commit: the result records, the *follow-ups* (new messages,
+such as a retry or the next step of a chain), and the *verdict*, which says whether the message is acknowledged,
+requeued or made a dead letter. A job goes through these stages:
+
+1. `_begin` decodes the message, and creates the `Run` and its `OutcomeBuilder`.
+2. `_prepare_run` asks the task's *guards* whether the body may run. A guard is the object through which a feature, such
+   as unique, durable or atomic tasks, takes part in a run (`celeriac.worker.child.guards`). The function then reads the
+   workflow that follows the task, and reports the start.
+3. `_carry_out` sends the signals, and calls the body and its hooks through `celeriac._core.execution.body`.
+4. The builder encodes the outcome (`celeriac.worker.child.outcome`), and the guards are told of it.
+
+`perform` goes through these stages on the calling thread, and `perform_async` on an event loop. There are three
+variations:
+
+- A job may come with a *final state*, which the node has decided after a crash, a hard time limit or a revocation. A
+  guard can also decide one. The child then runs the *failure path*: it skips the body, calls the hooks and error
+  callbacks, and records that state.
+- A *plain* job uses no special feature (`celeriac._core.engine.plain`). Unless it runs on an event loop, it normally
+  skips the guards, and its headers are decoded only if something reads them. For a *series* of short plain jobs of one
+  task (`celeriac._core.pools.prefork`), `JobSlot.plan_series` also reads the task's options only once.
+- The job of a periodic task is enclosed by the checks in `celeriac.worker.child.ticks`, which drop a run that was sent
+  twice or would overlap with the previous one.
+
+The following table shows what becomes of the message for each outcome. The options are Celery's. "Not counted" means
+that the run does not count towards the crash limit, and a *parked* message is kept out of its queue for a worker that
+can run it.
 
 | outcome | `acks_late` unset or True | `acks_late=False` (acknowledged at start) |
 |---|---|---|
 | SUCCESS, RETRY, IGNORED, SUSPENDED | ack | - |
-| REVOKED, from a durable task | the node runs the failure path; ack | - |
+| REVOKED, from a durable task | the node schedules the failure path; ack | - |
 | FAILURE (also a soft time limit) | ack; `acks_on_failure=False`: dead letter | FAILURE |
 | ``Reject(requeue=True)`` | requeued at once, not counted | FAILURE |
 | ``Reject(requeue=False)`` | FAILURE, dead letter | FAILURE |
@@ -21,10 +47,10 @@ The message is settled as follows (the options are Celery's):
 
 With `acks_late=True` and `reject_on_worker_lost=False`, the first crash gives FAILURE and an ack.
 
-With `keep_failures`, a FAILURE that is not a dead letter is kept as a failure instead of being acknowledged, also in the
-last column. Exceptions in `throws` are not.
+With `keep_failures`, the message of a FAILURE that is not a dead letter is kept instead of being acknowledged, so that
+it can be retried. That also applies to the last column. It does not apply to the exceptions in the task's `throws`.
 
-Chain successors and callbacks are committed with the outcome; see `celeriac._core.rules.workflow.advance`.
+The next steps of a chain and the callbacks are committed with the outcome; see `celeriac._core.rules.workflow.advance`.
 
 Clients see a dead letter as FAILURE. Reviving it makes the task PENDING again.
 """
@@ -101,7 +127,10 @@ RUN_WRAPPERS: list[Callable[[Run, Callable[[], JobResult]], JobResult]] = []
 
 
 class _AdmittedRun(Struct, frozen=True):
-    """A run whose body is to start. The builder does not hold the guards, since they refer to it."""
+    """A run that its guards have allowed to start, as `_begin` returns it.
+
+    The guards are kept here and not in the builder, because they refer to the builder and would form a reference cycle.
+    """
 
     builder: OutcomeBuilder
     guards: Sequence[RunGuard]
@@ -327,7 +356,12 @@ def _after_thread_calls(env: ProcessEnv, run: Run, result: JobResult) -> JobResu
 
 
 class JobSlot(ExecutionSlot):
-    """A slot that runs the job frames sent by a node, looking their tasks up in `tasks`."""
+    """The runner of a child's jobs, which takes a `JobFrame` from the node and returns its `JobResult`.
+
+    An instance runs one job at a time, and looks its task up in `tasks`. A prefork child has a single one, and the main
+    loop of another pool creates one for each job that it runs at the same time. The base class holds the state of the
+    current job and delivers interrupts to it.
+    """
 
     __slots__ = ("_at_start", "_plain_policies", "_tasks")
 
@@ -442,7 +476,10 @@ class JobSlot(ExecutionSlot):
         return perform
 
     def _execute_quietly(self, run: Run, request: LazyRequest) -> float | Outcome | BaseException | None:
-        """Run a body without a builder. Return its run time if nothing is left to do, or else `ended` for `_carry_out`.
+        """Run the body of a plain job whose result is ignored, without creating an `OutcomeBuilder`.
+
+        Return the run time if the body has succeeded and nothing is left to do. Otherwise return the value to pass to
+        `_carry_out` as `ended`: the outcome, the exception that `execute` has raised, or None if the body has not run.
 
         This is the only other way to end a synchronous run, so it must leave to `_carry_out` whatever that would act on.
         Without it, an empty task takes 7% more instructions.
@@ -504,7 +541,10 @@ class JobSlot(ExecutionSlot):
 
 
 class MeteredSlot(JobSlot):
-    """A slot with a thread of its own, which adds the thread's CPU time to the results."""
+    """A `JobSlot` that has a thread to itself, and adds the CPU time of that thread to its results.
+
+    The threads pool uses it if the worker collects task statistics.
+    """
 
     _meter: ThreadMeter | None = None
 
@@ -722,7 +762,7 @@ def _postpone(
 
 
 def _run_failure_path(builder: OutcomeBuilder, guards: Sequence[RunGuard], final: FinalState) -> JobResult:
-    """Run the hooks and build the record and workflow outcome of a run whose process has exited."""
+    """End a task in a final state without running its body: call its hooks, and build its record and follow-ups."""
     outcome = _outcome_of(final)
     token = enter_run(builder.run)
     try:

@@ -1,4 +1,21 @@
-"""The entry point of a child process, which sets itself up and runs jobs until the node retires it."""
+"""The entry point of a child, which sets up its process and then runs jobs until the node tells it to exit.
+
+A *child* is a process that runs tasks. The node sends it *jobs*, which are messages that the node has claimed from the
+broker. There are two ways to become a child:
+
+- `run_child` is called in a new process that the supervisor has forked or started as a new interpreter.
+- `serve_in_main` is called in the worker's main process if that runs the tasks itself, as it does with the solo,
+  threads, gevent and eventlet pools.
+
+Both connect two parts. The *host* is the child's main loop, which talks to the node and decides when each job starts.
+It depends on the pool: `PreforkHost` runs one job at a time, and the other hosts run many in threads, greenlets or
+coroutines. The host passes each job to a *slot* (`celeriac.worker.child.execute.JobSlot`), which decodes the message,
+runs the task and encodes the outcome.
+
+This module also installs the signal handlers through which the node interrupts a task in a child with one slot. Before
+the first job, it sends `worker_process_init` and calls the `preload` functions of the pool's tasks. After the last job,
+it sends `worker_process_shutdown`.
+"""
 
 from __future__ import annotations
 
@@ -93,7 +110,10 @@ def map_slot_table(fd: int, offset: int, size: int) -> SlotTable:
 
 
 class ChildPosition(Struct, frozen=True):
-    """The index, pool and slot table position of a child."""
+    """The place of a new child in its worker: its index, its pool and its records in the slot table.
+
+    The supervisor creates it from the node's request for a child, and it is passed to `run_child`.
+    """
 
     index: int
     """The child's index, as used by the spawner and in logs."""

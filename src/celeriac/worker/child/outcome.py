@@ -1,8 +1,20 @@
-"""The record, follow-up messages and verdict that are committed at the end of a run.
+"""The conversion of a run's outcome into what the node commits: records, follow-up messages and a verdict.
 
-`OutcomeBuilder.finalize` encodes the body's outcome before the hooks see it. `OutcomeBuilder.end_workflow` adds the retries
-requested by hooks or, without a retry, finishes the workflow step. `OutcomeBuilder.performed` adds the verdict,
-following the table in `celeriac.worker.child.execute`.
+The *outcome* of a run is what the task's body has returned or raised. The node runs no task code, so the child encodes
+all that follows from it. The *records* are the entries for the result store. The *follow-ups* are new messages, such as
+a retry, a callback or the next step of a chain. The *verdict* says whether the task's own message is acknowledged,
+requeued or made a dead letter.
+
+`celeriac.worker.child.execute` creates an `OutcomeBuilder` for a run, which is then called at three points:
+
+1. `OutcomeBuilder.finalize` is called after the body and before the hooks. It encodes the result or the error, and
+   after a success also the next steps of the workflow. If that fails, the outcome becomes a failure, so `on_success` is
+   never called for a result that cannot be encoded.
+2. `OutcomeBuilder.end_workflow` is called after the hooks. It adds the retries that hooks have requested. If there is
+   no retry, it finishes the task's step in its workflow: it passes a failure on to the later steps, and counts the task
+   in its chord.
+3. `OutcomeBuilder.performed` logs the outcome, chooses the verdict by the table in `celeriac.worker.child.execute`, and
+   returns the `JobResult` that the child sends to the node.
 """
 
 from __future__ import annotations
@@ -91,7 +103,11 @@ _TRACEBACK_CHARS_MAX = 20_000
 
 
 class OutcomeBuilder(Struct, eq=False):
-    """A collector of everything that is committed at the end of one run."""
+    """The collector of everything that is committed at the end of one run.
+
+    `celeriac.worker.child.execute` creates it together with the `Run`, before the body starts. The guards of features
+    (`celeriac.worker.child.guards`) use it too, for example to record the result of an equal call in place of a run.
+    """
 
     env: ProcessEnv
     run: Run
@@ -108,7 +124,9 @@ class OutcomeBuilder(Struct, eq=False):
     """None if no signal of a run has a receiver."""
     follow_ups: list[Message] = []
     unsendable: BaseException | None = None
+    """The error that prevented a retry from being encoded, if any."""
     requeue_after_s: float = 0.0
+    """If not 0, the message is delivered again after this delay, because a store that the run needs is unavailable."""
     has_reported_start: bool = False
 
     @property
@@ -269,7 +287,7 @@ class OutcomeBuilder(Struct, eq=False):
         return outcome
 
     def calls_in_place(self, outcome: Outcome) -> bool:
-        """Return whether `end_workflow` may block, by calling error callbacks or by using the result store."""
+        """Return whether `end_workflow` may block, by calling error callbacks directly or by using the result store."""
         workflow = self.workflow
         if workflow is None:
             return isinstance(outcome.raised, Replaced)

@@ -1,8 +1,18 @@
-"""The consumer for brokers without `wakeups`, in which a thread blocks in `take` on behalf of the node.
+"""The consumer for brokers that cannot notify a worker of new messages.
 
-With only the six basic broker methods, the only way to wait for a message is to claim it. The thread claims one message
-while the node has demand and wakes the node, which takes it along with any others available. A message that arrives
-after demand has ended is buffered briefly and then released without penalty.
+The node's loop must not block in a request to the broker while it waits for messages, because it also has to serve its
+children. It normally waits for a *wakeup*, a descriptor that the broker makes readable when a queue has messages. A
+broker that implements only the six basic methods has no `wakeups`. The only way to wait for one of its messages is to
+claim it with a blocking `take`.
+
+For such a broker, `celeriac.worker.node.build` creates a `BlockingConsumer`, which makes that call on a background
+thread. While the node has *demand*, which means that it wants messages, the thread claims one message, puts it in a
+buffer and wakes the node. The node then takes the buffered message, and claims any others that are available without
+waiting.
+
+A blocking `take` cannot be cancelled, so a message may arrive after the demand has ended. It stays in the buffer
+briefly, in case a slot becomes free. After that it is released to its queue, which does not count as an attempt to run
+it.
 """
 
 from __future__ import annotations
@@ -29,7 +39,11 @@ _END_S = 2.0
 
 
 class WakeupAdapter(Wakeups):
-    """Provides wakeups for any broker, by blocking in `take` on a background thread."""
+    """The `Wakeups` for a broker that has none, provided by a thread that blocks in `take`.
+
+    `BlockingConsumer` creates one, and also claims through its `take`, so that the buffered messages come first. The
+    thread starts with the first call of `listen` that names queues.
+    """
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -158,7 +172,7 @@ class WakeupAdapter(Wakeups):
 
 
 class BlockingConsumer(BrokerConsumer):
-    """A consumer for a broker without `wakeups`."""
+    """A `BrokerConsumer` for a broker without `wakeups`, which waits for messages through a `WakeupAdapter`."""
 
     def __init__(
         self,

@@ -1,4 +1,24 @@
-"""The commit of settlements to the broker and the result store, in an order that loses nothing."""
+"""The last stage of a task in a worker, in which its outcome is written to the broker and the result store.
+
+The consumer (`celeriac.worker.node.consumer`) calls `Committer.commit` with a batch of settlements. A *settlement*
+holds what belongs to one message: its *verdict* (acknowledge, release or bury), its result *records*, and its
+*follow-ups*, which are new messages such as a retry or the next step of a chain.
+
+The worker can die at any point of a commit, and that must not lose a result or a follow-up. If the broker supports it
+and is also the result store, the whole batch is one transaction. Otherwise the acknowledgement is written last, so that
+a message whose commit was cut short is delivered again. The follow-ups go with the acknowledgement if the broker
+supports that, and are otherwise published before the records are written.
+
+A commit can fail in three ways:
+
+- A store is *unavailable*. The consumer keeps the settlements and tries again later. The committer remembers which
+  follow-ups it has already published, so that it does not publish them again.
+- A queue is *full*. Only the settlements with follow-ups for that queue wait for a retry, and the rest are committed.
+- A store *refuses* something permanently, such as a result that is too large. The committer then commits the
+  settlements one by one, and the parts of a refused settlement one by one, to find what is refused. The task of that
+  part fails, and its message becomes a dead letter. If hooks have to run or other tasks are affected, a child first
+  runs the *failure path*, a job that records the failure without running the body (`RefusalHandler`).
+"""
 
 from __future__ import annotations
 
@@ -61,7 +81,10 @@ class ErrorReporter(Protocol):
 
 
 class RefusalHandler(Protocol):
-    """What a `Committer` needs in order to fail a task whose outcome a store refuses."""
+    """What a `Committer` needs in order to fail a task whose outcome a store refuses.
+
+    The node's implementation is `celeriac.worker.node.refusals.RefusedOutcomes`.
+    """
 
     def final_state(self, settlement: Settlement, final: FinalState) -> bool:
         """Have a child run the failure path for a refused settlement, and settle anew. Return False if none can."""
@@ -77,7 +100,7 @@ class RefusalHandler(Protocol):
 
 
 class Commit(Struct, frozen=True, gc=False):
-    """The result of committing a batch of settlements."""
+    """The result of `Committer.commit`, which tells the consumer what was claimed and what it has to retry."""
 
     settled: SettleResult
     left: tuple[Settlement, ...] = ()
@@ -123,10 +146,16 @@ def _are_bare_acks(settlements: Sequence[Settlement]) -> bool:
 
 
 class Committer:
-    """The writer of settlements to the broker and the result backend.
+    """The writer of settlements to the broker and the result store, in the order that the module describes.
 
-    If both share a store, a commit is one transaction. Otherwise records are written first and the acknowledgement
-    last. Follow-ups go with the acknowledgement if the broker supports that, and otherwise before the records.
+    `celeriac.worker.node.build` creates one for the node's consumer, which decides when to commit and what to retry.
+
+    Args:
+        broker: The broker from which the messages were claimed.
+        backend: The result store, or None if there is none.
+        report: Logs errors.
+        refusals: Fails the tasks whose outcomes are refused. Without it, no failure path is run for them.
+        trimmer: Deletes old messages of failed tasks when the broker keeps more of them than the limits allow.
     """
 
     def __init__(

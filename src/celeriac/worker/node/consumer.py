@@ -1,14 +1,33 @@
-"""The node's broker consumer, which decides when to commit and when to claim.
+"""The node's broker consumer, which decides when to claim messages and when to commit outcomes.
 
-The node calls `BrokerConsumer.step` once `BrokerConsumer.due_at` has come. The rules of a step are:
+The engine tells the node how many messages it wants, and which messages are finished. The node's loop
+(`celeriac.worker.node.loop`) passes both to the consumer, with `want` and `settle`, which only take note of them. The
+consumer claims and commits in `BrokerConsumer.step`, which the loop calls once `BrokerConsumer.due_at` has come. The
+aim is to make few requests to the broker without delaying any task.
 
-1. It commits all pending settlements, as one batch. It never waits for more of them.
-2. It claims if the node wants messages, unless the queues are known to be empty (see `QueueState`).
-3. If the broker can claim inside a commit, both are one request, and that also claims from queues that were empty.
-   A lone acknowledgement leaves that to a listener that claims by itself.
+A *settlement* holds what is committed for one message: its verdict (acknowledge, release or bury), its result records,
+and its follow-up messages. A *wakeup* is the broker's notification that a queue has new messages. The queues are
+*drained* once a claim has returned fewer messages than it asked for. The consumer then waits for a wakeup, and also
+*polls* for delayed messages that have become due and for messages that were sent without a wakeup (see `QueueState`).
 
-While the broker is unavailable, settlements are kept, and steps are retried with backoff. Stale settlements are dropped
-and logged. While a broker's `optional_state` is down, only the settlements that need it wait (`DeferredOutcomes`).
+A step follows these rules:
+
+1. It commits all pending settlements as one batch, through `celeriac.worker.node.committer`. It never waits for more of
+   them.
+2. It claims if the engine wants messages, unless the queues are drained.
+3. If the broker can claim inside a commit, both are one request. Such a claim costs little, so it is made even if the
+   queues are drained. The exception is a commit of a single acknowledgement without follow-ups, while the broker's
+   listener already claims new messages by itself (`Wakeups.is_claiming`).
+
+Failures are handled as follows:
+
+- While the broker is unavailable, the consumer keeps the settlements and retries the step with backoff.
+- A settlement is *stale* if the node has lost its lease, so that another worker may have the message. It is dropped and
+  logged.
+- A settlement that the store rejects, or whose follow-ups need a full queue, is retried every second while the others
+  go on.
+- Some brokers work without their state store (`Broker.optional_state`). While that store is down, only the settlements
+  that need it wait (`DeferredOutcomes`).
 """
 
 from __future__ import annotations
@@ -59,7 +78,7 @@ log = logging.getLogger("celeriac.worker")
 
 
 class Arrived(Struct, frozen=True, gc=False):
-    """Messages delivered in response to the node's demand."""
+    """The messages that a step has claimed. The node passes them to the engine as a `Delivered` event."""
 
     deliveries: tuple[Delivery, ...]
     refill_s: float = 0.0
@@ -67,7 +86,11 @@ class Arrived(Struct, frozen=True, gc=False):
 
 
 class Committed(Struct, frozen=True, gc=False):
-    """The result for receipts that were waiting for a confirmation or for the record of their start."""
+    """The broker's answer for jobs that must not start before it has acknowledged them or recorded their start.
+
+    The node passes it to the engine as a `Confirmed` event. The jobs in `done` may start. The node no longer holds the
+    messages in `stale`.
+    """
 
     done: tuple[Receipt, ...]
     stale: tuple[Receipt, ...]
@@ -119,11 +142,14 @@ _NO_WAKEUP = (
 
 
 class BrokerConsumer:
-    """The consumer of a node. It runs entirely on the node's main thread.
+    """The part of a node that claims messages from the broker and commits their settlements.
+
+    `celeriac.worker.node.build` creates one for each node. Only the node's loop uses it, except that any thread may
+    call `status`.
 
     Args:
         selector: The node's selector. The wakeup descriptor is registered with ``data=("wakeup", 0)``.
-        wakeups: Stands in for those of a broker that has none.
+        wakeups: The source of wakeups to use if the broker has none of its own.
     """
 
     def __init__(

@@ -1,9 +1,25 @@
 """The event loop of the node, the worker process that talks to the broker and assigns jobs to children.
 
-`celeriac._core.engine` makes all decisions, and this module carries them out. One thread waits on one selector for the
-children, the main process, the broker's wakeup and the mailbox. Each turn waits, collects events, calls `step`,
-applies the effects and commits, and repeats the last three while the commit produces new events. What happens is
-reported to the observers (`celeriac.worker.observers.base`).
+Every task passes through this loop twice: when its message has been claimed and is sent to a child as a *job*, and when
+the child's outcome comes back to be committed. The loop itself only connects three parts:
+
+- The *engine* (`celeriac._core.engine.step`) makes the decisions, without I/O. It takes *events*, which say what has
+  happened, and returns *effects*, which say what to do.
+- The *consumer* (`celeriac.worker.node.consumer`) claims messages from the broker and commits outcomes.
+- The *pool* (`celeriac._core.pools.pool`) exchanges messages, called *frames*, with the children.
+
+One thread runs the loop, and one pass through it is a *turn*:
+
+1. It waits on one selector for the children, the supervisor, the broker's notification of new messages and the
+   *mailbox*, which is the queue through which the node's other threads reach the loop. It waits no longer than until
+   the next timer of the engine or the consumer.
+2. It converts what has arrived into events.
+3. It passes the events to the engine's `step` and carries out the effects.
+4. It lets the consumer commit and claim. If that produces new events, such as claimed messages, it continues with step
+   3, up to `_STEPS_MAX` times.
+
+The loop also reports what happens to the *observers* (`celeriac.worker.observers.base`), which produce the log lines,
+task events, history and metrics. `celeriac.worker.node.build` assembles the node for every kind of worker.
 """
 
 from __future__ import annotations
@@ -76,7 +92,7 @@ _MEMORY_WARNING_INTERVAL_S = 60.0
 
 
 class NodeServices(Struct, frozen=True):
-    """The parts through which the event loop reaches the broker and the stores."""
+    """The parts through which the event loop reaches the broker and the stores. `build_node` passes them to `Node`."""
 
     consumer: BrokerConsumer
     refusals: RefusedOutcomes
@@ -90,7 +106,17 @@ class NodeServices(Struct, frozen=True):
 
 
 class Node:
-    """The event loop that connects the broker, the engine and the children. `build_node` creates it."""
+    """The running node of one worker, which connects the broker, the engine and the children.
+
+    `celeriac.worker.node.build.build_node` creates it once the stores are connected. Its caller then calls `run`, which
+    returns when the node has shut down.
+
+    Args:
+        context: The state that the loop shares with the other parts of the node.
+        services: The parts that reach the broker and the stores.
+        observers: The receivers of reports about tasks and about the node.
+        on_pools_ready: Called once, when each pool that starts with the node has a child that takes jobs.
+    """
 
     def __init__(
         self,
@@ -659,7 +685,9 @@ def _outcomes_in(events: Sequence[ev.Event]) -> Iterator[ev.RunReport]:
 
 
 class _StopSignals:
-    """The translator of shutdown signals into stop requests.
+    """The record of the shutdown signals that a node has received, which turns each into a request to the engine.
+
+    A *warm* shutdown lets running tasks finish. A *cold* one interrupts them, at once or after a short wait.
 
     Args:
         grace_s: Seconds that a warm shutdown waits for running tasks, or None for no limit.
@@ -695,7 +723,11 @@ class _StopSignals:
 
 
 class _StartFailures:
-    """Stops a node none of whose children has ever started. Once one has, failures are retried with backoff."""
+    """The check that stops a node if none of its children has ever managed to start.
+
+    The node reports each death of a child to it. Once any child has started, the check no longer applies, and the
+    engine retries failed starts with backoff.
+    """
 
     def __init__(self) -> None:
         self.is_settled = False

@@ -1,6 +1,12 @@
 """The node's background threads, which renew leases, recover the work of dead nodes and listen for remote control.
 
-They run no user code, so a task cannot prevent a lease from being renewed.
+A node holds each claimed message under a *lease*. If the lease is not renewed in time, the broker delivers the message
+again. Renewal must go on while the node's loop is busy with a slow commit, so `LeaseRenewer` does it on a thread of its
+own. `ControlListener` is a thread because it blocks while it waits for remote control commands. These threads run no
+task code, so a task cannot prevent a lease from being renewed.
+
+Neither thread changes the engine's state. They post what they learn, such as a lost lease or a command, to the node's
+*mailbox* (`EventQueue`), which wakes the loop in `celeriac.worker.node.loop`.
 """
 
 from __future__ import annotations
@@ -53,7 +59,10 @@ _STALL_S = 60.0
 
 
 class EventQueue:
-    """A queue of events from other threads, with a descriptor that is readable while it is not empty."""
+    """A queue through which other threads pass events to a thread that waits on a selector.
+
+    Its descriptor becomes readable when an event is posted. The node's instance is called its mailbox.
+    """
 
     def __init__(self) -> None:
         self._wakeup = Wakeup()
@@ -85,7 +94,7 @@ class EventQueue:
 
 
 class LeaseOwner(Struct, frozen=True):
-    """The node, as the thread that renews its leases calls it."""
+    """The functions through which `LeaseRenewer` reaches its node. `celeriac.worker.node.build` provides them."""
 
     receipts: Callable[[], Sequence[Receipt]]
     """Returns the receipts that the node holds."""
@@ -102,7 +111,18 @@ class LeaseOwner(Struct, frozen=True):
 
 
 class LeaseRenewer(threading.Thread):
-    """The thread that renews the node's leases and recovers the messages of dead nodes."""
+    """The thread that renews the node's leases and does the periodic maintenance of the broker.
+
+    `celeriac.worker.node.build` creates it, and `Node.run` starts and stops it. It does the following:
+
+    - It renews all leases three times in each `lease_s`, and posts `LeaseLost` for those that the node no longer holds.
+    - If the broker needs it, it reports which jobs are running, so that only those count a crash if the node dies.
+    - It *sweeps*, which means that it lets the broker requeue the messages of dead nodes. At the same time, it checks
+      the server's clock and deletes old messages of failed tasks.
+    - It requeues the *parked* messages whose task this worker has. A worker parks a message that it cannot run, for
+      example because the task is not registered there.
+    - It ends the node if the loop is stuck, or if the broker no longer knows the node, so that a new node takes over.
+    """
 
     def __init__(
         self,
@@ -240,7 +260,10 @@ class LeaseRenewer(threading.Thread):
 
 
 class ControlListener(threading.Thread):
-    """The thread that listens to the control topic and posts requests for this node to its mailbox.
+    """The thread that receives remote control commands and posts those for this node to its mailbox.
+
+    `celeriac.worker.control.service` creates and starts it. The thread only decodes a request and checks its addressees
+    and its deadline. The node answers the request after its loop has collected it.
 
     Args:
         channel: The bus and topic prefix to listen on.
