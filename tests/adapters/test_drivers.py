@@ -64,7 +64,9 @@ def test_an_app_on_sqlite_imports_no_driver(without_drivers):
     assert without_drivers["asked"] == []
 
 
-@pytest.mark.parametrize(("role", "scheme", "extra"), [*_ROWS, ("serve", "pyro", "pyro"), ("serve", "zeromq", "zeromq")])
+@pytest.mark.parametrize(
+    ("role", "scheme", "extra"), [*_ROWS, ("serve", "pyro", "pyro"), ("serve", "zeromq", "zeromq")]
+)
 def test_a_missing_driver_names_the_extra(without_drivers, role, scheme, extra):
     message = without_drivers[f"{role} {scheme}"]
     assert f"[{'postgresql' if scheme == 'postgresql' else extra}]" in message.partition("pip install")[2]

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import defaultdict
+from functools import cache
 from pathlib import Path
 
 import pytest
 
-from arch.source import PACKAGE, Module, modules, names
+from arch.source import PACKAGE, modules, names
 from support.paths import ROOT
 
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
@@ -77,20 +79,27 @@ def test_a_feature_explains_its_keys_each_of_its_modules_and_the_places_that_kno
     assert [file for file in files if f"`{file}`" not in text] == []
 
 
-def _lines_that_name(module: Module, pattern: str) -> set[int]:
-    lines = set()
-    for node in ast.walk(module.tree):
-        identifier = getattr(node, "id", None) or getattr(node, "attr", None) or getattr(node, "arg", None)
-        if identifier and re.search(pattern, identifier):
-            lines.add(node.lineno)
-    return lines
+@cache
+def _identifiers_below() -> dict[str, set[tuple[str, int]]]:
+    """Return each identifier that the lower layers use, with the modules and lines that do."""
+    places = defaultdict(set)
+    for module in modules():
+        if module.package in ABOVE_THE_ENGINE:
+            continue
+        for node in ast.walk(module.tree):
+            identifier = getattr(node, "id", None) or getattr(node, "attr", None) or getattr(node, "arg", None)
+            if identifier:
+                places[identifier].add((module.name, node.lineno))
+    return places
 
 
 @pytest.mark.parametrize("feature", [folder.name for folder in FEATURES])
 def test_the_lower_layers_know_no_more_of_a_feature_than_they_did(feature):
-    lower_modules = [module for module in modules() if module.package not in ABOVE_THE_ENGINE]
-    count = sum(len(_lines_that_name(module, FEATURE_WORDS[feature])) for module in lower_modules)
-    assert count <= LINES_BELOW_MAX[feature]
+    lines = set()
+    for identifier, places in _identifiers_below().items():
+        if re.search(FEATURE_WORDS[feature], identifier):
+            lines |= places
+    assert len(lines) <= LINES_BELOW_MAX[feature]
 
 
 def test_the_index_of_decisions_lists_each_once():

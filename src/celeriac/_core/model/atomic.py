@@ -9,9 +9,6 @@ from msgspec import Struct
 from celeriac._core.model.dumped import DumpResult
 from celeriac._core.model.message import Receipt, Record
 
-ATTEMPTS_MAX = 20
-"""The start of a task from which a conflict or a lost connection in its body is the task's own error."""
-
 
 class AtomicCall(Struct, frozen=True):
     """One delivery of a call. The name and the id identify the call, which commits at most once."""

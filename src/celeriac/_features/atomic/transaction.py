@@ -20,7 +20,7 @@ import msgspec
 from celeriac._client.producer import AtomicBatch, BatchBlock
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.logs import tasks as log_tasks
-from celeriac._core.model.atomic import ATTEMPTS_MAX, AtomicCall, AtomicControl
+from celeriac._core.model.atomic import AtomicCall, AtomicControl
 from celeriac._core.model.context import Run, get_current_run
 from celeriac._core.model.errors import (
     CallRefused,
@@ -40,6 +40,8 @@ from celeriac._core.wire.exceptions import format_exception, shown_error
 from celeriac._settings.adapters import make_broker
 from celeriac.adapters.registry import CLIENT_BROKERS
 
+_ATTEMPTS_MAX = 20
+"""The start of a task from which a conflict or a lost connection in its body is the task's own error."""
 _STORE_ERRORS = (OperationalError, ImproperlyConfigured)
 _UNAVAILABLE_DELAY_S = 1.0
 _FIRST_DELAY_S = 0.02
@@ -211,7 +213,7 @@ def _requeue_if_passing(run: Run, control: AtomicControl, transaction: TaskTrans
     if not isinstance(error, Exception) or isinstance(error, TaskPredicate) or run.interrupted_by is not None:
         return
     attempt = run.context.attempt
-    if attempt < ATTEMPTS_MAX and transaction.may_repeat(error):
+    if attempt < _ATTEMPTS_MAX and transaction.may_repeat(error):
         delay_s = min(_FIRST_DELAY_S * 2**attempt, _DELAY_MAX_S) * random.uniform(0.5, 1.0)
         raise _requeued(run, control, error, delay_s) from error
 
