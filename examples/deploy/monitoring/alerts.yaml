@@ -100,6 +100,13 @@ groups:
         annotations:
           summary: A store takes more than a second for a small request. The console's overview names it.
 
+      - alert: CeleriacStateLeftBehind
+        expr: max(celeriac_warnings{kind="state_left_behind"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Schedules or pauses may have stayed with another broker or store. The console's overview names the setting.
+
       - alert: CeleriacRetryStorm
         expr: max(celeriac_warnings{kind="retry_storm"}) > 0
         for: 2m

@@ -29,11 +29,12 @@ from celeriac._settings.transport_options import (
     find_replaced_transport,
 )
 from celeriac.adapters.registry import (
+    add_scope,
     can_keep_results,
     import_before_fork,
     is_sqlite_store,
     load_broker_class,
-    make_scope,
+    make_identity,
     open_backend_class,
     open_broker_class,
     open_built_in_backend,
@@ -428,12 +429,11 @@ def make_state_store(conf: Settings, needed_by: str) -> StateBackend:
     Raises:
         ImproperlyConfigured: None of them is suitable. The message starts with `needed_by`.
     """
-    make_unscoped = partial(make_unscoped_state_store, conf, needed_by)
-    store = make_unscoped()
+    store = make_unscoped_state_store(conf, needed_by)
     only_writes = not (conf["broker_read_url"] or conf["broker_url"])
-    scope = make_scope(store, make_unscoped, partial(make_broker, conf, only_writes), conf["state_namespace"])
-    schedule_prefixes = [] if conf["beat_namespace"] else [schedule_prefix(conf["task_default_queue"])]
-    store.kv = scope.make_kv(schedule_prefixes)
+    identity = make_identity(store, partial(make_broker, conf, only_writes), conf["state_namespace"])
+    schedules = schedule_prefix(conf["beat_namespace"], conf["task_default_queue"])
+    add_scope(store, identity, schedules, is_store_named=conf["state_backend"] is not None)
     return store
 
 

@@ -85,7 +85,7 @@ _ROWS: tuple[Setting, ...] = (
     Setting("encryption_digest_key", "any?", None, "", _USED, "secret for the digests of lane, limit and unique keys, instead of the one that follows from encryption_keys; it is never rotated"),
     Setting("encryption_keys", "any?", None, "", _USED, "list of Fernet keys for the encrypted serializer; the first encrypts, and all decrypt"),
     Setting("state_backend", "any?", None, "", _USED, 'store for cluster-wide limits, unique tasks and schedules, and for revocations, queue pauses, remote control and events on brokers that lack them; None: result_backend if it is Redis, SQLite or a SQL database; "disabled": no store'),
-    Setting("state_namespace", "text?", None, "", _USED, "identity of the broker in the state store; for a clone or a replacement of a broker, or for distinct brokers with equal URLs; it must be equal in all processes; None: the broker is recognized automatically"),
+    Setting("state_namespace", "text?", None, "", _USED, "identity of the broker in the state store; for a clone or a replacement of a broker, for a second site, or for distinct brokers with equal URLs; it must be equal in all processes; None: the broker is recognized automatically"),
     Setting("beat_keep_finished_s", "secs?", 604800.0, "", _USED, "seconds for which a stored entry with a single time is kept after its run; None: until it is removed"),
     Setting("beat_lease_s", "secs", 5.0, "", _USED, "seconds for which a scheduler that dies can delay the others"),
     Setting("beat_namespace", "text?", None, "", _USED, "name under which periodic tasks are kept in the state store, for apps on any broker; None: task_default_queue, separately for each broker"),

@@ -75,8 +75,9 @@ Several brokers with one state store
 ------------------------------------
 
 Several brokers may share a state store, which then has to tell them apart. A URL cannot do that, because one broker has
-many. `base/identity.py` therefore recognizes a broker by a *marker* that was added to it, such as the exchange of
-`amqp/markers.py` (ADR 80).
+many. `base/identity.py` therefore records an *identity* for each address, and recognizes a broker at a new address by a
+*marker* that was added to it, such as the exchange of `amqp/markers.py` (ADR 80). A new broker or state store begins
+without state. `base/left_behind.py` reports the stored periodic tasks and pauses that may have stayed with the old one.
 
 `base/scope.py` uses that identity to give each broker its own keys, which are its *scope* (ADR 84). Some keys, such as
 those of limits, must be common to all brokers. The table in `_core/model/state_keys.py` says which, and every new

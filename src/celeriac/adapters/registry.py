@@ -47,7 +47,7 @@ from celeriac.adapters.table import (
 )
 
 if TYPE_CHECKING:
-    from celeriac.adapters.base.scope import BrokerScope
+    from celeriac.adapters.base.identity import BrokerIdentity
 
 BROKER_GROUP = "celeriac.brokers"
 BACKEND_GROUP = "celeriac.backends"
@@ -211,16 +211,20 @@ def is_sqlite_store(path: str) -> bool:
     return is_store_file(path)
 
 
-def make_scope(
-    store: StateBackend,
-    make_store: Callable[[], StateBackend],
-    make_broker: Callable[[], Broker],
-    namespace: str | None = None,
-) -> BrokerScope:
-    """Return the `BrokerScope` with these arguments. Does not connect."""
-    from celeriac.adapters.base.scope import BrokerScope  # imported lazily: a plain send needs no state
+def make_identity(
+    store: StateBackend, make_broker: Callable[[], Broker], namespace: str | None = None
+) -> BrokerIdentity:
+    """Return the identity of a broker in a store without a scope; see `identity_in`. Does not connect."""
+    from celeriac.adapters.base.scope import identity_in  # imported lazily: a plain send needs no state
 
-    return BrokerScope(store, make_store, make_broker, namespace)
+    return identity_in(store, make_broker, namespace)
+
+
+def add_scope(store: StateBackend, identity: BrokerIdentity, schedule_prefix: str, *, is_store_named: bool) -> None:
+    """Replace the `kv` of a store with the `ScopedKv` that has these arguments."""
+    from celeriac.adapters.base.scope import ScopedKv  # imported lazily: a plain send needs no state
+
+    store.kv = ScopedKv(store.kv, identity, schedule_prefix, is_store_named=is_store_named)
 
 
 def open_server(url: str, directory: Path, any_name: bool) -> Any:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from celeriac._core.control.move_marks import refuse_marked
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.ports import Backend, Broker
+from celeriac._core.monitoring.scope_watch import watching_scope
 from celeriac._core.runtime.signals import beat_embedded_init, beat_init
 from celeriac._settings.sources import resolve
 from celeriac.beat.scheduler import PersistentScheduler, Scheduler, logger
@@ -97,17 +98,21 @@ class Service:
         scheduler = self.scheduler
         logger.info("beat: Starting...", extra={"action": "beat.starting"})
         try:
-            beat_init.send(self)
-            if embedded_process:
-                beat_embedded_init.send(self)
-            while not self._is_stopping:
-                wait_s = scheduler.tick() or 0
-                self.ticked_at = time.monotonic()
-                self._sleep_until(self.ticked_at + wait_s)
-                if wait_s > 0 and scheduler.should_sync():
-                    scheduler._do_sync()  # noqa: SLF001 - Celery's name, which subclasses override
+            with watching_scope(self.app._celeriac.make_state_store):
+                beat_init.send(self)
+                if embedded_process:
+                    beat_embedded_init.send(self)
+                self._tick_until_stopped(scheduler)
         finally:
             self.sync()
+
+    def _tick_until_stopped(self, scheduler: Any) -> None:
+        while not self._is_stopping:
+            wait_s = scheduler.tick() or 0
+            self.ticked_at = time.monotonic()
+            self._sleep_until(self.ticked_at + wait_s)
+            if wait_s > 0 and scheduler.should_sync():
+                scheduler._do_sync()  # noqa: SLF001 - Celery's name, which subclasses override
 
     def _refuse_moved_stores(self) -> None:
         stores: list[Broker | Backend] = []

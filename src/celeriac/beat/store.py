@@ -28,7 +28,7 @@ from celeriac._core.model.errors import (
 )
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.ports import AtomicKvStore, StateBackend
-from celeriac._core.model.state_keys import schedule_prefix
+from celeriac._core.model.state_keys import entries_prefix, schedule_prefix
 from celeriac._core.rules.schedule.cron import as_bits
 from celeriac._core.wire.serialization import json
 from celeriac._core.wire.serialization.signing import SignedSerializer, current_signer
@@ -167,6 +167,7 @@ class ScheduleStore:
     def __init__(self, app: AppLike, filename: str | None = None) -> None:
         self.namespace: str = app.conf["beat_namespace"] or app.conf["task_default_queue"]
         self._is_named = bool(app.conf["beat_namespace"])
+        self._prefix = schedule_prefix(app.conf["beat_namespace"], app.conf["task_default_queue"])
         self.local_file: str | None = None
         """The path of the local file, or None if the state store is used."""
         self.app = app
@@ -181,7 +182,7 @@ class ScheduleStore:
             self._local = StateConnection(
                 lambda _: cast("StateBackend", open_backend_class(f"sqlite:///{path}", {}, {}))
             )
-        self.entries = BucketTable(self.kv, self.key("entries:"), StoredEntry)
+        self.entries = BucketTable(self.kv, entries_prefix(self._prefix), StoredEntry)
         self.runs = BucketTable(self.kv, self.key("runs:"), RunRecord)
         self.origins = BucketTable(self.kv, self.key("origins:"), EntryOrigin)
 
@@ -191,7 +192,7 @@ class ScheduleStore:
 
     def key(self, name: str) -> str:
         """Return the full key for a name."""
-        return schedule_prefix(self.namespace) + name
+        return self._prefix + name
 
     def declared_by(self, stored: StoredEntry | None) -> str | None:
         """Return `RunRecord.declared_by` for the entry that has this row, or none, in the table of entries."""

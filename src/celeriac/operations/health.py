@@ -52,6 +52,7 @@ WarningKind = Literal[
     "store_full",
     "store_failing",
     "slow_store",
+    "state_left_behind",
     "no_consumer",
     "late_queue",
     "parked_tasks",
@@ -104,6 +105,7 @@ class HealthOperations:
             "schedules": self.of_schedules,
             "failures": self._of_failures,
             "statistics": self._of_expiries,
+            "state": self.of_state,
         }
         found, are_usable = self._of_stores()
         if not are_usable:  # each check would wait for the store, or take workers that cannot write for lost
@@ -137,6 +139,18 @@ class HealthOperations:
             if took_s > _SLOW_STORE_S:
                 texts["slow_store"][name] = f"The {name} takes {_duration(took_s)} for a small request."
         return [HealthWarning(kind, " ".join(some.values()), list(some)) for kind, some in texts.items()], are_usable
+
+    def of_state(self) -> Sequence[HealthWarning]:
+        """Return the warning about stored periodic tasks and pauses that a change of broker or store may have left behind.
+
+        It also restores the markers by which the broker is recognized.
+
+        Raises:
+            ImproperlyConfigured: There is no state store.
+        """
+        store = self._connections.app._celeriac.state_store.open("warnings")
+        texts = store.check_scope(self._connections.broker()).warnings
+        return [HealthWarning("state_left_behind", " ".join(texts))] if texts else []
 
     def of_schedules(self, entries: Sequence[EntryInfo] | None = None) -> Sequence[HealthWarning]:
         """Return the warnings about schedules. `entries` is the result of `app.schedules.list`, if it is at hand."""

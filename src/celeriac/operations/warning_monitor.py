@@ -56,6 +56,7 @@ _KINDS: dict[WarningKind, _Kind] = {
     "store_full": _Kind("stores", "There is room again in:"),
     "store_failing": _Kind("stores", "These work again:"),
     "slow_store": _Kind("stores", "These are no longer slow:"),
+    "state_left_behind": _Kind("state", "No state is left behind any more", is_by_name=False),
     "no_consumer": _Kind("queues", "Tasks no longer wait without a worker in"),
     "late_queue": _Kind("queues", "Tasks no longer wait too long in"),
     "parked_tasks": _Kind("queues", "Tasks are no longer parked in"),

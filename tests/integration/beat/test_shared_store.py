@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import time
 from contextlib import ExitStack
 from datetime import datetime, timezone
-from itertools import count
+from itertools import count, permutations
 
 import pytest
 
@@ -15,14 +16,16 @@ from celeriac._core.limits.table import LimitTable, Override
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.state_keys import KEY_FAMILIES
 from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.monitoring import scope_watch
 from celeriac._core.monitoring.worker_registry import WorkerRecord, WorkerRegistry
 from celeriac._features.equal_calls.debounce import successor_of
-from celeriac.adapters.base import scope
+from celeriac.adapters.base import identity
 from celeriac.beat import StoreScheduler
 from celeriac.cli import main
 from celeriac.operations.idempotency import KeyedCall
 from celeriac.signals import after_task_publish
 from support.clock import ManualClock
+from support.waiting import eventually
 
 MINUTE_S = 60
 
@@ -172,6 +175,7 @@ def test_one_broker_under_two_host_names_shares_everything(world, kind, order, i
         (True, {"state_namespace": "north"}, {"state_namespace": "south"}, {"limits"}),
         (True, {"beat_namespace": "both"}, {"beat_namespace": "both", "name": "billing"}, EVERYTHING - {"idempotency"}),
         (False, {"state_namespace": "both"}, {"state_namespace": "both"}, EVERYTHING),
+        (True, {}, {"beat_namespace": "celery"}, EVERYTHING - {"runs", "entries"}),
         (False, {"beat_namespace": "celery"}, {"beat_namespace": "celery"}, {"limits", "runs", "entries"}),
     ],
 )
@@ -194,26 +198,137 @@ def test_only_a_new_url_needs_the_broker(world, make_redis):
     world.app(server.url()).schedules.add("stored", "plain", 60)
     server.kill()
     assert "stored" in entry_names(world.app(server.url()))
-    with pytest.raises(BackendUnavailable, match="does not know the broker"):
+    with pytest.raises(BackendUnavailable, match=r"identity of the broker .*localhost"):
         entry_names(world.app(respelled(server.url())))
 
 
-@pytest.mark.parametrize("namespace", [None, "new"])
-def test_one_warning_about_a_new_broker_or_namespace_names_the_setting_that_takes_over(world, caplog, namespace):
-    old_url = world.url()
-    world.app(old_url).schedules.add("stored", "plain", 60)
-    url = old_url if namespace else world.url()
-    for _ in range(2):
-        app = world.app(url, state_namespace=namespace)
-        app.tasks["unique"].delay()
-        assert "stored" not in entry_names(app)
-    (warning,) = (record for record in caplog.records if "set state_namespace" in record.getMessage())
-    assert "stored" in entry_names(world.app(url, state_namespace=warning.args[-1]))
+def test_no_family_of_keys_begins_with_another():
+    assert not [(one, other) for one, other in permutations(KEY_FAMILIES, 2) if one.startswith(other)]
+
+
+def test_a_worker_with_another_default_queue_has_the_schedulers_lock_against_overlaps(world):
+    scheduler = world.app(world.store)
+    (run,) = world.run(1, scheduler)
+    kv(world.app(world.store, task_default_queue="other")).set(run[TICK_HEADER]["overlap_key"], b"a run", 60)
+    assert kv(scheduler).get_many([run[TICK_HEADER]["overlap_key"]]) == [b"a run"]
+
+
+def left_behind(app):
+    return " ".join(each.text for each in app.operations.health.of_state())
+
+
+LASTING = {
+    "stored periodic tasks": (
+        lambda app: app.schedules.add("stored", "plain", 60),
+        lambda app: "stored" in entry_names(app),
+        lambda app: app.schedules.remove("stored"),
+    ),
+    "pauses": (
+        lambda app: app.operations.queues.pause_task("plain"),
+        lambda app: bool(app.operations.queues.paused_tasks()),
+        lambda app: app.operations.queues.resume_task("plain"),
+    ),
+}
+
+
+@pytest.mark.parametrize("contents", LASTING)
+@pytest.mark.parametrize("old_broker", ["own", "store"])
+def test_a_new_broker_is_told_of_the_old_ones_state_until_a_namespace_decides(world, contents, old_broker):
+    write, has, remove = LASTING[contents]
+    old = world.app(world.store if old_broker == "store" else world.url())
+    url = world.url()
+    old.tasks["unique"].delay()
+    assert not left_behind(world.app(url))
+    write(old)
+    assert not has(world.app(url))
+    texts = {left_behind(world.app(url)) for _ in range(2)}
+    (text,) = texts
+    assert f"has {contents} of" in text
+    replacement, site = (world.app(url, state_namespace=name) for name in re.findall(r"namespace to '(.*?)'", text))
+    assert has(replacement)
+    assert not has(site)
+    assert not any(map(left_behind, (old, replacement, site)))
+    remove(old)
+    assert not left_behind(world.app(url))
+
+
+@pytest.mark.parametrize(
+    ("one", "other"),
+    [
+        ({}, {"task_default_queue": "billing"}),
+        ({"beat_namespace": "both"}, {"beat_namespace": "both"}),
+        ({"state_namespace": "north"}, {}),
+    ],
+)
+def test_periodic_tasks_that_are_declared_to_be_apart_or_shared_cause_no_warning(world, one, other):
+    world.app(world.url(), **one).schedules.add("stored", "plain", 60)
+    assert not left_behind(world.app(world.url(), **other))
+
+
+@pytest.mark.parametrize("contents", LASTING)
+@pytest.mark.parametrize("namespace", [None, "shop"])
+@pytest.mark.parametrize("change", ["added", "replaced", "removed"])
+def test_a_changed_result_backend_is_reported_until_state_backend_decides(world, contents, namespace, change):
+    write, has, _ = LASTING[contents]
+    broker = world.url()
+    old_store = broker if change == "added" else world.url()
+    new_store = broker if change == "removed" else world.url()
+
+    def app_on(store, **settings):
+        world.store = store
+        return world.app(broker, state_namespace=namespace, **settings)
+
+    assert not any(left_behind(app_on(store)) for store in (old_store, new_store))
+    write(app_on(old_store))
+    assert not has(app_on(new_store))
+    assert "Set state_backend" in left_behind(app_on(new_store))
+    app_on(new_store).schedules.add("another", "plain", 60)
+    assert "Set state_backend" in left_behind(app_on(new_store))
+    assert has(app_on(new_store, state_backend=old_store))
+    assert not any(left_behind(app_on(new_store, state_backend=store)) for store in (old_store, new_store))
+    assert not left_behind(app_on(old_store))
+
+
+@pytest.mark.parametrize("change", ["emptied", "renamed", "migrated"])
+def test_a_state_store_that_is_still_the_same_causes_no_warning(world, change):
+    broker = world.url()
+    world.store = old_store = world.url("redis")
+    app = world.app(broker)
+    app.schedules.add("stored", "plain", 60)
+    if change == "emptied":
+        kv(app).unscoped().delete_many(list(kv(app).scan("")))
+    elif change == "renamed":
+        world.store = respelled(old_store)
+    else:
+        world.store = world.url()
+        assert main(["migrate", old_store, world.store], app=app) == 0
+    assert not left_behind(world.app(broker))
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_the_state_survives_a_flush_of_the_broker_and_a_later_rename(world, make_redis, monkeypatch, is_running):
+    monkeypatch.setattr(scope_watch, "CHECK_EACH_S", 0.05)
+    server = make_redis()
+    app = world.app(server.url())
+    for write, _, _ in LASTING.values():
+        write(app)
+    with server.client() as client:
+        if not is_running:
+            client.flushall()
+        with scope_watch.watching_scope(app._celeriac.make_state_store):
+            if is_running:
+                client.flushall()
+                eventually(lambda: client.keys("*identity:lasting"))
+    renamed = world.app(respelled(server.url()))
+    assert all(has(renamed) for _, has, _ in LASTING.values())
+    assert not left_behind(renamed)
+    world.store = world.url()
+    assert "Set state_backend" in left_behind(world.app(server.url()))
 
 
 @pytest.mark.never_rerun
 def test_processes_agree_again_after_the_store_was_emptied(world, monkeypatch):
-    monkeypatch.setattr(scope, "RECHECK_S", 0.0)
+    monkeypatch.setattr(identity, "RECHECK_S", 0.0)
     north = world.app(world.url())
     south = world.app(world.url())
     world.shared(north, south)
@@ -240,6 +355,18 @@ def test_the_state_follows_a_broker_that_is_migrated(world, source, destination,
     app.schedules.add("stored", "plain", 60)
     assert main(["migrate", "-t", "0", *options, old, new], app=app) == 0
     assert ("stored" in entry_names(world.app(new))) == is_kept
+    assert bool(left_behind(world.app(new))) != is_kept
+
+
+@pytest.mark.parametrize(("options", "is_kept"), [([], True), (["-a"], False)])
+def test_only_a_whole_move_replaces_the_identity_of_a_broker_that_was_tried(world, options, is_kept):
+    old = world.app(world.url())
+    old.schedules.add("stored", "plain", 60)
+    new = world.url()
+    assert left_behind(world.app(new))
+    assert main(["migrate", "-t", "0", *options, old.conf.broker_url, new], app=old) == 0
+    assert ("stored" in entry_names(world.app(new))) == is_kept
+    assert bool(left_behind(world.app(new))) != is_kept
 
 
 def test_a_migrated_state_store_keeps_its_sites_apart(world):

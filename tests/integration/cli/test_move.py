@@ -108,7 +108,7 @@ def fill(old):
     old.broker.admin.cancel(["revoked"])
     old.broker.admin.pause("empty", True)
     old.broker.lanes.pause_lanes("q", ["acme"], "tenant=acme")
-    LimitTable(old.backend.kv).set_paused("shop.reindex", is_paused=True)
+    LimitTable(old.app._celeriac.state_store.open("test")).set_paused("shop.reindex", is_paused=True)
     old.app.backend.store_result("result", 7, "SUCCESS")
     old.backend.kv.set("key", b"value", DAY_S)
     old.backend.kv.set("celeriac-blob-1", b"body", DAY_S)

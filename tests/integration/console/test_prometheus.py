@@ -29,6 +29,7 @@ OF_WARNINGS = {
     "StoreFailing": "store_failing",
     "StoreFull": "store_full",
     "StoreSlow": "slow_store",
+    "StateLeftBehind": "state_left_behind",
     "RetryStorm": "retry_storm",
     "TasksExpiring": "expiring_tasks",
     "MixedReleases": "mixed_releases",

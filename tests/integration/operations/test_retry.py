@@ -157,7 +157,7 @@ def test_a_retried_periodic_run_waits_for_the_run_that_it_would_overlap(tmp_path
         failed = send_run("shop.charge", "nightly")
         await_failures(app, 1)
         app._celeriac.state_store.open("test").delete_many(
-            ["beat:started:shop.charge"]
+            ["beat-started:shop.charge"]
         )  # it expires long before the failure
         send_run("shop.hold")
         eventually((tmp_path / "holding").exists, WAIT_S)

@@ -97,7 +97,7 @@ def test_runs_are_split_by_the_fair_key_but_never_by_what_is_hidden(shop):
         "secret": [],
     }
     store = shop._celeriac.state_store.open("this test")
-    assert b"hunter2" not in b"".join(store.get_many(list(store.scan("stats:"))))
+    assert b"hunter2" not in b"".join(store.unscoped().get_many(list(store.scan("stats:"))))
 
 
 def test_the_history_has_the_wait_and_usage_of_a_run(shop):

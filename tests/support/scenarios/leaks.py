@@ -24,8 +24,8 @@ _MARKER_S = 20.0
 """Longer than a publisher's marker lives."""
 _FIXED_KEY_PREFIXES = (
     "_kombu.binding",
-    "celeriac:1:kv:scope:first:",
-    "celeriac:1:kv:scope:identity:",
+    "celeriac:1:kv:scope:",
+    "celeriac:1:kv:identity:",
     "celeriac:1:kv:stats:",
     "celeriac:1:queues",
     "celeriac:1:leases",

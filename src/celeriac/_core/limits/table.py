@@ -30,6 +30,7 @@ from celeriac._core.model.errors import BackendError, BackendUnavailable, Improp
 from celeriac._core.model.message import Message
 from celeriac._core.model.policy import KeyArgument, SharedLimit, TaskLimits, key_label
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.state_keys import PAUSED_TASKS_KEY
 from celeriac._core.wire.protocol2 import decode_request
 
 T = TypeVar("T")
@@ -39,7 +40,6 @@ _RECENT_KEEP_S = 86400.0
 _CHANGES_KEY = "limit:changes"
 _STEPS_KEY = "limit:steps"
 _STEPS_KEEP_S = 30 * 86400.0
-_PAUSED_KEY = "paused-tasks"
 _CHANGES_MAX = 100
 _SHARDS = tuple(f"{number:02x}" for number in range(256))
 """A request reads only one of them, so a limit can have an override for each of many thousand customers."""
@@ -262,14 +262,14 @@ class LimitTable:
 
     def paused_tasks(self) -> frozenset[str]:
         """Return the names of the paused tasks."""
-        return frozenset(_decode(self._kv.get_many([_PAUSED_KEY])[0], list[str], []))
+        return frozenset(_decode(self._kv.get_many([PAUSED_TASKS_KEY])[0], list[str], []))
 
     def set_paused(self, task: str, *, is_paused: bool) -> None:
         """Add a task to `paused_tasks`, or remove it."""
         if is_paused:
-            self._update(_PAUSED_KEY, set[str], set(), lambda tasks: tasks | {task}, keep_s=None)
+            self._update(PAUSED_TASKS_KEY, set[str], set(), lambda tasks: tasks | {task}, keep_s=None)
         else:
-            self._update(_PAUSED_KEY, set[str], set(), lambda tasks: tasks - {task}, keep_s=None)
+            self._update(PAUSED_TASKS_KEY, set[str], set(), lambda tasks: tasks - {task}, keep_s=None)
 
     # Steps
 

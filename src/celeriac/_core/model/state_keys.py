@@ -10,6 +10,9 @@ from collections.abc import Mapping
 from enum import Enum, auto
 
 SCOPE_PREFIX = "scope:"
+PAUSED_TASKS_KEY = "paused-tasks"
+BROKER_SCHEDULES_PREFIX = "beat:"
+SHARED_SCHEDULES_PREFIX = "beat-shared:"
 
 
 class Owner(Enum):
@@ -21,8 +24,6 @@ class Owner(Enum):
     """Whoever has the id of the task or group, which is in the key."""
     BROKER = auto()
     """The apps on one broker."""
-    SCHEDULE = auto()
-    """The apps with one ``beat_namespace``, or else those on one broker that have one default queue."""
     ADAPTER = auto()
     """As `BROKER`, but the broker's adapter writes them, with its identity in the key."""
 
@@ -30,8 +31,9 @@ class Owner(Enum):
 KEY_FAMILIES: Mapping[str, Owner] = {
     "amqp:": Owner.ADAPTER,  # revocations, paused queues, failures and claims
     "atomic:": Owner.ID,
-    "beat:": Owner.SCHEDULE,
-    "beat:started:": Owner.ID,
+    BROKER_SCHEDULES_PREFIX: Owner.BROKER,
+    SHARED_SCHEDULES_PREFIX: Owner.STORE,
+    "beat-started:": Owner.ID,
     "broker:": Owner.ADAPTER,  # as "amqp:", and broadcasts
     "celeriac-blob-": Owner.ID,
     "chord:": Owner.ID,
@@ -60,7 +62,7 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "migrate:": Owner.STORE,
     "operations:": Owner.BROKER,  # retries of its failures
     "page:": Owner.ID,  # of a journal
-    "paused-tasks": Owner.BROKER,
+    PAUSED_TASKS_KEY: Owner.BROKER,
     SCOPE_PREFIX: Owner.STORE,
     "stats:": Owner.BROKER,
     "stream:": Owner.ID,
@@ -74,9 +76,21 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "warnings-probe": Owner.STORE,
     "workers:": Owner.BROKER,
 }
-"""By the beginning of their keys. The longest match decides."""
+"""By the beginning of their keys. No family begins with another."""
 
 
-def schedule_prefix(namespace: str) -> str:
-    """Return the beginning of the keys of the periodic tasks in a namespace."""
-    return f"beat:{namespace}:"
+def schedule_prefix(beat_namespace: str | None, default_queue: str) -> str:
+    """Return the beginning of the keys of the periodic tasks of an app with these settings."""
+    if beat_namespace:
+        return f"{SHARED_SCHEDULES_PREFIX}{beat_namespace}:"
+    return f"{BROKER_SCHEDULES_PREFIX}{default_queue}:"
+
+
+def entries_prefix(schedules: str) -> str:
+    """Return the beginning of the keys of stored periodic tasks, given the result of `schedule_prefix`."""
+    return f"{schedules}entries:"
+
+
+def lasting_prefixes(schedules: str) -> tuple[str, ...]:
+    """Return the beginnings of the keys that hold what an operator has decided. Only `compare_and_set` writes them."""
+    return PAUSED_TASKS_KEY, entries_prefix(schedules)

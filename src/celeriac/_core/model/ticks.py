@@ -29,7 +29,7 @@ class TickMark(Struct, frozen=True):
     @property
     def started_key(self) -> str:
         """The key in the state store that holds the `copy` that was started."""
-        return f"beat:started:{self.id}"
+        return f"beat-started:{self.id}"
 
 
 class TickHeaders(Struct):

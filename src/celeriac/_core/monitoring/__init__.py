@@ -19,7 +19,7 @@ recognizes a storm of retries, and a worker that fails tasks which the others co
 also note in their records since when a queue has been consumed by several releases.
 
 Two further checks need no record. `operations/lateness.py` finds late queues and long runs, and a store is tested by
-the method `probe` of its adapter.
+the method `probe` of its adapter. `scope_watch.py` logs the state that a change of broker or store may have left behind.
 
 Announcing a warning
 --------------------

@@ -25,6 +25,7 @@ class AmqpMarkers(Markers):
     """The markers in the virtual host of a connection."""
 
     key_prefix = "amqp"
+    """The first part of the keys under which a state store keeps the state of a virtual host."""
 
     def __init__(self, connection: SharedAmqpConnection) -> None:
         self._connection = connection
@@ -47,10 +48,6 @@ class AmqpMarkers(Markers):
         with self._channel() as channel:
             request = methods.exchange_declare(channel.number, marker_exchange(token), "fanout")
             channel.call(request, replies.EXCHANGE_DECLARE_OK)
-
-    def epoch(self) -> int:
-        """Return the epoch of the connection."""
-        return self._connection.epoch
 
     @contextmanager
     def _channel(self) -> Iterator[AmqpChannel]:

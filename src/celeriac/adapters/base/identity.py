@@ -1,241 +1,334 @@
-"""The identity of a broker: the name under which a state store keeps what belongs to it (ADR 80).
+"""The identity of a broker: the name under which a state store keeps all that belongs to it (ADR 80).
 
-The store has a *registry* of the brokers that use it. A process finds its broker there by a marker in the broker, else by
-its URL, else by the name that the server reports. The registry changes only by compare-and-set, so processes agree.
+An address that the store knows decides the identity, and the broker is not asked. A new address may be a further one of
+a known broker, so that broker is looked up in the store's *registry*: by a marker that was added to it, or else by the
+name that its server reports. Both keys change only by conditional writes, so processes agree.
+
+| Key | Value |
+|---|---|
+| ``scope:address:DIGEST`` | The identity for an address. |
+| ``scope:brokers`` | The registry: a `BrokerRecord` for each identity. |
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import time
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import cached_property
 from hashlib import blake2b
-from typing import NamedTuple, Protocol
+from typing import Generic, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
-from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
+from celeriac._core.model.errors import (
+    BackendMisconfigured,
+    BackendRejected,
+    BackendUnavailable,
+    BrokerMisconfigured,
+    BrokerRejected,
+    BrokerUnavailable,
+)
 from celeriac._core.model.ports import AtomicKvStore, Broker, Markers
+from celeriac._core.model.ports.markers import marker_key
+from celeriac._core.model.state_keys import SCOPE_PREFIX
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
+
+T = TypeVar("T")
+Session = Callable[[], AbstractContextManager[AtomicKvStore]]
+"""Yields the keys of an open state store, without a scope."""
 
 log = logging.getLogger("celeriac.broker")
 
 RECHECK_S = 5.0
-"""How long a process uses an identity before it reads the registry again, which may have been changed or lost."""
+"""How long a process uses an identity before it reads it again, because the store may have been emptied."""
+_OWN_STORE = "state-store"
+"""Stands for every address of a broker that is the state store itself, and is its default identity."""
 _TRIES_MAX = 16
 """The limit on compare-and-set attempts. Each failure means that another process succeeded."""
 _DIGEST_BYTES = 6
 _MARKER_LOST = (
-    "it has no marker, so it adopts the identity that was last recorded for its URL, with its revocations, pauses and "
-    "failures. If it is not that broker or its replacement, set state_namespace"
+    "The broker %s had no marker, so it keeps the identity that was recorded for its URL, %r, with all its state. "
+    "If it is not that broker or its replacement, set state_namespace"
 )
 _NAME_TAKEN = (
-    "another broker in the state store has reported the same name, and keeps the state under that name. If this one "
-    "replaces it, set state_namespace to {name!r}"
+    "The broker %s has the identity %r, because another broker in the state store has reported the same name. "
+    "If this one replaces it, set state_namespace to %r"
 )
-_MARKER_REFUSED = (
-    "it is recognized only by its URL and its server's name. If both differ between processes, set state_namespace, or "
-    "grant the right for a marker: {error}"
+MARKER_REFUSED = (
+    "The broker %s has no marker, so it is recognized only by its URL and its server's name. If both differ between "
+    "processes, set state_namespace, or grant the right for a marker: %s"
 )
 
 
 class BrokerRecord(msgspec.Struct, frozen=True):
-    """One broker in the registry. No name or address is in two records."""
+    """One broker in the registry."""
 
-    names: tuple[str, ...]
-    """The identity, and then the other names whose state it has adopted."""
-    addresses: tuple[str, ...] = ()
-    """The URLs, without credentials, at which this broker was the last to be seen."""
+    identity: str
+    names: tuple[str, ...] = ()
+    """What its servers have reported as `Broker.default_identity`."""
     marker: str = ""
     """Empty until a process could add one."""
 
 
-class IdentityStore(Protocol):
-    """What `BrokerIdentity` uses of a state store. It raises the errors of a broker."""
+class SharedValue(Generic[T]):
+    """A JSON value that several processes change. Its methods raise the errors of the store."""
 
-    prefix: str
+    def __init__(self, session: Session, key: str, kind: type[T], empty: T) -> None:
+        self._session = session
+        self._key = key
+        self._kind = kind
+        self._empty = empty
 
-    def session(self) -> AbstractContextManager[AtomicKvStore]:
-        """Yield the opened store."""
-        ...
+    def read(self) -> T:
+        """Return the value."""
+        return self._decode(self._read_encoded())
 
-    def adopt(self, name: str, identity: str) -> None:
-        """Copy what is stored under another name of a broker to its identity. Idempotent."""
-        ...
+    def update(self, change: Callable[[T], T]) -> None:
+        """Replace the value atomically with ``change(value)``, which may be called again."""
+        for _ in range(_TRIES_MAX):
+            encoded = self._read_encoded()
+            old = self._decode(encoded)
+            new = change(old)
+            if new == old:
+                return
+            with self._session() as kv:
+                if kv.compare_and_set(self._key, encoded, msgspec.json.encode(new), None):
+                    return
+        raise StoreUnavailable(f"other processes keep changing the key {self._key} of the state store")
 
+    def _read_encoded(self) -> bytes | None:
+        with self._session() as kv:
+            return kv.get_many([self._key])[0]
 
-class _Resolution(NamedTuple):
-    """The names of a broker, with the registry and `Markers.epoch` for which they were found."""
-
-    names: tuple[str, ...]
-    registry: bytes | None
-    epoch: int
-    marker: str = ""
+    def _decode(self, encoded: bytes | None) -> T:
+        try:
+            return self._empty if encoded is None else msgspec.json.decode(encoded, type=self._kind)
+        except msgspec.DecodeError as exc:
+            raise StoreMisconfigured(f"the key {self._key} of the state store is damaged ({exc}); delete it") from exc
 
 
 class BrokerIdentity:
     """The identity of one broker in one state store, resolved on first use.
 
-    Threads need no lock, because they agree in the same way as processes.
+    Threads need no lock, because they agree in the same way as processes. The methods raise the errors of the store, and
+    those of the broker if it has to be asked.
 
     Args:
-        broker: The broker, which must be open at the first use.
-        store: The state store.
+        session: Yields the store.
+        store_id: That of the store's facts.
+        read_address: Returns the broker's `BrokerFacts.queues_id`.
+        open_broker: Yields the open broker.
         namespace: The setting ``state_namespace``. If it is given, it is the identity, and no server is asked.
     """
 
-    def __init__(self, broker: Broker, store: IdentityStore, namespace: str | None = None) -> None:
-        self._broker = broker
-        self._store = store
-        self._namespace = namespace
-        self._resolution: _Resolution | None = None
+    def __init__(
+        self,
+        session: Session,
+        store_id: str,
+        read_address: Callable[[], str],
+        open_broker: Callable[[], AbstractContextManager[Broker]],
+        namespace: str | None = None,
+    ) -> None:
+        self.session = session
+        self.store_id = store_id
+        self._read_address = read_address
+        self.open_broker = open_broker
+        self.namespace = namespace
+        self._registry = SharedValue(session, f"{SCOPE_PREFIX}brokers", list[BrokerRecord], [])
+        self.last_name = ""
+        """The last result of `name`, or ""."""
         self._recheck_at = 0.0
-        self._warnings: set[str] = set()
+        self._is_unrecorded = False
+        """Whether this process was not allowed to record the identity, so that asking the broker again is useless."""
 
-    def names(self) -> tuple[str, ...]:
-        """Return the identity, and then the other names under which the broker may have state.
+    @cached_property
+    def address(self) -> str:
+        """The broker's URL, without credentials."""
+        return self._read_address()
 
-        Raises:
-            BrokerUnavailable: The broker or the store cannot be reached. Once a call has succeeded, none raises.
-        """
-        resolution = self._resolution
-        if resolution is not None and time.monotonic() < self._recheck_at:
-            return resolution.names
-        markers = self._broker.markers()
-        if self._namespace or markers is None:
-            resolution = _Resolution((self._namespace or self._broker.default_identity(),), registry=None, epoch=0)
-            self._recheck_at = math.inf
-        else:
-            resolution = self._resolve(markers) if resolution is None else self._recheck(markers, resolution)
-            self._recheck_at = time.monotonic() + RECHECK_S
-        self._resolution = resolution
-        return resolution.names
+    @property
+    def is_own_store(self) -> bool:
+        """Whether the broker has the address of the state store."""
+        return self.address == self.store_id
 
-    def marker(self) -> str:
-        """Return the token of the marker that the last call of `names` has found, or ""."""
-        return "" if self._resolution is None else self._resolution.marker
+    def name(self) -> str:
+        """Return the identity. It is read every `RECHECK_S` seconds, also if the last attempt has raised."""
+        if self.namespace:
+            return self.namespace
+        now = time.monotonic()
+        if not self.last_name or now >= self._recheck_at:
+            self._recheck_at = now + RECHECK_S
+            self.last_name = self.known_name() or (self.last_name if self._is_unrecorded else self._register())
+        return self.last_name
+
+    def known_name(self) -> str | None:
+        """Return the identity that the broker has by its address, or None if it would have to be asked."""
+        return self._recorded_name() or (_OWN_STORE if self.is_own_store else None)
 
     def forget(self) -> None:
         """Resolve the identity anew at the next use."""
-        self._resolution = None
+        self.last_name = ""
+        self._is_unrecorded = False
 
-    def is_orphaned(self, name: str) -> bool:
-        """Return whether a name belongs in this broker's registry, but no URL there leads to it."""
-        markers = self._broker.markers()
-        if markers is None or not name.endswith(markers.scope):
+    def pin(self) -> None:
+        """Record the identity of a broker that is the state store, which `name` leaves out so that reading never writes."""
+        if self.is_own_store and not self.namespace and not self._read_addresses([_OWN_STORE]):
+            with _unless_read_only():
+                self._agree(_OWN_STORE, self.name())
+
+    def record(self) -> BrokerRecord | None:
+        """Return the broker's record, or None if it needs no marker."""
+        return None if self.namespace else _find(self._registry.read(), self.name())
+
+    def restore_marker(self, markers: Markers, record: BrokerRecord) -> bool:
+        """Add the marker of the broker's record if it is missing, as after a flush. Return whether it was."""
+        if record.marker and markers.has(record.marker):
             return False
-        _, records = self._read_registry(markers)
-        return not any(name in record.names and record.addresses for record in records)
+        marked = self._with_marker(markers, record)
+        if record.marker:
+            log.warning(_MARKER_LOST, self.address, record.identity, extra={"action": "broker_identity"})
+        with (
+            _unless_read_only()
+        ):  # it becomes the first, and so wins at a new address if the broker has further markers
+            self._registry.update(lambda records: _with_record(records, marked))
+        return True
 
-    def _recheck(self, markers: Markers, resolution: _Resolution) -> _Resolution:
-        with suppress(BrokerUnavailable, BrokerRejected, BrokerMisconfigured):  # the known identity stays in use
-            registry, _ = self._read_registry(markers)
-            if registry != resolution.registry or markers.epoch() != resolution.epoch:
-                return self._resolve(markers)
-        return resolution
+    def marked_identities(self, markers: Markers) -> list[str]:
+        """Return the identities whose markers the broker has."""
+        return [record.identity for record in _marked(markers, self._registry.read())]
 
-    def _resolve(self, markers: Markers) -> _Resolution:
-        address = self._broker.facts.queues_id
-        name = self._broker.default_identity()
-        epoch = markers.epoch()
-        for _ in range(_TRIES_MAX):
-            registry, records = self._read_registry(markers)
-            record, warning = _recognize(markers, records, address, name)
-            update = _register(records, record, address, name)
-            if set(update.records) != set(records):
-                try:
-                    if not self._write_registry(markers, registry, update):
-                        continue
-                    registry = msgspec.json.encode(update.records)
-                except BrokerUnavailable:
+    def take_over(self, identity: str, *, replaces: bool) -> bool:
+        """Give this broker the identity of another. Without `replaces`, return False if it has one of its own."""
+        with self.open_broker() as broker:
+            records = self._registry.read()
+            found = self._recognize(broker, records)
+            is_own_store = self.is_own_store or self._is_in_store(found)
+            addresses = [_OWN_STORE, self.address] if is_own_store else [self.address]
+            former = self._read_addresses(addresses) or (found.identity if _find(records, found.identity) else identity)
+            if former != identity and not replaces:
+                return False
+            record = _find(records, identity) or BrokerRecord(identity)
+            record = replace(record, names=tuple(dict.fromkeys(record.names + found.names)))
+            markers = broker.markers()
+            if markers is not None and found.marker:
+                record = self._with_marker(markers, record)
+        self._registry.update(lambda now: _with_record([each for each in now if each.identity != former], record))
+        with self.session() as kv:
+            for address in addresses:
+                kv.set(_address_key(address), identity.encode(), None)
+        return True
+
+    def _recorded_name(self) -> str | None:
+        return self._read_addresses([_OWN_STORE, self.address] if self.is_own_store else [self.address])
+
+    def _read_addresses(self, addresses: Sequence[str]) -> str | None:
+        """Return the identity of the first of these addresses that the store knows."""
+        with self.session() as kv:
+            values = kv.get_many([_address_key(address) for address in addresses])
+        return next((value.decode(errors="replace") for value in values if value), None)
+
+    def _agree(self, address: str, proposal: str) -> str:
+        """Return the identity that the first process has proposed for an address."""
+        with self.session() as kv:
+            is_first = kv.add_if_absent(_address_key(address), proposal.encode(), None)
+        return proposal if is_first else self._read_addresses([address]) or proposal
+
+    def _register(self) -> str:
+        """Find the identity for an address that the store does not know, and record it."""
+        identity = ""
+
+        def add_broker(records: list[BrokerRecord]) -> list[BrokerRecord]:
+            nonlocal identity
+            record = self._recognize(broker, records)
+            if _find(records, record.identity) is None and self._is_in_store(record):
+                identity = self._read_addresses([_OWN_STORE]) or _OWN_STORE
+                return records
+            identity = record.identity
+            return records if record in records else _with_record(records, record)
+
+        with self.open_broker() as broker:
+            try:
+                self._registry.update(add_broker)
+                return self._agree(self.address, identity)
+            except BackendUnavailable:
+                raise
+            except (BackendRejected, BackendMisconfigured):
+                if not identity:
                     raise
-                except (BrokerRejected, BrokerMisconfigured) as exc:  # the process may only read the store
-                    warning = f"this process cannot record that in {exc}"
-            if warning and warning not in self._warnings:
-                self._warnings.add(warning)
-                text = "The broker %s has the identity %r: %s"
-                log.warning(text, address, update.names[0], warning, extra={"action": "broker_identity"})
-            return _Resolution(update.names, registry, epoch, record.marker)
-        raise StoreUnavailable(f"other processes keep changing the key {self._key(markers)} of the state store")
+        self._is_unrecorded = True  # the process may only read the store
+        return identity
 
-    def _key(self, markers: Markers) -> str:
-        return f"{self._store.prefix}:brokers:{markers.scope}"
+    def _is_in_store(self, record: BrokerRecord) -> bool:
+        """Return whether a marker is in the state store. The settings may spell one server in two ways."""
+        with self.session() as kv:
+            return bool(record.marker and kv.get_many([marker_key(record.marker)])[0])
 
-    def _read_registry(self, markers: Markers) -> tuple[bytes | None, list[BrokerRecord]]:
-        key = self._key(markers)
-        with self._store.session() as kv:
-            (registry,) = kv.get_many([key])
+    def _recognize(self, broker: Broker, records: Sequence[BrokerRecord]) -> BrokerRecord:
+        """Return the record of the broker, which may be new, without regard to its address. Add a marker if it has none."""
+        name = broker.default_identity()
+        namesake = next((record for record in records if name in record.names), None)
+        record = namesake or BrokerRecord(name, (name,))
+        markers = broker.markers()
+        if markers is None:
+            return record
         try:
-            return registry, msgspec.json.decode(registry or b"[]", type=list[BrokerRecord])
-        except msgspec.DecodeError as exc:
-            raise StoreMisconfigured(f"the key {key} of the state store is damaged ({exc}); delete it") from exc
+            marked = next(_marked(markers, records), None)
+            if marked is None:
+                if record.marker:
+                    taken = record.identity
+                    record = BrokerRecord(f"{short_digest(self.address)}~{name}", (name,))
+                    log.warning(_NAME_TAKEN, self.address, record.identity, taken, extra={"action": "broker_identity"})
+                record = self._with_marker(markers, record)
+                marked = next(_marked(markers, records), record)  # a node may have learned of a marker only now
+        except BrokerUnavailable:
+            raise
+        except (BrokerRejected, BrokerMisconfigured) as exc:
+            if not record.marker:
+                log.warning(MARKER_REFUSED, self.address, exc, extra={"action": "broker_identity"})
+            return record
+        return marked if namesake else replace(marked, names=tuple(dict.fromkeys((*marked.names, name))))
 
-    def _write_registry(self, markers: Markers, expected: bytes | None, update: _Update) -> bool:
-        if update.adopted_name:  # first, so that the next process repeats an interrupted copy
-            self._store.adopt(update.adopted_name, update.names[0])
-        with self._store.session() as kv:
-            return kv.compare_and_set(self._key(markers), expected, msgspec.json.encode(update.records), None)
-
-
-def _recognize(markers: Markers, records: Sequence[BrokerRecord], address: str, name: str) -> tuple[BrokerRecord, str]:
-    """Return the broker's record, which may be new, and a warning or "". Add a marker if the broker has none."""
-    at_address = _first(records, lambda record: address in record.addresses)
-    namesake = _first(records, lambda record: name in record.names)
-    likely_first = sorted(records, key=lambda record: record is not at_address)
-
-    def find_by_marker() -> BrokerRecord | None:
-        return _first(likely_first, lambda record: bool(record.marker) and markers.has(record.marker))
-
-    record = at_address or namesake or BrokerRecord((name,))
-    warning = ""
-    try:
-        if marked_record := find_by_marker():
-            return marked_record, ""
-        if record.marker and record is at_address:
-            warning = _MARKER_LOST
-        elif record.marker:
-            record = BrokerRecord((f"{short_digest(address)}~{name}",))
-            warning = _NAME_TAKEN.format(name=name)
+    def _with_marker(self, markers: Markers, record: BrokerRecord) -> BrokerRecord:
+        """Add the marker of a record to the broker, and return the record with it."""
         # Not random, so that a store that is often emptied does not fill the broker with markers.
-        marker = record.marker or short_digest(f"{address} {record.names[0]}")
+        marker = record.marker or short_digest(f"{self.address} {record.identity}")
         markers.add(marker)
-        # A node may have learned of another process's marker only now.
-        return find_by_marker() or replace(record, marker=marker), warning
-    except BrokerUnavailable:
+        return replace(record, marker=marker)
+
+
+@contextmanager
+def _unless_read_only() -> Iterator[None]:
+    """Skip a write that the store refuses. A process that may write will make it."""
+    try:
+        yield
+    except BackendUnavailable:
         raise
-    except (BrokerRejected, BrokerMisconfigured) as exc:
-        return record, warning or _MARKER_REFUSED.format(error=exc)
+    except (BackendRejected, BackendMisconfigured):
+        return
 
 
-class _Update(NamedTuple):
-    records: list[BrokerRecord]
-    names: tuple[str, ...]
-    adopted_name: str
-    """The name whose state has to be copied to the identity, or ""."""
+def _marked(markers: Markers, records: Sequence[BrokerRecord]) -> Iterator[BrokerRecord]:
+    """Yield the records whose markers a broker has. Each costs a request, so those of other virtual hosts are skipped."""
+    for record in records:
+        is_possible = record.marker and any(name.endswith(markers.scope) for name in record.names)
+        if is_possible and markers.has(record.marker):
+            yield record
 
 
-def _register(records: Sequence[BrokerRecord], record: BrokerRecord, address: str, name: str) -> _Update:
-    """Return the registry after the broker of `record` was seen at an address and under a name."""
-    others = [other for other in records if other.names != record.names]
-    names = record.names
-    addresses = {*record.addresses, address}
-    adopted_name = ""
-    namesake = _first(others, lambda other: name in other.names) or BrokerRecord((name,))
-    # A namesake with a marker is another broker. One without was recorded by a process that could not tell.
-    if name not in names and not namesake.marker:
-        adopted_name = namesake.names[0]
-        names += namesake.names
-        addresses.update(namesake.addresses)
-        others = [other for other in others if other is not namesake]
-    others = [replace(other, addresses=tuple(sorted(set(other.addresses) - addresses))) for other in others]
-    return _Update([*others, BrokerRecord(names, tuple(sorted(addresses)), record.marker)], names, adopted_name)
+def _find(records: Sequence[BrokerRecord], identity: str) -> BrokerRecord | None:
+    return next((record for record in records if record.identity == identity), None)
 
 
-def _first(records: Sequence[BrokerRecord], matches: Callable[[BrokerRecord], bool]) -> BrokerRecord | None:
-    return next(filter(matches, records), None)
+def _with_record(records: Sequence[BrokerRecord], record: BrokerRecord) -> list[BrokerRecord]:
+    """Return the registry with a record in the first place, instead of any other of its identity."""
+    return [record, *(other for other in records if other.identity != record.identity)]
+
+
+def _address_key(address: str) -> str:
+    return f"{SCOPE_PREFIX}address:{short_digest(address)}"
 
 
 def short_digest(text: str) -> str:

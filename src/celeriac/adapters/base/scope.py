@@ -1,197 +1,62 @@
 """The scope that separates the keys of several brokers in one state store (ADR 84).
 
-The first broker to write to a *section* of the keys uses them as they are. Those of every other broker end with a digest
-of its identity.
-
-| Key | Value |
-|---|---|
-| ``scope:first:SECTION`` | The identity of that first broker. |
-| ``scope:warned:SECTION@DIGEST`` | Exists once a further broker was told that it does not have the keys of the first. |
-| ``scope:identity:DIGEST`` | The identity for an address or a name, so that only one process has to ask the broker. |
+`celeriac._core.model.state_keys` says which families of keys belong to a broker. Those keys end with a digest of its
+identity, so scans and permissions by prefix still work.
 """
 
 from __future__ import annotations
 
-import logging
-import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, suppress
-from functools import cached_property
-from typing import NamedTuple
+from contextlib import closing, contextmanager, nullcontext
+from functools import lru_cache
 
-from celeriac._core.model.errors import (
-    BackendMisconfigured,
-    BackendRejected,
-    BackendUnavailable,
-    BrokerMisconfigured,
-    BrokerRejected,
-    BrokerUnavailable,
-)
+from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac._core.model.ports import AtomicKvStore, Broker, StateBackend
-from celeriac._core.model.ports.markers import KeyMarkers
+from celeriac._core.model.ports.markers import ScopeCheck
 from celeriac._core.model.ports.stores import KvEntry
-from celeriac._core.model.state_keys import KEY_FAMILIES, SCOPE_PREFIX, Owner
+from celeriac._core.model.state_keys import KEY_FAMILIES, Owner, lasting_prefixes
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
-from celeriac.adapters.base.identity import RECHECK_S, short_digest
-from celeriac.adapters.base.state import StateStore
+from celeriac.adapters.base.identity import BrokerIdentity, short_digest
+from celeriac.adapters.base.left_behind import LeftBehind, note_lasting
 
-log = logging.getLogger("celeriac.broker")
-
-_OWN_STORE = "state-store"
-"""The name of a broker that is the state store itself, at any address."""
-_BROKER_SECTION = "broker"
-_BROKER_PREFIXES = tuple(prefix for prefix, owner in KEY_FAMILIES.items() if owner is Owner.BROKER)
-_NOT_SHARED = (
-    "The state store keeps the %s of %r, which this app does not share, because its broker or state_namespace is %r. "
-    "If they are this app's, set state_namespace to %r"
-)
+_SCOPED_PREFIXES = tuple(prefix for prefix, owner in KEY_FAMILIES.items() if owner is Owner.BROKER)
 
 
-class _Suffix(NamedTuple):
-    text: str
-    recheck_at: float
-    """On the monotonic clock. After a store was emptied, another broker may be the first."""
-
-
-class BrokerScope:
-    """The scope of one broker in an open state store. Threads agree in the same way as processes.
-
-    All methods raise the errors of a backend, also if it is the broker that cannot be reached.
+def identity_in(store: StateBackend, make_broker: Callable[[], Broker], namespace: str | None) -> BrokerIdentity:
+    """Return the identity of a broker that is not open. It raises the errors of a backend, also for the broker.
 
     Args:
-        store: The state store, without a scope.
-        make_store: Returns another such store, unopened.
-        make_broker: Returns the broker, unopened. It is opened only if the store does not know its address.
+        store: The state store, without a scope. It must be open at the first use.
+        make_broker: Returns the broker, unopened.
         namespace: The setting ``state_namespace``.
     """
 
-    def __init__(
-        self,
-        store: StateBackend,
-        make_store: Callable[[], StateBackend],
-        make_broker: Callable[[], Broker],
-        namespace: str | None = None,
-    ) -> None:
-        self._kv = store.kv
-        self._store_id = store.facts.store_id
-        self._make_store = make_store
-        self._make_broker = make_broker
-        self._fixed_identity = namespace
-        self._suffixes: dict[str, _Suffix] = {}
-
-    def make_kv(self, schedule_prefixes: Sequence[str]) -> AtomicKvStore:
-        """Return the store's keys in this scope; see `ScopedKv`."""
-        return ScopedKv(self._kv, self, schedule_prefixes)
-
-    def suffix(self, section: str, *, for_writing: bool) -> str:
-        """Return the ending of this broker's keys in a section. Only a writer becomes the first of a section."""
-        suffix = self._suffixes.get(section)
-        if suffix is not None and time.monotonic() < suffix.recheck_at:
-            return suffix.text
-        key = f"{SCOPE_PREFIX}first:{section}"
-        first, identity = self._read([key, _identity_key(self._aliases[0])])
-        if first is None and not for_writing:
-            return ""
-        identity = self._fixed_identity or identity or self._register()
-        first = first or self._agree(key, identity)
-        text = "" if identity == first else f"@{short_digest(identity)}"
-        if text and suffix is None:
-            self._warn_once(section, identity, first)
-        self._suffixes[section] = _Suffix(text, time.monotonic() + RECHECK_S)
-        return text
-
-    def known_identity(self) -> str | None:
-        """Return the identity that the broker has by its address, or None if it would have to be asked."""
-        return self._lookup(self._aliases) or (_OWN_STORE if self.is_own_store else None)
-
-    def take_over(self, identity: str, *, replace: bool) -> bool:
-        """Give this broker the identity of another. Without `replace`, return False if it has one of its own."""
-        names = self._names()
-        if not replace and self._lookup(names) not in {None, identity}:
-            return False
-        for name in names:
-            self._kv.set(_identity_key(name), identity.encode(), None)
-        return True
-
-    @cached_property
-    def _address(self) -> str:
+    def read_address() -> str:
         try:
-            return self._make_broker().facts.queues_id
+            return make_broker().facts.queues_id
         except BrokerMisconfigured as exc:
             raise StoreMisconfigured(str(exc)) from exc
 
-    @property
-    def is_own_store(self) -> bool:
-        """Whether the broker has the address of the state store."""
-        return self._address == self._store_id
-
-    @property
-    def _aliases(self) -> list[str]:
-        """The names that the broker has without being asked."""
-        return [_OWN_STORE, self._address] if self.is_own_store else [self._address]
-
-    def _warn_once(self, section: str, identity: str, first: str) -> None:
-        """Warn, unless another process has. A replaced broker cannot be told from that of a second site."""
-        contents = "paused tasks and unique calls" if section == _BROKER_SECTION else "periodic tasks"
-        with suppress(BackendRejected, BackendMisconfigured):  # the process may only read the store
-            if self._kv.add_if_absent(f"{SCOPE_PREFIX}warned:{section}@{short_digest(identity)}", b"1", None):
-                log.warning(_NOT_SHARED, contents, first, identity, first, extra={"action": "broker_identity"})
-
-    def _register(self) -> str:
-        """Find the identity of a broker whose address the store does not know, and record it."""
-        names = self._names()
-        identity = self._lookup(names) or names[0]
+    @contextmanager
+    def open_broker() -> Iterator[Broker]:
+        context = f"the identity of the broker {identity.address} in the state store cannot be determined"
         try:
-            for name in dict.fromkeys((names[0], self._aliases[0])):
-                identity = self._agree(_identity_key(name), identity)
-        except BackendUnavailable:
-            raise
-        except (BackendRejected, BackendMisconfigured):  # the process may only read the store
-            self._fixed_identity = identity
-        return identity
-
-    def _names(self) -> list[str]:
-        """Return all names of the broker, beginning with the one that is equal at every address."""
-        if self.is_own_store:
-            return self._aliases
-        context = f"the state store does not know the broker {self._address} yet, and cannot ask it"
-        try:
-            with closing(self._make_broker()) as broker:
+            with closing(make_broker()) as broker:
                 broker.open()
-                return [*self._ask(broker), self._address]
+                yield broker
         except BrokerUnavailable as exc:
             raise StoreUnavailable(f"{context}: {exc}") from exc
         except (BrokerMisconfigured, BrokerRejected) as exc:
             raise StoreMisconfigured(f"{context}: {exc}") from exc
 
-    def _ask(self, broker: Broker) -> Sequence[str]:
-        markers = broker.markers()
-        if markers is None:
-            return [broker.default_identity()]
-        backend = self._make_store()
-        with closing(StateStore(backend, broker, markers.key_prefix)) as store:
-            names = store.identity.names()
-            # The settings may spell one server in two ways.
-            is_own_store = backend.facts.is_movable and KeyMarkers(backend.transfer()).has(store.identity.marker())
-        return [_OWN_STORE, *names] if is_own_store else names
-
-    def _lookup(self, names: Sequence[str]) -> str | None:
-        identities = self._read([_identity_key(name) for name in names])
-        return next(filter(None, identities), None)
-
-    def _agree(self, key: str, proposal: str) -> str:
-        """Return the value that the first process has proposed for a key."""
-        if self._kv.add_if_absent(key, proposal.encode(), None):
-            return proposal
-        (value,) = self._read([key])
-        return value or proposal
-
-    def _read(self, keys: Sequence[str]) -> list[str | None]:
-        return [None if value is None else value.decode(errors="replace") for value in self._kv.get_many(keys)]
+    kv = store.kv  # the store's attribute is about to get the scope
+    identity = BrokerIdentity(lambda: nullcontext(kv), store.facts.store_id, read_address, open_broker, namespace)
+    return identity
 
 
-def _identity_key(name: str) -> str:
-    return f"{SCOPE_PREFIX}identity:{short_digest(name)}"
+@lru_cache(maxsize=16)
+def _suffix_of(identity: str) -> str:
+    return f"@{short_digest(identity)}"
 
 
 class ScopedKv(AtomicKvStore):
@@ -199,35 +64,35 @@ class ScopedKv(AtomicKvStore):
 
     Args:
         kv: The keys as they are stored.
-        scope: The broker's scope.
-        schedule_prefixes: The beginnings of the keys of periodic tasks that get the scope. Each is a section of its own,
-            and so has its own first broker.
+        identity: That of the broker.
+        schedule_prefix: The beginning of the keys of the app's periodic tasks.
+        is_store_named: Whether ``state_backend`` is set.
     """
 
-    def __init__(self, kv: AtomicKvStore, scope: BrokerScope, schedule_prefixes: Sequence[str]) -> None:
+    def __init__(
+        self, kv: AtomicKvStore, identity: BrokerIdentity, schedule_prefix: str, *, is_store_named: bool
+    ) -> None:
         self._kv = kv
-        self._scope = scope
-        self._schedule_prefixes = schedule_prefixes
-        self._prefixes = (*_BROKER_PREFIXES, *schedule_prefixes)
+        self._identity = identity
+        self._lasting_prefixes = lasting_prefixes(schedule_prefix)
+        self._left_behind = LeftBehind(identity, schedule_prefix, is_store_named=is_store_named)
 
-    def _keys(self, keys: Sequence[str], *, for_writing: bool) -> Sequence[str]:
-        sections = {key: self._section_of(key) for key in keys if key.startswith(self._prefixes)}
-        if not sections:
+    def _keys(self, keys: Sequence[str]) -> Sequence[str]:
+        if not any(key.startswith(_SCOPED_PREFIXES) for key in keys):
             return keys
-        suffixes = {section: self._scope.suffix(section, for_writing=for_writing) for section in set(sections.values())}
-        return [key + suffixes[sections[key]] if key in sections else key for key in keys]
+        suffix = _suffix_of(self._identity.name())
+        return [key + suffix if key.startswith(_SCOPED_PREFIXES) else key for key in keys]
 
     def _key(self, key: str) -> str:
-        if not key.startswith(self._prefixes):
-            return key
-        return key + self._scope.suffix(self._section_of(key), for_writing=True)
-
-    def _section_of(self, key: str) -> str:
-        return next(filter(key.startswith, self._schedule_prefixes), _BROKER_SECTION)
+        return key + _suffix_of(self._identity.name()) if key.startswith(_SCOPED_PREFIXES) else key
 
     def unscoped(self) -> AtomicKvStore:
         """See `AtomicKvStore.unscoped`."""
         return self._kv
+
+    def check_scope(self, broker: Broker | None) -> ScopeCheck:
+        """See `AtomicKvStore.check_scope`."""
+        return self._left_behind.check(broker)
 
     def scan(self, prefix: str) -> Iterator[str]:
         """Iterate over the keys of all brokers, as `unscoped` has them."""
@@ -235,7 +100,7 @@ class ScopedKv(AtomicKvStore):
 
     def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
         """See `KvStore.get_many`."""
-        return self._kv.get_many(self._keys(keys, for_writing=False))
+        return self._kv.get_many(self._keys(keys))
 
     def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
         """See `KvStore.set`."""
@@ -247,11 +112,11 @@ class ScopedKv(AtomicKvStore):
 
     def renew_many(self, keys: Sequence[str], ttl_s: float) -> None:
         """See `KvStore.renew_many`."""
-        self._kv.renew_many(self._keys(keys, for_writing=True), ttl_s)
+        self._kv.renew_many(self._keys(keys), ttl_s)
 
     def delete_many(self, keys: Sequence[str]) -> None:
         """See `KvStore.delete_many`."""
-        self._kv.delete_many(self._keys(keys, for_writing=True))
+        self._kv.delete_many(self._keys(keys))
 
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """See `AtomicKvStore.add_if_absent`."""
@@ -267,11 +132,14 @@ class ScopedKv(AtomicKvStore):
 
     def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
         """See `AtomicKvStore.compare_and_set`."""
-        return self._kv.compare_and_set(self._key(key), old, new, ttl_s)
+        stored_key = self._key(key)
+        if new is not None and key.startswith(self._lasting_prefixes):
+            note_lasting(self._identity, stored_key)
+        return self._kv.compare_and_set(stored_key, old, new, ttl_s)
 
     def get_then_incr(self, keys: Sequence[str], counter: str) -> tuple[Sequence[bytes | None], int]:
         """See `AtomicKvStore.get_then_incr`."""
-        return self._kv.get_then_incr(self._keys(keys, for_writing=True), self._key(counter))
+        return self._kv.get_then_incr(self._keys(keys), self._key(counter))
 
     def replace_then_set(self, old: bytes, entry: KvEntry, others: Sequence[KvEntry]) -> bool:
         """See `AtomicKvStore.replace_then_set`."""

@@ -5,24 +5,28 @@ The keys contain the identity of the broker; see `celeriac.adapters.base.identit
 
 from __future__ import annotations
 
-import logging
 import re
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from typing import NamedTuple
 
-from celeriac._core.model.errors import BackendMisconfigured, BackendRejected, BackendUnavailable
+from celeriac._core.model.errors import (
+    BackendMisconfigured,
+    BackendRejected,
+    BackendUnavailable,
+    BrokerMisconfigured,
+    BrokerRejected,
+    BrokerUnavailable,
+)
 from celeriac._core.model.ports import AtomicKvStore, Broker, OptionalState, StateBackend
 from celeriac._core.model.ports.markers import ForeignState
-from celeriac._core.runtime.batches import batched
 from celeriac._core.runtime.recent import RecentSet
 from celeriac.adapters.base.circuit_breaker import CircuitBreaker
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.identity import BrokerIdentity
-
-log = logging.getLogger("celeriac.broker")
+from celeriac.adapters.base.left_behind import note_lasting
 
 CANCEL_KEEP_S = 366 * 86400.0
 """How long a cancellation is kept. A message may be delayed that long, and the server cannot be asked about it."""
@@ -49,7 +53,6 @@ class StateSnapshot(NamedTuple):
 
 
 _NOTHING = StateSnapshot(frozenset(), frozenset())
-_ADOPTION_BATCH = 1000
 _LASTING_KINDS = {"cancelled": "revocations", "paused": "pauses", "failures": "failures"}
 """The kinds of keys that an operator would miss, with the words for them."""
 _LASTING_KEY = re.compile(rf"\w+:(?P<identity>.+?):(?P<kind>{'|'.join(_LASTING_KINDS)}):")
@@ -70,7 +73,9 @@ class StateStore:
     def __init__(self, backend: StateBackend, broker: Broker, prefix: str, namespace: str | None = None) -> None:
         self.prefix = prefix
         self._backend = backend
-        self.identity = BrokerIdentity(broker, self, namespace)
+        self.identity = BrokerIdentity(
+            self.session, backend.facts.store_id, lambda: broker.facts.queues_id, lambda: nullcontext(broker), namespace
+        )
         self._opening = threading.Lock()
         self._is_open = False
         self._broker: Broker | None = None
@@ -90,51 +95,25 @@ class StateStore:
             self.identity.forget()
 
     def key(self, kind: str, name: str) -> str:
-        """Return the key for one item. Raises StoreUnavailable if the identity cannot be determined now."""
-        return f"{self.prefix}:{self.identity.names()[0]}:{kind}:{name}"
-
-    def keys(self, kind: str, name: str) -> list[str]:
-        """Return `key`, and then the item's keys under the broker's other names. Raises as `key`."""
-        return [f"{self.prefix}:{identity}:{kind}:{name}" for identity in self.identity.names()]
-
-    def adopt(self, name: str, identity: str) -> None:
-        """Copy the revocations and pauses under another name of the broker to its identity. Raises as `session`.
-
-        The originals stay, because the processes that use that name read them until they next check the registry.
-        """
-        source = f"{self.prefix}:{name}:"
-        target = f"{self.prefix}:{identity}:"
+        """Return the key for one item. Raises as `session`, but not once the identity has been determined."""
         try:
-            with self.session() as kv:
-                revocations = list(kv.scan(f"{source}cancelled:"))
-                pauses = list(kv.scan(f"{source}paused:"))
-        except StoreUnavailable:
-            raise
-        except (NotImplementedError, StoreRejected, StoreMisconfigured) as exc:
-            text = "If revocations or pauses were stored under %r, repeat them; they cannot be listed: %s"
-            log.warning(text, name, exc, extra={"action": "state_not_adopted"})
-            return
-        with self.session() as kv:
-            for keys in batched(revocations, _ADOPTION_BATCH):
-                entries = zip(keys, kv.get_many(keys), strict=True)
-                copies = [(target + key.removeprefix(source), value) for key, value in entries if value is not None]
-                kv.add_many(copies, CANCEL_KEEP_S)
-            for key in pauses:
-                if kv.add_if_absent(target + key.removeprefix(source), b"1", None):
-                    queue = key.removeprefix(f"{source}paused:")
-                    text = "Queue %s was paused through %r, and is now paused on every node"
-                    log.warning(text, queue, name, extra={"action": "pause_adopted"})
+            identity = self.identity.name()
+        except (BrokerUnavailable, BrokerRejected, BrokerMisconfigured):
+            identity = self.identity.last_name
+            if not identity:
+                raise
+        return f"{self.prefix}:{identity}:{kind}:{name}"
 
     def foreign_state(self) -> list[ForeignState]:
         """Return what is kept under other identities. Raises as `session`, or NotImplementedError as `KvStore.scan`."""
-        own_names = self.identity.names()
+        own = self.identity.name()
         contents: dict[str, set[str]] = {}
         with self.session() as kv:
             for match in map(_LASTING_KEY.match, kv.scan(f"{self.prefix}:")):
-                if match and match["identity"] not in own_names:
+                if match and match["identity"] != own:
                     contents.setdefault(match["identity"], set()).add(_LASTING_KINDS[match["kind"]])
         return [
-            ForeignState(name, f"{self.prefix}:{name}:", tuple(sorted(words)), self.identity.is_orphaned(name))
+            ForeignState(name, f"{self.prefix}:{name}:", tuple(sorted(words)))
             for name, words in sorted(contents.items())
         ]
 
@@ -363,6 +342,8 @@ class BrokerState(OptionalState):
                 )
             return
         name = store.key("paused", queue)
+        if paused:
+            note_lasting(store.identity, name)
         with store.session() as kv:
             if paused:
                 kv.set(name, b"1", None)

@@ -87,10 +87,6 @@ class StateFailures(BaseFailureStore):
     def _used_key(self) -> str:
         return self._store.key("failures", "used")
 
-    def _used_keys(self) -> list[str]:
-        """Return the key for each name of the broker. Failures stay under the name with which they were kept."""
-        return self._store.keys("failures", "used")
-
     def _tag(self, used_key: str, address: str) -> str:
         return blake2b((used_key + address).encode(), digest_size=_TAG_BYTES).hexdigest() + "."
 
@@ -98,14 +94,15 @@ class StateFailures(BaseFailureStore):
         return self._tag(self._used_key(), self.addresses.of_queue(message.queue))
 
     def _tags(self) -> tuple[str, ...]:
-        return tuple(self._tag(key, address) for key in self._used_keys() for address in self.addresses.known)
+        key = self._used_key()
+        return tuple(self._tag(key, address) for address in self.addresses.known)
 
     def _has_archive(self) -> bool:
         """Return whether a failure was ever kept. Until then, no connection is opened and no table created for them."""
         if not self._is_used:
-            keys = self._used_keys()
+            key = self._used_key()
             with self._store.session() as kv:
-                self._is_used = any(kv.get_many(keys))
+                self._is_used = any(kv.get_many([key]))
         return self._is_used
 
     @contextmanager

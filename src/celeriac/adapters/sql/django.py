@@ -207,12 +207,25 @@ class DjangoBackend(SqlBackend):
 class _DjangoKv(SqlKv):
     """Keys that may be written in the caller's transaction."""
 
+    def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
+        """Return the values of `keys`."""
+        with _apart_if_shared(keys):
+            return super().get_many(keys)
+
     def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
         """Set `key` unless it exists, and return whether it was set."""
-        if key.startswith(SCOPE_PREFIX):  # every process needs it, so none may have to wait for the caller's commit
-            with _joining(None):
-                return super().add_if_absent(key, value, ttl_s)
-        return super().add_if_absent(key, value, ttl_s)
+        with _apart_if_shared([key]):
+            return super().add_if_absent(key, value, ttl_s)
+
+    def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
+        """Replace the value of `key` if it is `old`, and return whether it was."""
+        with _apart_if_shared([key]):
+            return super().compare_and_set(key, old, new, ttl_s)
+
+
+def _apart_if_shared(keys: Sequence[str]) -> AbstractContextManager[None]:
+    """Leave the caller's transaction for the keys of identities. Every process needs them, so none may wait for a commit."""
+    return _joining(None) if keys and keys[0].startswith(SCOPE_PREFIX) else nullcontext()
 
 
 def _alias_of(url: str) -> str:

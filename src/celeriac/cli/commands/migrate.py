@@ -176,7 +176,7 @@ def _move_messages(app: Celeriac, source: str, destination: str, **params: Any) 
 
 def _hand_over(app: Celeriac, source: str, destination: str) -> None:
     if identity := hand_over_state(app.conf, source, destination, is_whole=False):
-        text = "The destination keeps its own periodic and paused tasks. For those of the source, set state_namespace"
+        text = "The destination keeps its own state, such as periodic tasks and pauses. For that of the source, set state_namespace"
         click.echo(f"{text} to {identity!r}.", err=True)
 
 

@@ -10,7 +10,7 @@ from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.ports import StateBackend
 from celeriac._settings import Settings
 from celeriac._settings.adapters import make_broker, make_unscoped_state_store
-from celeriac.adapters.registry import make_scope
+from celeriac.adapters.registry import make_identity
 
 
 def hand_over_state(
@@ -21,7 +21,7 @@ def hand_over_state(
     is_whole: bool,
     make_store: Callable[[], StateBackend] | None = None,
 ) -> str | None:
-    """Give the broker at `destination` the periodic tasks, unique calls and paused tasks of the one at `source`.
+    """Give the broker at `destination` the identity of the one at `source`, and so all its state.
 
     Args:
         conf: The settings.
@@ -38,13 +38,13 @@ def hand_over_state(
         store = make_store()
     except ImproperlyConfigured:  # the app has no state
         return None
-    old = make_scope(store, make_store, partial(make_broker, conf, url=source))
-    new = make_scope(store, make_store, partial(make_broker, conf, url=destination))
+    old = make_identity(store, partial(make_broker, conf, url=source))
+    new = make_identity(store, partial(make_broker, conf, url=destination))
     if is_whole and old.is_own_store:  # the state has moved too
         return None
     with closing(store):
         store.open()
-        identity = old.known_identity()
-        if identity is None or new.take_over(identity, replace=is_whole):
+        identity = old.known_name()
+        if identity is None or new.take_over(identity, replaces=is_whole):
             return None
         return identity

@@ -14,6 +14,7 @@ from celeriac._core.control.messages import Request
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.ports import Backend, Broker, StateBackend
 from celeriac._core.model.ports.transfer import Role, Transfer
+from celeriac._core.model.state_keys import BROKER_SCHEDULES_PREFIX, SHARED_SCHEDULES_PREFIX
 from celeriac._core.model.urls import mask_url
 from celeriac._settings import Settings
 from celeriac._settings.adapters import database_file, make_backend, make_broker, make_stores_at
@@ -64,7 +65,8 @@ def answering_workers(app: AppLike, broker: Broker) -> set[str]:
 
 def has_scheduler(store: StateBackend) -> bool:
     """Return whether a scheduler of any app has a lease in an open store."""
-    return any(":schedulers:" in key for key in store.kv.scan("beat:"))
+    prefixes = (BROKER_SCHEDULES_PREFIX, SHARED_SCHEDULES_PREFIX)
+    return any(":schedulers:" in key for prefix in prefixes for key in store.kv.scan(prefix))
 
 
 class Stores:

@@ -23,6 +23,7 @@ from celeriac._core.model.policy import EnginePolicy, TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore, Backend, Broker, StateBackend
 from celeriac._core.model.run import Runnable
 from celeriac._core.monitoring.counts import QueueCounter
+from celeriac._core.monitoring.scope_watch import watching_scope
 from celeriac._core.pools.pool import HostedPool
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac.adapters.registry import CLIENT_BROKERS
@@ -121,6 +122,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         attempt(lambda: log_broker_notices(broker, config.queues))
         attempt(lambda: require_readable_queue(broker, config.queues))
         log_store_notices(app, broker, backend, tasks)
+        stores.enter_context(watching_scope(app._celeriac.make_state_store, broker))
         log_shared_queues(config.policy, broker.facts)
         with suppress(AccessDenied):  # the lease renewer tries again, and logs it
             attempt(lambda: revive_known(broker, tasks))

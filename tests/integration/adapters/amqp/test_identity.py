@@ -15,13 +15,14 @@ import pytest
 import redis
 
 from celeriac import Celeriac
-from celeriac._core.model.message import Message
+from celeriac._core.model.message import Bury, ErrorSummary, Message, Settlement
 from celeriac._settings.adapters import make_broker, make_state
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.base import identity
 from celeriac.adapters.base.state import StateStore
 from celeriac.exceptions import TaskRevokedError
 from celeriac.operations import FailureFilter
+from celeriac.operations.migrate.handover import hand_over_state
 from support.doctor import messages
 from support.reruns import never_rerun
 from support.servers.rabbit import PATIENT, Vhost
@@ -76,6 +77,14 @@ class Fleet:
             broker = self.stack.enter_context(closing(make_broker(app.conf)))
         broker.open()
         return broker
+
+    def app(self, node: NamedNode, user: str = "", **settings: Any) -> Celeriac:
+        settings.setdefault("backend", self.state_url)
+        return self.stack.enter_context(Celeriac(broker=self.url(node, user), set_as_current=False, **settings))
+
+    def check(self, node: NamedNode, user: str = "", **settings: Any) -> str:
+        """Make the check of a worker's start, and return its warnings."""
+        return " ".join(each.text for each in self.app(node, user, **settings).operations.health.of_state())
 
     def site(self, folder: Path, url: str) -> Site:
         folder.mkdir(exist_ok=True)
@@ -177,22 +186,19 @@ def test_users_with_any_rights_share_state(fleet: Fleet, in_common: str, tmp_pat
                 assert share_state(writer, reader), (first, second)
 
 
-@pytest.mark.never_rerun
-@pytest.mark.usefixtures("prompt_rechecks")
-def test_a_process_that_cannot_recognize_its_broker_warns_and_joins_once_its_node_is_known(
+def test_a_url_whose_first_process_could_not_recognize_the_broker_is_reported(
     fleet: Fleet, caplog: pytest.LogCaptureFixture
 ) -> None:
     worker = fleet.process(fleet.node("a"))
     revoke(worker)
     strict_node = fleet.node("b")
     strict_node.checks_passive = True
-    sender = fleet.process(strict_node, fleet.user("blind"))
-    task_id = revoke(sender)
-    assert not sees(worker, task_id)
-    revoke(fleet.process(fleet.node("b")))
-    assert sees(worker, task_id)
-    assert share_state(sender, worker)
-    assert caplog.text.count("set state_namespace") == 1
+    blind = fleet.user("blind")
+    assert not sees(worker, revoke(fleet.process(strict_node, blind)))
+    assert "grant the right for a marker" in caplog.text
+    assert "grant the right for a marker" in fleet.check(strict_node, blind)
+    strict_node.checks_passive = False
+    assert f"also the marker of 'a/{fleet.vhost.name}'" in fleet.check(strict_node)
 
 
 def test_processes_that_start_together_agree(fleet: Fleet) -> None:
@@ -215,27 +221,83 @@ def test_two_clusters_share_nothing_even_if_they_report_one_name(
     assert share_state(other, fleet.process(third_node))
 
 
-def test_a_recreated_broker_adopts_the_identity_of_its_url_with_a_warning(
+def store_everything(app: Celeriac) -> None:
+    app.task(name="task", shared=False)(lambda: None)
+    app.schedules.add("stored", "task", 3600)
+    app.operations.queues.pause_task("task")
+    app.operations.queues.pause("mail")
+    with closing(make_broker(app.conf)) as broker:
+        broker.open()
+        broker.admin.cancel(["revoked"])
+        message = Message("failed", "task", "celery", b"{}", b"[]")
+        broker.settle([Settlement(None, Bury("failed", error=ErrorSummary("E", ""), failed=True, message=message))])
+
+
+def state_of(app: Celeriac) -> list[bool]:
+    with closing(make_broker(app.conf)) as broker:
+        broker.open()
+        found = [broker.state.paused(["mail"]), broker.state.cancelled(["revoked"]), broker.failures.find(["failed"])]
+    entries = [info.name for info in app.schedules.list()]
+    return [*map(bool, found), bool(app.operations.queues.paused_tasks()), "stored" in entries]
+
+
+def test_all_state_survives_the_loss_of_the_marker_and_a_later_rename(
     fleet: Fleet, caplog: pytest.LogCaptureFixture
 ) -> None:
     node = fleet.node("a")
-    task_id = revoke(fleet.process(node))
+    store_everything(fleet.app(node))
     assert not caplog.text
     fleet.delete_markers()
     node.name = "b"
-    assert sees(fleet.process(node), task_id)
-    assert sees(fleet.process(fleet.node("c")), task_id)
-    assert caplog.text.count("last recorded for its URL") == 1
+    assert all(state_of(fleet.app(node)))
+    assert not fleet.check(node)
+    assert all(state_of(fleet.app(fleet.node("c"))))
+    assert caplog.text.count("recorded for its URL") == 1
 
 
-@pytest.mark.usefixtures("prompt_rechecks")
-def test_a_process_that_reconnects_restores_the_marker(fleet: Fleet) -> None:
-    worker = fleet.process(fleet.node("a"))
-    revoke(worker)
-    fleet.delete_markers()
-    worker.consume_connection.close()
-    worker.consume_connection.open()
-    assert share_state(worker, fleet.process(fleet.node("b")))
+def test_all_state_survives_a_switch_to_a_broker_that_was_tried_and_each_check_reports_it(fleet: Fleet) -> None:
+    node = fleet.node("blue")
+    store_everything(fleet.app(node))
+    green = fleet.node("green", of_other_cluster=True)
+    assert not any(state_of(fleet.app(green)))
+    assert "has pauses and stored periodic tasks of the broker 'blue/" in fleet.check(green)
+    node.name = green.name
+    node.vhosts = green.vhosts
+    assert all(state_of(fleet.app(node)))
+    for _ in range(2):
+        assert "also the marker of 'green/" in fleet.check(node)
+        assert "also the marker of 'blue/" in fleet.check(green)
+    renamed = fleet.node("green")
+    renamed.vhosts = green.vhosts
+    assert all(state_of(fleet.app(renamed)))
+    namespace = f"blue/{fleet.vhost.name}"
+    assert all(state_of(fleet.app(green, state_namespace=namespace)))
+    assert not fleet.check(green, state_namespace=namespace)
+
+
+def test_a_paused_queue_is_reported_after_a_change_of_the_broker_or_the_result_backend(
+    fleet: Fleet, tmp_path: Path
+) -> None:
+    node = fleet.node("a")
+    other = fleet.node("b", of_other_cluster=True)
+    queues = fleet.app(node).operations.queues
+    queues.pause("mail")
+    assert "Set state_backend" in fleet.check(node, backend=f"sqlite:///{tmp_path}/results.db")
+    assert "has pauses of the broker 'a/" in fleet.check(other)
+    queues.resume("mail")
+    assert not fleet.check(other)
+
+
+def test_all_state_follows_a_broker_that_is_migrated(fleet: Fleet) -> None:
+    old = fleet.app(fleet.node("a"))
+    store_everything(old)
+    new = fleet.node("b", of_other_cluster=True)
+    assert hand_over_state(old.conf, old.conf.broker_url, fleet.url(new), is_whole=False) is None
+    further_node = fleet.node("c")
+    further_node.vhosts = new.vhosts
+    for node in (further_node, new):
+        assert all(state_of(fleet.app(node)))
+        assert not fleet.check(node)
 
 
 @pytest.mark.usefixtures("prompt_rechecks")
@@ -279,42 +341,14 @@ def test_state_namespace_separates_equal_urls_and_applies_only_to_the_apps_own_b
                 assert share_state(clone, broker) == is_own
 
 
-def test_state_under_the_names_of_nodes_is_adopted_one_by_one_and_doctor_names_the_rest(
-    fleet: Fleet, tmp_path: Path
-) -> None:
-    """Here `state_namespace` puts the state under each node's name and the virtual host."""
-    nodes = {name: fleet.node(name) for name in "ab"}
-    old = {name: fleet.process(node, state_namespace=f"{name}/{fleet.vhost.name}") for name, node in nodes.items()}
-    ids = [revoke(process) for process in old.values()]
-    old["b"].state.pause("mail", True)
-    old_site = fleet.site(tmp_path / "old", fleet.url(nodes["b"]))
-    with (old_site.folder / JOBS.name).open("a") as file:
-        file.write(f"app.conf.state_namespace = 'b/{fleet.vhost.name}'\n")
-    broken = old_site.send("broken")
-    old_site.start_worker("-c", "1")
-    eventually(lambda: old["b"].failures.find([broken.id]), WAIT_S)
-
-    assert share_state(old["a"], fleet.process(nodes["a"])), "a rolling deploy"
+def test_doctor_names_the_revocations_and_failures_of_other_identities(fleet: Fleet, tmp_path: Path) -> None:
+    node = fleet.node("a")
+    store_everything(fleet.app(node, state_namespace="old"))
     revoke(fleet.process(fleet.node("neighbour", of_other_cluster=True)))
-    site = fleet.site(tmp_path / "new", fleet.url(nodes["a"]))
-
-    def findings(*options: str) -> str:
-        return messages(json.loads(site.cli(*options, "doctor", "--json", "-t", "0").stdout)["findings"], "state")
-
-    orphan, neighbour = findings().splitlines()
-    assert orphan.startswith("warning: the state store has failures and pauses and revocations under 'b/")
+    report = json.loads(fleet.site(tmp_path, fleet.url(node)).cli("doctor", "--json", "-t", "0").stdout)
+    neighbour, old = messages(report["findings"], "state").splitlines()
     assert neighbour.startswith("note: the state store has revocations under 'neighbour/")
-    assert findings("-b", fleet.url(nodes["b"])) == neighbour
-
-    new = fleet.process(nodes["a"])
-    assert new.state.cancelled(ids) == set(ids)
-    assert new.state.paused(["mail"]) == old["b"].state.paused(["mail"]) == {"mail"}
-    new.state.pause("mail", False)
-    assert not fleet.process(nodes["b"]).state.paused(["mail"])
-    old_site.release("repair")
-    site.app.operations.failures.retry(FailureFilter())
-    assert broken.get(WAIT_S) == "repaired"
-    assert not site.app.operations.failures.list().tasks
+    assert old.startswith("note: the state store has failures and pauses and revocations under 'old'")
 
 
 def test_the_identity_moves_with_the_state_store(fleet: Fleet, tmp_path: Path) -> None:
@@ -337,7 +371,7 @@ def test_brokers_that_store_keys_have_one_identity_under_each_host_name(
             closing(StateStore(make_state(app.conf), broker, "broker")) as store,
         ):
             broker.open()
-            return store.identity.names()[0]
+            return store.identity.name()
 
     url = request.getfixturevalue(server)
     assert "127.0.0.1" in url

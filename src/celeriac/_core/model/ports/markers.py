@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from celeriac._core.model.ports.transfer import StoredKey, Transfer
@@ -18,8 +19,6 @@ class Markers(ABC):
 
     scope = ""
     """An ending of `Broker.default_identity` that is equal in all processes, such as a virtual host. May be empty."""
-    key_prefix = "broker"
-    """The first part of the keys under which a state store knows brokers of this kind."""
 
     @abstractmethod
     def has(self, token: str) -> bool:
@@ -29,9 +28,10 @@ class Markers(ABC):
     def add(self, token: str) -> None:
         """Add a marker. Afterwards, `has` also sees all that other processes have added before. Idempotent."""
 
-    def epoch(self) -> int:
-        """Return a number that changes when the process may have reached another server. Does not connect."""
-        return 0
+
+def marker_key(token: str) -> str:
+    """Return the key of one of the `KeyMarkers`."""
+    return f"identity:{token}"
 
 
 class KeyMarkers(Markers):
@@ -42,12 +42,12 @@ class KeyMarkers(Markers):
 
     def has(self, token: str) -> bool:
         """Return whether the marker's key exists."""
-        (value,) = self._keys.read_keys([f"identity:{token}"])
+        (value,) = self._keys.read_keys([marker_key(token)])
         return value is not None
 
     def add(self, token: str) -> None:
         """Write the marker's key."""
-        self._keys.write_keys([StoredKey(f"identity:{token}", b"1", ttl_s=None)])
+        self._keys.write_keys([StoredKey(marker_key(token), b"1", ttl_s=None)])
 
 
 class ForeignState(NamedTuple):
@@ -57,5 +57,12 @@ class ForeignState(NamedTuple):
     key_prefix: str
     contents: tuple[str, ...]
     """Which of "failures", "pauses" and "revocations" there are."""
-    is_orphaned: bool
-    """True if no known URL leads to this identity. False if it may be that of another app's broker."""
+
+
+class ScopeCheck(NamedTuple):
+    """The result of `AtomicKvStore.check_scope`."""
+
+    warnings: Sequence[str] = ()
+    """Each names the setting that ends it."""
+    relies_on_marker: bool = False
+    """Whether the broker would not be recognized at a new address if it lost its marker."""

@@ -4,7 +4,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
+
+from celeriac._core.model.ports.markers import ScopeCheck
+
+if TYPE_CHECKING:
+    from celeriac._core.model.ports.broker import Broker
 
 KeyRange = tuple[bytes, bytes]
 """The keys from the first, inclusive, to the second, exclusive."""
@@ -149,6 +154,17 @@ class AtomicKvStore(KvStore):
     def unscoped(self) -> AtomicKvStore:
         """Return the keys of all brokers, if this object shows only those of one. Adapters do not override it."""
         return self
+
+    def check_scope(self, broker: Broker | None) -> ScopeCheck:
+        """Look for state that the app may have left behind, and restore its broker's markers. Adapters do not override it.
+
+        Args:
+            broker: The app's open broker. With None, it is opened for this call.
+
+        Raises:
+            CeleriacError: The store or the broker cannot be used.
+        """
+        return ScopeCheck()
 
 
 class SortedStore(ABC):

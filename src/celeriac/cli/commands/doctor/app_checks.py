@@ -6,7 +6,7 @@ import inspect
 import sysconfig
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,6 +17,7 @@ from celeriac._core.model.errors import (
     BrokerRejected,
     BrokerUnavailable,
     CeleriacError,
+    ImproperlyConfigured,
 )
 from celeriac._core.model.urls import mask_url
 from celeriac._core.rules.options import ADDRESS, nearest, override_route
@@ -240,6 +241,8 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
 
 def _check_foreign_state(app: Celeriac) -> Iterator[Finding]:
     try:
+        with suppress(ImproperlyConfigured):  # an app need not have a state store
+            yield from (Finding("warning", "state", each.text) for each in app._celeriac.operations.health.of_state())
         states = app._celeriac.operations.servers.foreign_state()
     except (CeleriacError, NotImplementedError) as exc:
         yield Finding("note", "state", f"the state of other brokers was not checked: {exc}")
@@ -247,11 +250,7 @@ def _check_foreign_state(app: Celeriac) -> Iterator[Finding]:
     for state in states:
         subject = f"the state store has {' and '.join(state.contents)} under {state.identity!r}"
         remedy = f"set state_namespace to that name to reach them, or delete the keys that contain {state.key_prefix!r}"
-        if state.is_orphaned:
-            advice = f"If that is a node of this cluster, run this command through it to adopt them. Otherwise {remedy}"
-            yield Finding("warning", "state", f"{subject}, which belongs to no known broker. {advice}")
-        else:
-            yield Finding("note", "state", f"{subject}, which is not this broker. If no app uses it any more, {remedy}")
+        yield Finding("note", "state", f"{subject}, which is not this broker. If no app uses it any more, {remedy}")
 
 
 def _find_queues(

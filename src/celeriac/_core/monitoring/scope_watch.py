@@ -1,0 +1,65 @@
+"""The check of an app's identity in the state store, by a worker or scheduler (ADR 80)."""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac._core.model.ports import Broker, StateBackend
+
+log = logging.getLogger("celeriac.broker")
+
+CHECK_EACH_S = 60.0
+
+
+@contextmanager
+def watching_scope(make_store: Callable[[str], StateBackend], broker: Broker | None = None) -> Iterator[None]:
+    """Log the warnings about state that may have been left behind, and keep the broker recognizable during the block.
+
+    A broker that restarts empty loses its marker, while the processes that use it go on. A thread therefore repeats the
+    check, which restores the marker. It also does so if the first check has failed, which is no reason not to start.
+
+    Args:
+        make_store: Returns a new, unopened state store.
+        broker: The app's broker, if it is open. Only the first check uses it.
+    """
+    stopping = threading.Event()
+    try:
+        watch = _ScopeWatch(make_store("the identity of the broker"))
+    except ImproperlyConfigured:  # an app need not have a state store
+        pass
+    else:
+        if watch.check(broker):
+            threading.Thread(target=watch.repeat, args=(stopping,), name="identity", daemon=True).start()
+    try:
+        yield
+    finally:
+        stopping.set()
+
+
+class _ScopeWatch:
+    def __init__(self, store: StateBackend) -> None:
+        self._store = store
+        self._logged: set[str] = set()
+
+    def check(self, broker: Broker | None) -> bool:
+        """Log the warnings that are new to this process. Return whether the check has to be repeated."""
+        try:
+            with closing(self._store):
+                self._store.open()
+                found = self._store.kv.check_scope(broker)
+        except CeleriacError as exc:  # whatever needs the server reports that
+            log.debug("The identity of the broker was not checked: %s", exc)
+            return True
+        for warning in found.warnings:
+            if warning not in self._logged:
+                self._logged.add(warning)
+                log.warning("%s", warning, extra={"action": "state_left_behind"})
+        return found.relies_on_marker
+
+    def repeat(self, stopping: threading.Event) -> None:
+        while not stopping.wait(CHECK_EACH_S) and self.check(None):
+            pass

@@ -1,0 +1,164 @@
+"""The warnings about stored periodic tasks and pauses that an app no longer sees (ADR 80).
+
+Nobody writes such *lasting* state again, so it must not be left behind in silence when the broker or the state store
+changes. Before a lasting key is first written, it is therefore noted in two places:
+
+- The key ``scope:lasting`` lists it under its identity, where the apps on other brokers find it without a scan.
+- The broker gets two markers, unless it has the first already. One says that some store has lasting state for it, and
+  the other says which. An app that finds only the first has another store.
+
+A second site cannot be told from a replaced broker or store. So nothing is taken over, and each check reports the
+doubt until a setting declares what is meant.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import nullcontext, suppress
+
+import msgspec
+from msgspec.structs import replace
+
+from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
+from celeriac._core.model.ports import Broker, Markers
+from celeriac._core.model.ports.markers import ScopeCheck
+from celeriac._core.model.state_keys import BROKER_SCHEDULES_PREFIX, SCOPE_PREFIX, SHARED_SCHEDULES_PREFIX
+from celeriac.adapters.base.identity import MARKER_REFUSED, BrokerIdentity, BrokerRecord, SharedValue, short_digest
+
+SEARCH_EACH_S = 600.0
+"""How often a process asks for the markers that a broker should not have. RabbitMQ logs each absent one as an error."""
+_ANY_STORE_MARKER = "lasting"
+_OTHER_IDENTITY = (
+    "The state store has {contents} of the broker {other!r}, which this app does not use. If its broker replaces that "
+    "one, set state_namespace to {other!r}. If it is another site, set state_namespace to {own!r}."
+)
+_OTHER_MARKER = (
+    "The broker {address} has the state of {own!r} by its URL, but also the marker of {other!r}, whose state is separate. "
+    "Set state_namespace to the one that is meant, in all processes."
+)
+_OTHER_STORE = (
+    "The broker {address} has been used with another state store, which may have stored periodic tasks and pauses that "
+    "this app does not see. Unless state_backend is set, the state store follows result_backend. Set state_backend to "
+    "the earlier store to keep them, or to the present one to do without."
+)
+
+
+class _Lasting(msgspec.Struct, frozen=True):
+    store_marker: str
+    """Derived from the store's address when it is first written, and then kept under any other address."""
+    keys: dict[str, list[str]] = {}
+    """The lasting keys that were ever written, by identity. Those of a ``state_namespace`` are not listed."""
+
+
+def _lasting_of(identity: BrokerIdentity) -> SharedValue[_Lasting]:
+    empty = _Lasting(short_digest(f"store {identity.store_id}"))
+    return SharedValue(identity.session, f"{SCOPE_PREFIX}lasting", _Lasting, empty)
+
+
+def note_lasting(identity: BrokerIdentity, key: str) -> None:
+    """Record that a lasting key is about to be written. Raises the errors of the store."""
+    name = identity.name()
+    new_keys = set() if identity.namespace else {key}
+    shared = _lasting_of(identity)
+    before = shared.read()
+    if name not in before.keys:
+        identity.pin()
+        # If this fails, the next check adds the markers.
+        with suppress(BrokerUnavailable, BrokerRejected, BrokerMisconfigured), identity.open_broker() as broker:
+            if (markers := broker.markers()) is not None:
+                _has_other_store(markers, before.store_marker, may_mark=True)
+    elif new_keys.issubset(before.keys[name]):
+        return
+
+    def add(lasting: _Lasting) -> _Lasting:
+        keys = sorted(new_keys.union(lasting.keys.get(name, ())))
+        return replace(lasting, keys={**lasting.keys, name: keys})
+
+    shared.update(add)
+
+
+def _has_other_store(markers: Markers, store_marker: str, *, may_mark: bool) -> bool:
+    """Return whether another store has marked a broker. If none has, mark it for this store, provided `may_mark`."""
+    if markers.has(_ANY_STORE_MARKER):
+        return not markers.has(store_marker)
+    if may_mark:
+        markers.add(store_marker)  # first, so that an interruption causes no warning
+        markers.add(_ANY_STORE_MARKER)
+    return False
+
+
+class LeftBehind:
+    """The check of one app's identity. Thread-safe.
+
+    Args:
+        identity: That of the app's broker.
+        schedule_prefix: The beginning of the keys of the app's periodic tasks.
+        is_store_named: Whether ``state_backend`` is set.
+    """
+
+    def __init__(self, identity: BrokerIdentity, schedule_prefix: str, *, is_store_named: bool) -> None:
+        self._identity = identity
+        self._schedule_prefix = schedule_prefix
+        self._is_store_named = is_store_named
+        self._of_markers: Sequence[str] = ()
+        self._search_at = 0.0
+
+    def check(self, broker: Broker | None) -> ScopeCheck:
+        """See `AtomicKvStore.check_scope`."""
+        identity = self._identity
+        identity.pin()
+        lasting = _lasting_of(identity).read()
+        record = identity.record()
+        with identity.open_broker() if broker is None else nullcontext(broker) as opened:
+            markers = opened.markers()
+            if markers is not None:
+                self._check_markers(markers, record, lasting)
+        warnings = [*self._of_other_identities(lasting), *self._of_markers]
+        return ScopeCheck(warnings, relies_on_marker=markers is not None and record is not None)
+
+    def _check_markers(self, markers: Markers, record: BrokerRecord | None, lasting: _Lasting) -> None:
+        try:
+            was_lost = record is not None and self._identity.restore_marker(markers, record)
+            if was_lost or time.monotonic() >= self._search_at:
+                self._of_markers = list(self._search(markers, lasting))
+                self._search_at = time.monotonic() + SEARCH_EACH_S
+        except BrokerUnavailable:
+            raise
+        except (BrokerRejected, BrokerMisconfigured) as exc:  # the user lacks a right
+            if record is not None and not record.marker:
+                self._of_markers = [MARKER_REFUSED % (self._identity.address, exc)]
+
+    def _search(self, markers: Markers, lasting: _Lasting) -> Iterator[str]:
+        identity = self._identity
+        own = identity.name()
+        if not identity.namespace:
+            for other in identity.marked_identities(markers):
+                if other != own:
+                    yield _OTHER_MARKER.format(address=identity.address, own=own, other=other)
+        if _has_other_store(markers, lasting.store_marker, may_mark=own in lasting.keys) and not self._is_store_named:
+            yield _OTHER_STORE.format(address=identity.address)
+
+    def _of_other_identities(self, lasting: _Lasting) -> Iterator[str]:
+        if self._identity.namespace:
+            return
+        own = self._identity.name()
+        for other in sorted(lasting.keys.keys() - {own}):
+            if contents := self._contents(lasting.keys[other]):
+                yield _OTHER_IDENTITY.format(contents=" and ".join(contents), other=other, own=own)
+
+    def _contents(self, keys: Sequence[str]) -> list[str]:
+        """Return the words for those of another identity's keys that still exist, and that would apply to this app."""
+        words = {key: word for key in keys if (word := self._word_for(key))}
+        if not words:
+            return []
+        with self._identity.session() as kv:
+            values = kv.get_many(list(words))
+        return sorted({word for word, value in zip(words.values(), values, strict=True) if value is not None})
+
+    def _word_for(self, key: str) -> str:
+        if key.startswith(SHARED_SCHEDULES_PREFIX):  # it does not depend on the broker
+            return ""
+        if key.startswith(BROKER_SCHEDULES_PREFIX):
+            return "stored periodic tasks" if key.startswith(self._schedule_prefix) else ""
+        return "pauses"
