@@ -105,13 +105,14 @@ class WakeupAdapter(Wakeups):
         """Do nothing, because the broker itself wakes other blocked consumers."""
 
     def close(self) -> None:
-        """Release buffered messages and stop the thread. This method is idempotent."""
+        """Release buffered messages, stop the thread and close the descriptor. This method is idempotent."""
         with self._state:
             self._closed = True
             self._has_demand = False
             self._state.notify_all()
         if self._thread is not None:
             self._thread.join(_END_S)
+        self._wakeup.close()  # a thread that is still in `take` may notify it, which then does nothing
 
     # ---------------------------------------------------------------- the thread
 

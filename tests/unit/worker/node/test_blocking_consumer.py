@@ -172,6 +172,17 @@ def test_closing_releases_buffered_messages_and_ends_the_thread(broker, link):
     assert "blocking-consumer" not in [thread.name for thread in threading.enumerate()]
 
 
+@pytest.mark.posix("the wakeup is a pipe")
+def test_closing_leaves_no_descriptor_open(broker):
+    before = set(os.listdir("/dev/fd"))
+    for queues in ([], ["q"]):
+        adapter = WakeupAdapter(broker)
+        adapter.listen(queues)
+        adapter.close()
+        adapter.close()
+    assert set(os.listdir("/dev/fd")) <= before
+
+
 def test_an_unexpected_error_does_not_end_the_consumer_thread(broker, link):
     link.want(1)
     turn(link, lambda _: broker.takes >= 2)
