@@ -10,9 +10,10 @@ from __future__ import annotations
 import logging
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -63,6 +64,15 @@ class MigrationState:
     """The number of waiting messages when the scan began, or 0 if the broker cannot count them."""
     delayed: int = 0
     """The number of messages that stay in the source because they are not due, if the broker can count them."""
+    missed: Counter[str] = field(default_factory=Counter)
+    """By queue, the messages that were in the source at the end and that the scan has not seen.
+
+    They are paused, delayed, held by a worker, ordered behind such a message, newer than the scan, or beyond its limit.
+    """
+    paused_queues: Collection[str] = ()
+    """The queues that were paused at the end. A scan gets no message from them."""
+    has_counted_all: bool = False
+    """Whether the broker can count delayed messages and those of workers. Otherwise `missed` lacks them."""
 
     @property
     def strtotal(self) -> str:
@@ -181,9 +191,20 @@ def start_filter(
                 claims.finished.append(receipt)
             if callback is not None:
                 callback(state, body, queued)
-    if broker.admin is not None:
-        state.delayed = sum(depth.delayed for depth in broker.admin.depth(names))
+    _count_remaining(broker, names, claims.released, state)
     return state
+
+
+def _count_remaining(broker: Broker, queues: Sequence[str], released: Counter[str], state: MigrationState) -> None:
+    """Record in `state` what the source holds after a scan. That no more messages arrive does not show that it is empty."""
+    if broker.admin is None:
+        return
+    depths = broker.admin.depth(queues)
+    remaining = Counter({depth.queue: depth.ready + depth.delayed + depth.claimed for depth in depths})
+    state.missed = remaining - released
+    state.delayed = sum(depth.delayed for depth in depths)
+    state.paused_queues = [depth.queue for depth in depths if depth.paused]
+    state.has_counted_all = broker.facts.admin_sees_all or broker.facts.depth_counts_all
 
 
 class _Claims:
@@ -193,10 +214,13 @@ class _Claims:
         self._broker = broker
         self._included_ids = include_revoked
         self._queues = queues
-        self._held: dict[Receipt, None] = {}
+        self._held: dict[Receipt, str] = {}
+        """The queue of each message that is not settled yet."""
         self._renew_at = 0.0
         self.finished: list[Receipt] = []
         """The messages to acknowledge."""
+        self.released = Counter[str]()
+        """By queue, the messages that were seen and went back at the end."""
 
     def take(self, limit: int, wait_s: float) -> list[tuple[Receipt, Message]]:
         """Return the next messages, or none after `wait_s` seconds without a message."""
@@ -207,7 +231,7 @@ class _Claims:
         while True:
             self.renew()
             deliveries = self._broker.take(self._queues, limit, max(0.0, min(_RENEW_S, deadline - time.monotonic())))
-            self._held.update(dict.fromkeys(delivery.receipt for delivery in deliveries))
+            self._held.update({delivery.receipt: delivery.message.queue for delivery in deliveries})
             claims = [
                 (delivery.receipt, delivery.message)
                 for delivery in deliveries
@@ -235,6 +259,7 @@ class _Claims:
     def __exit__(self, *exc_info: object) -> None:
         self._broker.stop_consuming(self._queues)
         self._settle(self.finished, Ack())
+        self.released.update(self._held.values())
         self._settle(list(self._held), Release())
 
 
@@ -286,7 +311,8 @@ def migrate_tasks(
     Delayed messages are copied with their due time. They cannot be removed from the source before they are due, so a
     move leaves them there and counts them in `MigrationState.delayed`. The calls that are ordered behind them stay too.
     Revoked tasks stay revoked, and a worker of the destination ends their workflows. If the destination cannot store
-    revocations, their messages stay in the source.
+    revocations, their messages stay in the source. A paused queue is not read. `MigrationState.missed` counts all that
+    was not reached.
 
     Args:
         source: The broker to read, as a URL or a result of `Celeriac.connection_for_read`.
@@ -327,6 +353,7 @@ def migrate_tasks(
         accept = kwargs.get("accept") or accepted_content(app.conf)
         limit = kwargs.get("limit")
         callback = kwargs.get("callback")
+        state.missed -= Counter(message.queue for message in unseen.values())
         for message in unseen.values():
             if message.id in revoked_ids and message.id not in copied_ids:
                 continue

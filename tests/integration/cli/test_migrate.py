@@ -12,6 +12,7 @@ from celeriac.cli import main
 from celeriac.contrib import migrate
 from celeriac.exceptions import ChordError, TaskRevokedError
 from celeriac.testing import start_worker
+from support.databases import new_url
 from support.waiting import SCALE
 
 QUICK = {"timeout": 0}
@@ -125,6 +126,66 @@ def test_the_options_select_and_rename_and_a_move_reports_delayed_tasks(urls, ca
         assert "Delayed messages left in the source: 1" in capsys.readouterr().err
         assert main(["migrate", url, url], app=app) == 2
         assert "source and destination are the same" in capsys.readouterr().err
+
+
+@pytest.fixture
+def source(request, urls, tmp_path):
+    """The URL of the main broker that the parameter names."""
+    is_sql = request.param in {"postgres", "mariadb"}
+    return new_url(request, request.param, tmp_path) if is_sql else urls(request.param)
+
+
+MAIN_BROKERS = ["sqlite", "redis", "rabbit", "postgres", pytest.param("mariadb", marks=pytest.mark.proof)]
+
+
+@pytest.mark.parametrize("options", [["-a"], ["--messages-only"], ["-a", "-T", "add", "-n", "9"]], ids=" ".join)
+@pytest.mark.parametrize("source", MAIN_BROKERS, indirect=True)
+def test_a_migration_fails_until_a_paused_queue_is_resumed(source, options, urls, capsys):
+    destination = urls("sqlite2")
+    settings = {"backend": urls("sqlite-results"), "task_queues": [Queue("celery"), Queue("mail")]}
+    command = ["migrate", *options, "-t", f"{0.1 * SCALE}", source, destination]
+    with make_app(source, **settings) as old, make_app(destination) as new:
+        old.operations.queues.pause("mail")
+        paused = [old.send_task("add", queue="mail").id for _ in range(2)]
+        others = [old.send_task("add").id for _ in range(3)]
+        assert main(command, app=old) == 1
+        report = capsys.readouterr().err
+        assert "Not migrated:\n  mail: 2 messages (the queue is paused)\nError" in report
+        assert ("cannot count delayed messages" in report) == source.startswith("amqp")
+        assert (ids(new), ids(new, "mail")) == (others, [])
+
+        old.operations.queues.resume("mail")
+        assert main(command, app=old) == 0
+        assert ids(new, "mail") == paused
+
+
+@pytest.mark.parametrize(
+    ("state", "count"), [("delayed", "1 message"), ("claimed", "1 message"), ("ordered", "2 messages")]
+)
+@pytest.mark.parametrize("source", [each for each in MAIN_BROKERS if each != "rabbit"], indirect=True)
+def test_a_move_fails_if_it_cannot_reach_a_message(source, state, count, urls, capsys):
+    with make_app(source) as old, make_app(urls("sqlite2")) as new, old.connection_for_read() as worker:
+        in_order = old.task(name="in_order", ordered_by="key")(lambda key: key)
+        if state == "ordered":
+            in_order.delay("a")
+            in_order.delay("a")
+        else:
+            old.send_task("add", countdown=3600 if state == "delayed" else None)
+        if state != "delayed":
+            assert len(worker.broker.take(["celery"], 1, SCALE)) == 1
+        ready = old.send_task("add").id
+        assert main(["migrate", "-a", "-t", "0", source, urls("sqlite2")], app=old) == 1
+        assert f"Not migrated:\n  celery: {count}\nError" in capsys.readouterr().err
+        assert ids(new) == [ready]
+
+
+@pytest.mark.parametrize("source", MAIN_BROKERS, indirect=True)
+def test_the_tasks_that_were_not_selected_do_not_fail_a_move(source, urls):
+    queues = [Queue("feeds", Exchange("news", "direct"), "feed")]
+    with make_app(source, task_queues=queues) as old, make_app(urls("sqlite2")) as new:
+        sent = [old.send_task(name, queue="feeds").id for name in "aba"]
+        assert main(["migrate", "-a", "-T", "b", "-t", f"{0.1 * SCALE}", source, urls("sqlite2")], app=old) == 0
+        assert ids(new, "feeds") == [sent[1]]
 
 
 @pytest.mark.never_rerun

@@ -36,6 +36,7 @@ Stop all workers and schedulers before moving everything. If the command is inte
 
 -a, -Q, -T, -n and -F imply --messages-only, and so do brokers other than SQLite, Redis, PostgreSQL and MySQL.
 Without -a, the messages then also stay in the source, and run twice if workers consume from both.
+The exit code is 1 if the source has messages that could not be reached, such as those of a paused queue.
 """
 _SELECTING = ("ack_messages", "queues", "tasks", "limit", "forever")
 _PROGRESS_S = 1.0
@@ -171,7 +172,24 @@ def _move_messages(app: Celeriac, source: str, destination: str, **params: Any) 
     if is_move and state.delayed:
         text = f"Delayed messages left in the source: {state.delayed:,}. Add -F to move each one when it is due."
         click.echo(text, err=True)
+    has_reached_limit = params["limit"] and state.count >= params["limit"]
+    if not has_reached_limit:
+        _report_missed(state)
     return 0
+
+
+def _report_missed(state: MigrationState) -> None:
+    """Raise CommandError if the source has messages that the migration has not reached."""
+    if not state.has_counted_all:
+        click.echo("The source cannot count delayed messages or those that workers hold, so some may remain.", err=True)
+    if not state.missed:
+        return
+    lines = ["Not migrated:"]
+    for queue, count in sorted(state.missed.items()):
+        note = " (the queue is paused)" if queue in state.paused_queues else ""
+        lines.append(f"  {queue}: {counted(count, 'message')}{note}")
+    hint = "Stop its senders and workers, and resume its paused queues. Then -a moves all messages that are due."
+    raise CommandError("Some messages are only in the source.", hint, details="\n".join(lines))
 
 
 def _hand_over(app: Celeriac, source: str, destination: str) -> None:
