@@ -297,6 +297,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
     def stream(self, after: int = 0, timeout: float | None = None) -> Iterator[StreamEvent]:
         """Follow what the task emits, until its state is final. A failure is not raised; `get` does that.
 
+        During an outage of a store it waits, and then goes on with the next event.
+
         Args:
             after: The offset of the last event that the caller already has, or 0 for all events.
             timeout: Seconds to wait in total, or None to wait indefinitely.
@@ -306,7 +308,8 @@ class AsyncResult(ResultBase, Generic[R_co]):
 
         Raises:
             TimeoutError: The task has not finished within `timeout`.
-            BackendUnavailable: A store cannot be reached. Call the method again with the last offset.
+            BackendUnavailable: A store has been unavailable for a minute, or still is when `timeout` ends. Call the
+                method again with the last offset.
             ValueError: `after` is not an offset, or the task's result is ignored, so that its end is unknown.
             RuntimeError: The call would wait inside a task, or the task is in a batch that has not been sent.
         """

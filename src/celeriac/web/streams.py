@@ -36,15 +36,13 @@ def stream_response(app: Celeriac, request: Request, task_id: str, *, timeout_s:
         return Response(status_code=204, headers=RESPONSE_HEADERS)  # tells a browser to stop reconnecting
     if not _OFFSET.fullmatch(last_id):
         raise RequestError("Last-Event-ID", "expected the id of an event; leave it out to read from the start")
-    try:
-        with server_errors("result_backend"):
-            reader = app._celeriac.operations.without_pickle.results.stream(task_id, after=int(last_id))
+    with server_errors("result_backend"):
+        reader = app._celeriac.operations.without_pickle.results.stream(task_id, after=int(last_id))
+        try:
             stored_events = reader.read()
-    except RequestError as error:
-        if not isinstance(error.__cause__, OperationalError):
-            raise
-        # A browser gives up for good after any status but 200.
-        return EventSourceResponse(iter([_unavailable(error)]), headers=RESPONSE_HEADERS)
+        except OperationalError:
+            # A browser gives up for good after any status but 200. The response reads again, and waits or reports.
+            stored_events = []
     messages = _messages(reader, stored_events, timeout_s)
     return EventSourceResponse(messages, headers=RESPONSE_HEADERS, send_timeout=_SEND_TIMEOUT_S)
 

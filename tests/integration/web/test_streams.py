@@ -149,7 +149,7 @@ def test_streams_need_an_access_check_and_a_timeout(site, option, setting):
 def test_a_browser_can_reconnect_after_an_outage():
     with (
         Celeriac("shop", broker="memory://", backend="redis://127.0.0.1:1", set_as_current=False) as app,
-        serving(status_app(app, streams=True, authorize=allow)) as http,
+        serving(status_app(app, streams=True, authorize=allow, stream_timeout_s=0.2)) as http,
     ):
         ((last_id, name, data),) = events_of(read(http, "any"))
     assert (last_id, name, data["error"]) == (

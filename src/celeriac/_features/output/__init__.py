@@ -38,7 +38,7 @@ Read `rules.py` first, and then `run.py`. The modules are imported at their firs
 - `__init__.py` has the public function `emit`.
 - `rules.py` defines a page, and derives the events, with their offsets and discards, from the pages.
 - `pages.py` appends, reads, renews and deletes the pages of a stream.
-- `reader.py` follows a stream until its task has ended.
+- `reader.py` follows a stream until its task has ended, and waits during an outage.
 - `run.py` holds the writers of one run, and works out which attempt a value belongs to.
 - `writers.py` has the buffers and the threads that write them.
 - `states.py` implements `Task.update_state`, and decides whether a state is written at once, buffered or skipped.

@@ -1,14 +1,20 @@
-"""Reading the output stream of a task."""
+"""Reading the output stream of a task.
+
+A reader polls the task's state and the next pages. A read that fails changes nothing, so a wait goes on polling during
+an outage, and then continues with the page that it has not seen yet. Like `AsyncResult.get`, it gives up on an outage that
+does not end.
+"""
 
 from __future__ import annotations
 
 import math
+import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from celeriac._client.results import ResultConsumer
 from celeriac._core.model import states
-from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, DecodeError
 from celeriac._core.model.hidden import ENCRYPTED_TEXT
 from celeriac._core.model.streams import StreamEvent
 from celeriac._core.wire.encrypted_results import check_clear_result
@@ -17,6 +23,36 @@ from celeriac._core.wire.serialization.serializers import load_body
 from celeriac._features.output.pages import Pages
 from celeriac._features.output.rules import EventBuilder
 from celeriac.result.in_tasks import waiting
+
+_OUTAGE_S_MAX = 60.0
+"""How long a wait goes on while its reads fail. This is the longest that `AsyncResult.get` waits on any store."""
+
+
+class _Polls:
+    """The reads of one wait, of which some may fail because a store is unavailable."""
+
+    def __init__(self, fetch: Callable[[], bool]) -> None:
+        self._fetch = fetch
+        self._error: Exception | None = None
+        self._gives_up_at = math.inf
+
+    def is_over(self) -> bool:
+        """Read once, and return whether the wait is over. The outage counts from the first read that has failed."""
+        try:
+            has_news = self._fetch()
+        except (BackendUnavailable, BrokerUnavailable) as exc:  # opening the state store may ask the broker
+            now = time.monotonic()
+            self._error = exc
+            self._gives_up_at = min(self._gives_up_at, now + _OUTAGE_S_MAX)
+            return now >= self._gives_up_at
+        self._error = None
+        self._gives_up_at = math.inf
+        return has_news
+
+    def raise_last_error(self) -> None:
+        """Raise the error of the last read, if that has failed."""
+        if self._error is not None:
+            raise self._error
 
 
 class StreamReader:
@@ -70,16 +106,24 @@ class StreamReader:
         return self._take()
 
     def wait(self, timeout_s: float = math.inf) -> list[StreamEvent]:
-        """Wait for events and return them. Return none after `timeout_s`, or at the end of the stream."""
-        if not self._fetch():
+        """Wait for events and return them. Return none after `timeout_s`, or at the end of the stream.
+
+        Raises:
+            BackendUnavailable: A store has been unavailable for a minute, or still is after `timeout_s`.
+        """
+        polls = _Polls(self._fetch)
+        if not polls.is_over():
             with waiting():
-                self._results.poll(self._fetch, timeout_s)
+                self._results.poll(polls.is_over, timeout_s)
+        polls.raise_last_error()
         return self._take()
 
     async def await_events(self, timeout_s: float = math.inf) -> list[StreamEvent]:
         """Like `wait`, without blocking the event loop."""
+        polls = _Polls(self._fetch)
         with waiting():
-            await self._results.apoll(self._fetch, timeout_s)
+            await self._results.apoll(polls.is_over, timeout_s)
+        polls.raise_last_error()
         return self._take()
 
     def _fetch(self) -> bool:
