@@ -202,7 +202,10 @@ class RedisConnection(RedisTransport):
             except StoreUnavailable as exc:
                 last = exc
             if time.monotonic() + _MASTER_RETRY_S >= deadline:
-                raise last
+                try:
+                    raise last
+                finally:
+                    del last  # it refers to this frame, and the cycle would keep the connection with its buffer
             time.sleep(_MASTER_RETRY_S)
 
     def _connect_listed(self, deadline: float) -> None:

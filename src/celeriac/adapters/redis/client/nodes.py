@@ -138,10 +138,13 @@ class NodeSearch:
 
     def error(self, summary: str) -> Exception:
         """Return the exception for a pass that found no node. A single node's own error needs no summary."""
-        if len(self._tried) == 1 and self.errors:
-            return self.errors[0]
         text = f"{summary}: {self.describe_errors()}"
-        if any(isinstance(each, TlsError) for each in self.errors):
+        errors = self.errors
+        # Their tracebacks refer to this search. The cycle would keep each failed connection with its buffer.
+        self.errors = []
+        if len(self._tried) == 1 and errors:
+            return errors[0]
+        if any(isinstance(each, TlsError) for each in errors):
             return TlsError(text)
         return connection_error(text, maybe_done=False)
 
