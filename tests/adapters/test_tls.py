@@ -17,6 +17,7 @@ import pytest
 from celeriac import Celeriac, chord
 from celeriac._core.model.errors import BackendMisconfigured, BrokerMisconfigured, MissingDependency
 from celeriac._settings.adapters import make_backend, make_broker, make_state
+from celeriac.adapters.base import tls_contexts
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.tls import TlsOptions, parse_tls_options
 from celeriac.adapters.table import BACKENDS, BROKERS, backend_row, broker_row
@@ -390,6 +391,25 @@ def test_the_drivers_own_parameter_for_an_authority_also_verifies_the_host_name(
             pass
 
 
+def test_a_database_verifies_each_new_connection_with_the_current_file(database, ca, tmp_path):
+    url = database.new_database()
+    trusted = tmp_path / "trusted.crt"
+    own_name = "sslrootcert" if isinstance(database, PostgresServer) else "ssl_ca"
+    for options in ({"ssl_ca_certs": str(trusted)}, {"connect_args": {own_name: str(trusted)}}):
+        given = {"broker_url": url, "broker_transport_options": options}
+        shutil.copy(ca.cert, trusted)
+        with opened(make_broker, **given) as broker:
+            assert session_of(broker)[0]
+        shutil.copy(ca.expired(), trusted)
+        with pytest.raises(StoreMisconfigured, match="not trusted"), opened(make_broker, **given):
+            pass
+
+
+def test_without_options_a_database_uses_the_tls_that_its_server_offers(database):
+    with opened(make_broker, broker_url=database.new_database()) as broker:
+        assert session_of(broker)[0]
+
+
 def test_a_database_accepts_a_client_certificate(database, ca):
     url, own = database.new_database(), ca.certificate("certified")
     if isinstance(database, PostgresServer):
@@ -444,6 +464,66 @@ celeriac.Celeriac(broker="django://", broker_use_ssl=True).send_task("any")
 """
     ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert "does not offer TLS" in ran.stderr.splitlines()[-1]
+
+
+# ---------------------------------------------------------------- loading certificates
+
+
+@pytest.fixture
+def system_file(ca, tmp_path, monkeypatch):
+    """The file of the system's authorities, which no earlier test has loaded."""
+    path = Path(shutil.copy(ca.cert, tmp_path / "system.crt"))
+    monkeypatch.setenv("SSL_CERT_FILE", str(path))
+    return path
+
+
+@pytest.mark.parametrize(
+    ("scheme", "options"),
+    [
+        *((scheme, {"ssl": True}) for scheme in ("redis", "amqp", "postgresql", "mysql")),
+        ("mysql", {}),
+        ("mysql", {"connect_args": {"ssl_verify_cert": True}}),
+    ],
+)
+@pytest.mark.usefixtures("system_file")
+def test_the_attempts_to_reach_a_server_that_is_down_load_the_certificates_once(scheme, options, monkeypatch):
+    loads = []
+    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *args: loads.append(args))
+    given = {"broker_url": f"{scheme}://user@127.0.0.1:1/0", "broker_transport_options": options}
+    for _ in range(3):
+        with pytest.raises(StoreUnavailable), opened(make_broker, **given):
+            pass
+    assert len(loads) == 1
+
+
+@pytest.mark.parametrize("change", ["overwritten", "replaced", "relinked"])
+@pytest.mark.parametrize("name", ["system", "ca_certs", "certfile", "keyfile"])
+def test_a_renewed_file_is_loaded_at_once(name, change, ca, system_file, tmp_path):
+    own = ca.certificate("client")
+    originals = {"ca_certs": ca.cert, "certfile": own.cert, "keyfile": own.key}
+    paths = {each: Path(shutil.copy(original, tmp_path / each)) for each, original in originals.items()}
+    tls = TlsOptions() if name == "system" else TlsOptions(**{each: str(path) for each, path in paths.items()})
+    path = paths.get(name, system_file)
+    renewed = Path(shutil.copy(path, tmp_path / "renewed"))
+    if change == "relinked":  # as in a secret that Kubernetes mounts
+        path.symlink_to(path.rename(tmp_path / "first"))
+    before = tls.context()
+    assert tls.context() is before
+
+    if change == "overwritten":
+        path.write_text(f"{path.read_text()}\n")
+    elif change == "replaced":
+        renewed.replace(path)
+    else:
+        path.unlink()
+        path.symlink_to(renewed)
+    assert tls.context() is not before
+
+
+def test_certificates_are_loaded_again_after_a_while(tmp_path, monkeypatch):
+    monkeypatch.setattr(tls_contexts, "_REUSE_S_MAX", 0.0)
+    tls = TlsOptions(ca_path=str(tmp_path))
+    assert tls.context() is not tls.context()
 
 
 # ---------------------------------------------------------------- further real servers

@@ -90,6 +90,7 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
         Patch("sqlite3:Cursor", "row_factory"),
     ],
     "adapters/sql/pool.py": [Private("sqlalchemy.pool:QueuePool", "_max_overflow")],
+    "adapters/sql/pymysql_connection.py": [Private("pymysql:Connection", "_create_ssl_ctx")],
     "adapters/sql/results.py": [Patch("sqlalchemy.schema:SchemaItem", "_use_schema_map")],
     "adapters/extra/stomp.py": [
         Patch("stomp.transport:Transport", "receive"),

@@ -127,6 +127,7 @@ OPTIONAL = {
     ("Pyro5", "celeriac.adapters.extra.remote.pyro"),
     ("zmq", "celeriac.adapters.extra.remote.zeromq"),
     ("pymemcache", "celeriac.adapters.extra.tyrant"),
+    ("pymysql", "celeriac.adapters.sql.pymysql_connection"),
     ("boto3", "celeriac.adapters"),
     ("botocore", "celeriac.adapters"),
     ("asgiref", "celeriac.adapters.sql.django"),

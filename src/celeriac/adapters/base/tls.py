@@ -15,6 +15,7 @@ from msgspec import Struct
 from celeriac._core.model.tls import find_tls_options
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable, TlsError
 from celeriac.adapters.base.options import TLS_SWITCHES, parse_flag
+from celeriac.adapters.base.tls_contexts import shared_context
 
 
 class TlsOptions(Struct, frozen=True, kw_only=True):
@@ -41,11 +42,15 @@ class TlsOptions(Struct, frozen=True, kw_only=True):
         return self.cert_reqs != ssl.CERT_NONE
 
     def context(self) -> ssl.SSLContext:
-        """Create a client SSL context.
+        """Return a client SSL context with the current certificates. It is shared, so the caller must not change it.
 
         Raises:
             TlsError: A certificate or key cannot be loaded, or no cipher is selected.
         """
+        return shared_context(self, (self.ca_certs, self.ca_path, self.certfile, self.keyfile), self.new_context)
+
+    def new_context(self) -> ssl.SSLContext:
+        """Create a context for a library that changes it, as HTTP clients do. Raises as `context` does."""
         made = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         made.check_hostname = self.verifies and self.check_hostname
         made.verify_mode = ssl.CERT_REQUIRED if self.verifies else ssl.CERT_NONE

@@ -69,7 +69,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
         at = self._endpoint
         tls = dict[str, Any]()
         if at.tls is not None:
-            tls = {"ssl_context": at.tls.context(), "verify_certs": at.tls.verifies}
+            tls = {"ssl_context": at.tls.new_context(), "verify_certs": at.tls.verifies}
         node = elastic_transport.NodeConfig(at.scheme, at.host, at.port, request_timeout=self._request_timeout_s, **tls)
         self._transport = elastic_transport.Transport(
             [node],
@@ -81,7 +81,7 @@ class ElasticsearchBackend(AtomicKeyValueBackend):
             # Only the context decides. The library would add certifi's authorities, lower the minimum version,
             # and check the host name itself.
             pool = self._transport.node_pool.get().pool
-            pool.conn_kw["ssl_context"] = at.tls.context()
+            pool.conn_kw["ssl_context"] = at.tls.new_context()
             pool.ca_certs = None
             pool.assert_hostname = None if at.tls.check_hostname else False
         if self._request("GET", f"{self._index}/_doc/celeriac-probe", None, {404}).get("error"):

@@ -38,7 +38,8 @@ class HttpClient:
         self._timeouts = httpx.Timeout(_ANSWER_TIMEOUT_S, connect=connect_timeout_s).as_dict()
         # Loading the certificates is slow, and plain HTTP needs none.
         url = urlsplit(base)
-        context = (tls or TlsOptions()).context() if url.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls = tls or TlsOptions()
+        context = tls.new_context() if url.scheme == "https" else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         proxy = None if proxy_bypass(url.netloc) else getproxies().get(url.scheme)
         self._transport = httpx.HTTPTransport(verify=context, proxy=proxy)
         self._lock = threading.Lock()

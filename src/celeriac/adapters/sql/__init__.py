@@ -19,4 +19,6 @@ MySQL
 A sender's open transaction holds locks on the rows of its messages. MySQL waits for every locked row that a locking
 statement reads, even if that row does not match. Rows are therefore locked and deleted through `by_key.py`, so that
 nothing waits for such a transaction.
+
+PyMySQL would load certificates for each attempt to connect, which makes an outage costly (`pymysql_connection.py`).
 """

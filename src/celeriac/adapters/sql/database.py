@@ -222,7 +222,9 @@ class Database:
             self._options["database_engine_callback"](engine)
         if self.family != SQLITE:  # after the callback, whose handlers may change the arguments
             credentials = load_credential_provider(self._options.get("credential_provider"))
-            event.listen(engine, "do_connect", partial(_connect, credentials, self._timeout_s))
+            # A task's own statements stay on the driver's function, which a tracing library may have wrapped.
+            open_driver = _driver_opener(engine) if is_own else engine.dialect.connect
+            event.listen(engine, "do_connect", partial(_connect, open_driver, credentials, self._timeout_s))
             event.listen(engine, "connect", _watch_new_connection, insert=True)
         return engine
 
@@ -375,7 +377,17 @@ def _named_schema(url: sa.URL, options: Mapping[str, Any]) -> str | None:
     return options.get("schema") or url.normalized_query.get("schema", (translated,))[0]
 
 
+def _driver_opener(engine: sa.Engine) -> Callable[..., Any]:
+    """Return the function that opens one of the adapter's own connections, given the driver's arguments."""
+    if engine.driver != "pymysql":
+        return engine.dialect.connect
+    from celeriac.adapters.sql.pymysql_connection import PyMySqlConnection  # deferred: it imports the driver
+
+    return PyMySqlConnection
+
+
 def _connect(
+    open_driver: Callable[..., Any],
     credentials: Callable[[], tuple[str, str]] | None,
     timeout_s: float,
     dialect: Any,
@@ -387,7 +399,7 @@ def _connect(
 
     def connect(arguments: Mapping[str, Any]) -> Any:
         login = {} if credentials is None else dict(zip(("user", "password"), credentials(), strict=True))
-        return dialect.connect(*args, **{**arguments, **{name: value for name, value in login.items() if value}})
+        return open_driver(*args, **{**arguments, **{name: value for name, value in login.items() if value}})
 
     call = current_call.get()
     several = hosts.hosts_in(kwargs) if dialect.driver in LIBPQ_DRIVERS else []

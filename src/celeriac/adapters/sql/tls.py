@@ -70,7 +70,7 @@ class DatabaseTls:
             )
 
     def install(self, engine: sa.Engine) -> None:
-        """Make every connection of `engine` use the options. Files are read each time, as they may be renewed."""
+        """Make every connection of `engine` use the options. A file that has been renewed is read again."""
         if self._driver in LIBPQ_DRIVERS:
             event.listen(engine, "do_connect", self._set_libpq_arguments)
         elif self._driver == "pymysql":

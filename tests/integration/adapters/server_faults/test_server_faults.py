@@ -6,6 +6,7 @@ import time
 from contextlib import closing, contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from celeriac import Celeriac, chord, group
@@ -20,6 +21,14 @@ from support.workers import Site, lines
 
 LEASE_S = 2 * SCALE
 TIMEOUT_S = 0.5 * SCALE
+WATCHED_S = 20
+
+
+def usage_of(worker):
+    """Return the CPU seconds that a worker's processes have used, and their resident bytes."""
+    processes = [psutil.Process(pid) for pid in worker.tree()]
+    cpu_s = sum(each.cpu_times().user + each.cpu_times().system for each in processes)
+    return cpu_s, sum(each.memory_info().rss for each in processes)
 
 
 class Fleet(FaultTestBase):
@@ -64,6 +73,8 @@ class Fleet(FaultTestBase):
 class Outages(Fleet):
     ends_claims = ()
     """The faults after which the server delivers a running task again."""
+    keeps_buffers = ()
+    """The faults during which a worker's memory is known to grow for a while."""
 
     @contextmanager
     def failover(self):
@@ -76,6 +87,12 @@ class Outages(Fleet):
         with self.password_changed():
             self.proxy.reset()
             yield
+
+    @contextmanager
+    def downtime(self):
+        self.proxy.refuse()
+        yield
+        self.proxy.heal()
 
     def start_all(self, count):
         workers, beat_log = [self.worker() for _ in range(count)], self.beat()
@@ -117,6 +134,22 @@ class Outages(Fleet):
         (self.folder / "go").touch()
         assert held.get(WAIT_S) == "held"
         assert self.runs("hold") == (2 if fault in self.ends_claims else 1)
+
+    @pytest.mark.proof
+    @pytest.mark.parametrize("fault", ["downtime", "silence"])
+    def test_an_outage_costs_little_cpu_and_no_memory(self, fault):
+        worker = self.worker().ready()
+        assert self.task("mark", "before").delay().get(WAIT_S) == "before"
+        with getattr(self, fault)():
+            time.sleep(WATCHED_S)  # the first errors import modules, and leave garbage until the first collection
+            cpu_before_s, bytes_before = usage_of(worker)
+            time.sleep(WATCHED_S)
+            cpu_after_s, bytes_after = usage_of(worker)
+        assert (cpu_after_s - cpu_before_s) / WATCHED_S < 0.1
+        assert self.task("mark", "after").delay().get(WAIT_S) == "after"
+        if fault in self.keeps_buffers:
+            pytest.xfail("the buffer of each failed attempt stays until the garbage collector runs")
+        assert bytes_after - bytes_before < 3 << 20
 
     @pytest.mark.parametrize("with_control", [False, pytest.param(True, marks=pytest.mark.proof)])
     def test_workers_and_beat_replace_connections_that_stay_silent(self, with_control):
@@ -333,6 +366,7 @@ class TestOnSqlite(faults.OnSqlite, Outages, FullServer):
 
 class TestOnRabbit(faults.OnRabbit, Outages, FullServer, Refusals):
     ends_claims = ("rotation",)  # it resets the connection, which is the lease
+    keeps_buffers = ("silence",)
 
     @pytest.mark.parametrize("age_s", [0, 3, 7])
     def test_a_silence_below_two_heartbeats_keeps_a_task_that_is_moving_to_its_hold_queue(self, age_s):

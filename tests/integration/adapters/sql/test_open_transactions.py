@@ -22,9 +22,7 @@ SIZES = [30, *(pytest.param(size, marks=pytest.mark.proof) for size in (1, 3, 10
 
 @pytest.fixture(scope="module", params=variants("mysql", "postgres", first="mariadb"))
 def url(request, tmp_path_factory):
-    url = clean_url(request, request.param, tmp_path_factory.getbasetemp())
-    # PyMySQL would load the system's certificates for each connection, which takes longer than a test.
-    return url if request.param == "postgres" else f"{url}?ssl_disabled=true"
+    return clean_url(request, request.param, tmp_path_factory.getbasetemp())
 
 
 @pytest.fixture

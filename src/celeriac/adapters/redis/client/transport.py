@@ -135,7 +135,7 @@ class RedisTransport:
         """
         self.close()
         self.where = f"Redis at {target}" if isinstance(target, str) else f"Redis at {target[0]}:{target[1]}"
-        # Built for every connection, because certificates on disk may be renewed while the process runs.
+        # Not kept for the next connection, because certificates on disk may be renewed while the process runs.
         context = tls and tls.context()
         try:
             sock = _create_socket(target, timeout_s)
