@@ -98,7 +98,8 @@ class RedisTransport:
         self._spin_pause = 0
         self._spin_misses = 0
         self._wait_s = 0.0
-        self._chunk = bytearray(_CHUNK_BYTES)
+        self._chunk = bytearray()
+        """The buffer for reads. It is allocated once a socket is open, so that a refused attempt to connect needs none."""
         self._reader = self._fresh_reader()
         self._gets = self._reader.gets
         self.where = ""
@@ -164,6 +165,7 @@ class RedisTransport:
         self._gets = self._reader.gets
         if self._kernel_timeouts:
             sock.settimeout(None)
+        self._chunk = self._chunk or bytearray(_CHUNK_BYTES)
         self._sock = sock
         self._set_timeout(timeout_s)
 
