@@ -73,8 +73,6 @@ class Fleet(FaultTestBase):
 class Outages(Fleet):
     ends_claims = ()
     """The faults after which the server delivers a running task again."""
-    keeps_buffers = ()
-    """The faults during which a worker's memory is known to grow for a while."""
 
     @contextmanager
     def failover(self):
@@ -147,8 +145,6 @@ class Outages(Fleet):
             cpu_after_s, bytes_after = usage_of(worker)
         assert (cpu_after_s - cpu_before_s) / WATCHED_S < 0.1
         assert self.task("mark", "after").delay().get(WAIT_S) == "after"
-        if fault in self.keeps_buffers:
-            pytest.xfail("the buffer of each failed attempt stays until the garbage collector runs")
         assert bytes_after - bytes_before < 3 << 20
 
     @pytest.mark.parametrize("with_control", [False, pytest.param(True, marks=pytest.mark.proof)])
@@ -366,7 +362,6 @@ class TestOnSqlite(faults.OnSqlite, Outages, FullServer):
 
 class TestOnRabbit(faults.OnRabbit, Outages, FullServer, Refusals):
     ends_claims = ("rotation",)  # it resets the connection, which is the lease
-    keeps_buffers = ("silence",)
 
     @pytest.mark.parametrize("age_s", [0, 3, 7])
     def test_a_silence_below_two_heartbeats_keeps_a_task_that_is_moving_to_its_hold_queue(self, age_s):

@@ -263,4 +263,7 @@ def connect(
         except StoreUnavailable as exc:
             on_failure(endpoint)
             failed = failed if isinstance(failed, TlsError) else exc
-    raise failed
+    try:
+        raise failed
+    finally:
+        del failed  # it refers to this frame, and the cycle would keep each attempt's buffer
