@@ -158,18 +158,21 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
     if state.mixed and head.task in INTERNAL_TASKS:
         task = _in_served_pool(state, task, delivery)
     job = InFlightJob(state.take_seq(), arrival, head, task, release_at)
-    job.message_state = _first_message_state(state, task, delivery)
+    job.message_state = _first_message_state(state, job)
     if delivery.crashes and delivery.crashes >= state.policy.crash_limit:
         _fail_at_crash_limit(state, job, now, out)
         return None
     return job
 
 
-def _first_message_state(state: EngineState, task: TaskPolicy, delivery: Delivery) -> MessageState:
-    if task.acks_late is False and not delivery.message.ordered:  # an acknowledgement frees the lane
+def _first_message_state(state: EngineState, job: InFlightJob) -> MessageState:
+    delivery = job.arrival.delivery
+    if delivery.needs_start_record:
+        return "needs_start_record"
+    if job.is_at_most_once:
         return "needs_early_ack"
     # A task can end a single process before it is reported as running, and would then end every worker in turn.
-    if delivery.needs_start_record or (state.policy.single_process and history_of(delivery) > 0):
+    if state.policy.single_process and history_of(delivery) > 0:
         return "needs_start_record"
     return "leased"
 

@@ -132,6 +132,10 @@ def _request_confirmation(state: EngineState, child: ChildState, job: InFlightJo
     """Reserve the slot until the broker confirms the job's early acknowledgement, or has recorded its start."""
     job.phase = "confirming"
     child.awaiting += 1
+    _ask_broker(state, job, out)
+
+
+def _ask_broker(state: EngineState, job: InFlightJob, out: StepOutput) -> None:
     receipt = job.arrival.delivery.receipt
     assert receipt not in state.confirming, "a message must not await two confirmations"
     state.confirming[receipt] = job
@@ -155,11 +159,15 @@ def on_confirmed(state: EngineState, event: Confirmed, now: Now, out: StepOutput
 
 def _start_confirmed(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
     """Send a confirmed job to its child, unless a cancellation, a shutdown or the child's exit has come in between."""
+    may_run = job.cancel is None and state.may_start(job)
     if job.message_state == "needs_early_ack":
         job.message_state = "acked"
+    elif may_run and job.is_at_most_once:
+        job.message_state = "needs_early_ack"
+        _ask_broker(state, job, out)
+        return
     else:
         job.message_state = "leased"
-    may_run = job.cancel is None and state.may_start(job)
     child = _stop_awaiting(state, job, keep=may_run)
     if child is not None:
         job.sent_at = now.monotonic

@@ -111,7 +111,8 @@ MessageState = Literal["leased", "needs_start_record", "needs_early_ack", "acked
 """What the broker knows of a job's message, and must learn before the job starts.
 
 - ``leased``: This node holds its lease, and settles it with the outcome.
-- ``needs_start_record``: It may have crashed a worker. Once it has a slot, its start is recorded and it is ``leased``.
+- ``needs_start_record``: It may have crashed a worker. Once it has a slot, its start is recorded, which lets the
+  broker discard a duplicate. It is then ``leased``, or ``needs_early_ack`` if it runs at most once.
 - ``needs_early_ack``: It runs at most once. Once it has a slot, it is acknowledged.
 - ``acked``: It has left the broker, so only the result remains to be committed.
 - ``lost``: Its lease has ended, so the outcome is discarded.
@@ -177,6 +178,11 @@ class InFlightJob(Struct, gc=False):
     def acked(self) -> bool:
         """Whether the message has left the broker, so that it cannot be delivered again."""
         return self.message_state == "acked"
+
+    @property
+    def is_at_most_once(self) -> bool:
+        """Whether its message is acknowledged before it starts. In an ordered lane, that would free the lane."""
+        return self.task.acks_late is False and not self.arrival.delivery.message.ordered
 
     @property
     def needs_idle_slot(self) -> bool:

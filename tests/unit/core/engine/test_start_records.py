@@ -2,7 +2,7 @@
 
 import pytest
 
-from celeriac._core.engine.effects import RecordStart
+from celeriac._core.engine.effects import RecordStart, RunJobs
 from celeriac._core.engine.events import ChildDied, Confirmed, StopRequested
 from celeriac._core.model.message import Ack, Release
 
@@ -55,9 +55,14 @@ def test_a_job_that_loses_its_slot_during_the_start_record_is_released_without_a
     assert (node.item().receipt, node.item().verdict) == (asked.receipt, Release())
 
 
-def test_an_at_most_once_job_needs_no_start_record(driver):
+def test_an_at_most_once_job_is_acknowledged_after_its_start_record_and_only_then_runs(driver):
     node = driver()
     node.up()
     node.deliver("once", needs_start_record=True)
-    assert not node.of(RecordStart)
+    (asked,) = node.of(RecordStart)
+    assert not node.items()
+    node.step(Confirmed((asked.receipt,), ()))
     assert node.item().confirm
+    assert not node.of(RunJobs)
+    node.step(Confirmed((asked.receipt,), ()))
+    assert node.of(RunJobs)
