@@ -1,362 +1,226 @@
-"""Copies of one message: whatever fails in between, one of them is run, and where each holder knows what it has, only one."""
+"""Copies of one RabbitMQ message: whatever fails in between, some copy runs, and a second start is marked."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
 from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
-from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.message import Message
+from celeriac.adapters.amqp import dedupe
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.dedupe import (
+    ClaimRequest,
+    ClaimResult,
+    CopyClaim,
     CopyId,
     Deduplicator,
-    follow_copy,
+    alias_of,
+    claim_name,
+    follow_copies,
+    identify,
+    next_copy,
+    original_copy,
     parse_copy_id,
-    unclaimed_copy,
 )
-from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import StateStore
 from celeriac.adapters.memory.backend import MemoryBackend
-from celeriac.adapters.sqlite.kv import SqliteKv
+from support.amqp_interleavings import TASK, Held, Rules, Scenario, Search, Stored, Worker
+
+NAMED = (Stored(TASK, "root:0:"),)
+UNNAMED = (Stored(TASK, ""),)
+FORWARDED_TWICE = (Stored(TASK, "root:0:", was_forwarded=True),) * 2
+PUBLISHED_TWICE = (Stored(TASK, "root:0:a"), Stored(TASK, "root:0:b"))
+
+SMALL = {
+    "an ordinary task": Scenario(NAMED, moves=1, faults=1),
+    "two moves without a copy id": Scenario(UNNAMED, moves=2, faults=0),
+    "two moves": Scenario(NAMED, moves=2, faults=0),
+    "a follow-up": Scenario(NAMED, moves=0, faults=1, has_follow_up=True),
+    "forwarded twice": Scenario(FORWARDED_TWICE, moves=1, faults=0),
+    "published twice": Scenario(PUBLISHED_TWICE, moves=1, faults=0),
+    "a kill during a return": Scenario(NAMED, moves=1, faults=1, only_kills=True),
+}
+LARGE = {
+    "a task without a copy id": Scenario(UNNAMED, moves=1, faults=1),
+    "three moves": Scenario(NAMED, moves=3, faults=0),
+    "two faults": Scenario(NAMED, moves=0, faults=2),
+    "a follow-up without a copy id": Scenario(UNNAMED, moves=0, faults=1, has_follow_up=True),
+    "forwarded twice, with a fault": Scenario(FORWARDED_TWICE, moves=0, faults=1),
+    "published twice, with a kill": Scenario(PUBLISHED_TWICE, moves=1, faults=1, only_kills=True),
+}
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        *(pytest.param(scenario, id=name) for name, scenario in SMALL.items()),
+        *(pytest.param(scenario, id=name, marks=pytest.mark.proof) for name, scenario in LARGE.items()),
+    ],
+)
+def test_in_every_interleaving_some_copy_runs_and_no_second_start_is_unmarked(scenario: Scenario) -> None:
+    outcome = Search(Rules(), scenario).run()
+    assert not outcome.violation, "\n".join(outcome.steps)
+
+
+class TokenClaim(NamedTuple):
+    copy: CopyId
+    owner: int
+    number: int
+
+    @property
+    def token(self) -> str:
+        return f"{self.owner}.{self.number}"
+
+
+class TokenRules(Rules):
+    """A design that loses tasks. A copy names the claim under which it was made, and a newer claim discards it."""
+
+    has_identities = True
+
+    def needs_claim(self, text: str, *, was_delivered: bool, was_forwarded: bool) -> bool:
+        return was_delivered or not dedupe.is_original_copy(text)
+
+    def claim(self, store: dict[Any, Any], worker: Worker, held: Held) -> tuple[bool, bool]:
+        if held.phase == "recording" and held.is_from_hold_queue:
+            return False, False
+        if not self._should_run(store.get(TASK), held.copy):
+            return True, False
+        self._record(store, worker, held.copy)
+        return False, False
+
+    def name_copy(self, store: dict[Any, Any], worker: Worker, held: Held, *, is_unclaimed: bool) -> str:
+        recorded = store.get(TASK)
+        is_taken_over = recorded is not None and recorded.copy == held.copy and recorded.owner != worker.identity
+        if is_taken_over or not self._should_run(recorded, held.copy):
+            return ""
+        return f"{next_copy(held.copy)}_{self._record(store, worker, held.copy).token}"
+
+    def _record(self, store: dict[Any, Any], worker: Worker, copy: CopyId) -> TokenClaim:
+        claim = TokenClaim(copy, worker.identity, store[TASK].number + 1 if TASK in store else 1)
+        store[TASK] = claim
+        return claim
+
+    def _should_run(self, recorded: TokenClaim | None, copy: CopyId) -> bool:
+        if recorded is None or recorded.copy == copy:
+            return True
+        if recorded.copy.generation >= copy.generation:
+            return False
+        _, _, base = copy.nonce.partition("_")
+        return not base or base == recorded.token or recorded.copy.generation < copy.generation - 1
+
+
+class NoDoubtRecorded(Rules):
+    def judge_claim(self, recorded: CopyClaim | None, request: ClaimRequest) -> ClaimResult:
+        return dedupe.judge_claim(recorded, request._replace(is_suspect=False))
+
+
+class NoAliases(Rules):
+    def name_copy(self, store: dict[Any, Any], worker: Worker, held: Held, *, is_unclaimed: bool) -> str:
+        return next_copy(held.copy)
+
+
+@pytest.mark.parametrize(
+    ("rules", "scenario", "violation"),
+    [
+        (TokenRules, SMALL["two moves"], "lost"),
+        (TokenRules, SMALL["forwarded twice"], "two starts are unmarked"),
+        (NoDoubtRecorded, LARGE["a task without a copy id"], "a second start is unmarked"),
+        (NoAliases, SMALL["published twice"], "two starts are unmarked"),
+    ],
+)
+def test_the_search_finds_the_faults_of_other_rules(rules: type[Rules], scenario: Scenario, violation: str) -> None:
+    outcome = Search(rules(), scenario).run()
+    print(*outcome.steps, sep="\n")
+    assert outcome.violation == violation
+
+
+# ------------------------------------------------------------------------------------------------ through a real store
 
 MESSAGE = Message("a", "t", "q", b'{"retries":0}', b"[]")
 _numbers = count()
 
 
-def first_copy() -> str:
-    """Return the copy id of an original with a root of its own."""
-    return CopyId(root=f"r{next(_numbers)}", nonce="0").text()
+@pytest.fixture
+def store() -> StateStore:
+    backend = MemoryBackend(f"memory://duplicates-{next(_numbers)}", {})
+    return StateStore(backend, AmqpBroker("amqp://", {}), "amqp", namespace="here")
 
 
-def is_copy(text: str) -> bool:
-    return parse_copy_id(text).generation > 0
+def request(name: str, message: Message = MESSAGE, **facts: bool) -> ClaimRequest:
+    return ClaimRequest(message, identify(name), **facts)
 
 
-class WeakKv(SqliteKv):
-    """A store that may fail a call, before or after it has its effect."""
+def fates(store: StateStore, requests: Sequence[ClaimRequest]) -> list[str]:
+    def fate(asked: ClaimRequest, result: ClaimResult) -> str:
+        if dedupe.is_superseded(asked.copy, result.claim.copy):
+            return "discarded"
+        return "marked" if result.is_repeat else "runs"
 
-    fails: str = ""
-
-    def _failing(self, call: Callable[[], Any]) -> Any:
-        fails, self.fails = self.fails, ""
-        if fails == "before":
-            raise BackendUnavailable("away")
-        answer = call()
-        if fails == "after":
-            raise BackendUnavailable("away")
-        return answer
-
-    def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
-        return self._failing(lambda: SqliteKv.get_many(self, keys))
-
-    def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
-        return self._failing(lambda: SqliteKv.add_if_absent(self, key, value, ttl_s))
-
-    def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
-        return self._failing(lambda: SqliteKv.compare_and_set(self, key, old, new, ttl_s))
+    return list(map(fate, requests, Deduplicator(store).claim(requests)))
 
 
-def make_store() -> tuple[WeakKv, StateStore]:
-    backend = MemoryBackend(f"memory://doubles-{next(_numbers)}", {})
-    backend.kv = WeakKv(backend._handle)
-    return backend.kv, StateStore(backend, AmqpBroker("amqp://", {}), "amqp", namespace="here")
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        (request("r:1:a"), request("r:0:"), "discarded"),
+        (request("r:1:a"), request("r:1:b"), "discarded"),
+        (request("r:1:a"), request("r:2:b"), "runs"),
+        (request("r:0:", is_suspect=True), request("r:1:a"), "marked"),
+        (request("r:0:"), request("r:0:"), "marked"),
+        (request("r:1:a"), request("r:1:a", was_requeued_here=True), "runs"),
+        (request("r:1:a", is_suspect=True), request("r:1:a", was_requeued_here=True), "marked"),
+        (request("r:1:a", is_suspect=True), request("s:0:"), "runs"),
+        (request("_r:1:a"), request("_r:1:b"), "discarded"),
+        (request("_r:5:a"), request("_s:1:b"), "runs"),
+        (request("", is_suspect=True), request("_s:1:b"), "marked"),
+    ],
+)
+def test_the_fate_of_a_second_claim(
+    store: StateStore, first: ClaimRequest, second: ClaimRequest, expected: str
+) -> None:
+    assert fates(store, [first, second]) == ["runs", expected]
 
 
-@dataclass(eq=False)
-class Lying:
-    """One copy in the broker."""
-
-    text: str
-    redelivered: bool = False
-    owner: int | None = None
-    """Which connection has it, by its number; None: it waits in the queue."""
+def test_a_doubt_marks_only_the_next_call_that_reuses_a_task_id(store: StateStore) -> None:
+    requests = [request("", is_suspect=True), request("_r:1:a"), request("_r:2:b"), request("_s:1:c")]
+    assert fates(store, requests) == ["runs", "marked", "runs", "runs"]
 
 
-@dataclass(eq=False)
-class Owner:
-    """A node: what it believes to have, and by which connection."""
-
-    deduplicator: Deduplicator
-    connection: int
-    believes: list[tuple[Lying, int]] = field(default_factory=list)
+def test_a_malformed_claim_is_overwritten(store: StateStore) -> None:
+    store.set_many([(store.key("copies", claim_name(request("r:1:a"))), b"\xff:9")], 60.0)
+    assert fates(store, [request("r:1:a"), request("r:1:b")]) == ["runs", "discarded"]
 
 
-class DuplicatesMachine(RuleBasedStateMachine):
-    """One message, some nodes, a broker that gives back what a dead connection had, and a store that may fail."""
-
-    honest = False
-    """True: a node knows at once when its connection is gone, and the store neither fails nor forgets."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.kv, self.store = make_store()
-        self.lying = [Lying(self.first())]
-        self.connections = count()
-        self.owners = [self.new_owner() for _ in range(3)]
-        self.ends = 0
-
-    def first(self) -> str:
-        return first_copy()
-
-    def new_owner(self) -> Owner:
-        return Owner(Deduplicator(self.store), next(self.connections))
-
-    def _gone(self, connection: int) -> None:
-        for each in self.lying:
-            if each.owner == connection:
-                each.owner, each.redelivered = None, True
-
-    def _ack(self, item: tuple[Lying, int]) -> bool:
-        """Settled, if the connection by which it came has it still."""
-        lying, connection = item
-        if lying in self.lying and lying.owner == connection:
-            self.lying.remove(lying)
-            return True
-        return False
-
-    def _receive(self, owner: Owner, lying: Lying) -> None:
-        lying.owner = owner.connection
-        if lying.redelivered or is_copy(lying.text):
-            try:
-                (ours,) = owner.deduplicator.claim([(MESSAGE, lying.text)])
-            except StoreUnavailable:
-                lying.owner, lying.redelivered = None, True
-                return
-            if not ours:
-                self._ack((lying, owner.connection))
-                return
-        owner.believes.append((lying, owner.connection))
-
-    def _pick(self, at: int, which: int) -> tuple[Owner, tuple[Lying, int] | None]:
-        owner = self.owners[at]
-        return owner, owner.believes[which % len(owner.believes)] if owner.believes else None
-
-    @rule(at=st.integers(0, 2), which=st.integers(0, 5))
-    def deliver(self, at: int, which: int) -> None:
-        """The broker gives one that waits to a node."""
-        waiting = [each for each in self.lying if each.owner is None]
-        if waiting:
-            self._receive(self.owners[at], waiting[which % len(waiting)])
-
-    @rule(
-        at=st.integers(0, 2),
-        which=st.integers(0, 5),
-        dies=st.sampled_from(["", "", "before", "between"]),
-        keeps=st.booleans(),
-    )
-    def copy(self, at: int, which: int, dies: str, keeps: bool) -> None:
-        """A node publishes a copy and acknowledges the original; it may die before either, and may get the copy itself."""
-        owner, item = self._pick(at, which)
-        if item is None:
-            return
-        try:
-            (text,) = owner.deduplicator.copies([(MESSAGE, item[0].text)])
-        except StoreUnavailable:
-            return
-        if text is None:
-            assert not self.honest, "whoever has a message in his hands may copy it"
-            return
-        if dies == "before":
-            self.die(at)
-            return
-        copied = Lying(text)
-        self.lying.append(copied)
-        if dies == "between":
-            self.die(at)
-            return
-        if keeps:
-            self._receive(owner, copied)
-        owner.believes.remove(item)
-        self._ack(item)
-
-    @rule(at=st.integers(0, 2), which=st.integers(0, 5))
-    def end(self, at: int, which: int) -> None:
-        """A node has run it and acknowledges."""
-        owner, item = self._pick(at, which)
-        if item is not None:
-            owner.believes.remove(item)
-            if self._ack(item):
-                self.ends += 1
-                self.buried = item[0].text
-
-    @rule(at=st.integers(0, 2))
-    def die(self, at: int) -> None:
-        """A node dies, and another one begins."""
-        self._gone(self.owners[at].connection)
-        self.owners[at] = self.new_owner()
-
-    @rule(at=st.integers(0, 2), noticed=st.booleans())
-    def lose_connection(self, at: int, noticed: bool) -> None:
-        """What a node had is given back. It may believe for a while that it has it still."""
-        owner = self.owners[at]
-        self._gone(owner.connection)
-        owner.connection = next(self.connections)
-        if noticed or self.honest:
-            owner.believes.clear()
-
-    @precondition(lambda self: not self.honest)
-    @rule(fails=st.sampled_from(["before", "after"]))
-    def fail(self, fails: str) -> None:
-        """The next call of the store fails."""
-        self.kv.fails = fails
-
-    @precondition(lambda self: not self.honest)
-    @rule()
-    def forget(self) -> None:
-        """The lifetime of what is recorded is over."""
-        self.kv.fails = ""
-        with self.store.session() as kv:
-            kv.delete_many(list(kv.scan("")))
-
-    @precondition(lambda self: self.ends)
-    @rule()
-    def revive(self) -> None:
-        """It was buried at its end, and is put back: whatever is recorded, it runs."""
-        if not self.lying:
-            self.ends -= 1
-            self.lying.append(Lying(unclaimed_copy(self.buried)))
-
-    buried = ""
-    """The copy that ended last, which is the one that a dead letter holds."""
-
-    @invariant()
-    def something_is_left_until_it_has_ended(self) -> None:
-        """The message is never lost."""
-        assert self.lying or self.ends
-
-    @invariant()
-    def it_ends_once(self) -> None:
-        """Where every node knows what it has."""
-        if self.honest:
-            assert self.ends <= 1
-
-    def teardown(self) -> None:
-        """All nodes die; whoever comes after them ends what is left."""
-        self.kv.fails = ""
-        for at in range(3):
-            self.die(at)
-        while self.lying:
-            self.deliver(0, 0)
-            self.end(0, 0)
-        assert self.ends == 1 if self.honest else self.ends
-
-
-class HonestMachine(DuplicatesMachine):
-    honest = True
-
-
-class ForeignMachine(DuplicatesMachine):
-    """The message comes from a sender that says nothing of copies."""
-
-    def first(self) -> str:
-        return ""
-
-
-class FollowUpMachine(DuplicatesMachine):
-    """The message was published twice, since the task it follows from was run twice."""
-
-    honest = True
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.lying.append(Lying(self.first()))
-
-    def first(self) -> str:
-        return follow_copy(0)
-
-    def _receive(self, owner: Owner, lying: Lying) -> None:
-        lying.redelivered = True  # what follows from a task is always claimed
-        super()._receive(owner, lying)
-
-
-@pytest.mark.parametrize("machine", [DuplicatesMachine, HonestMachine, ForeignMachine, FollowUpMachine])
-def test_one_copy_of_a_message_runs_under_any_sequence_of_failures(machine: type[DuplicatesMachine]) -> None:
-    run_state_machine_as_test(machine)
-
-
-def test_only_the_first_claimed_of_an_original_and_its_copy_runs() -> None:
-    for original_first in (True, False):
-        _, store = make_store()
-        first, copier, other = first_copy(), Deduplicator(store), Deduplicator(store)
-        (copy,) = copier.copies([(MESSAGE, first)])
-        assert copy is not None
-        order = [first, copy] if original_first else [copy, first]
-        assert other.claim([(MESSAGE, text) for text in order]) == [True, False]
-
-
-def test_a_node_cannot_copy_a_message_that_another_node_has_since_claimed() -> None:
-    _, store = make_store()
-    first, stale, other = first_copy(), Deduplicator(store), Deduplicator(store)
-    assert stale.claim([(MESSAGE, first)]) == [True]
-    assert other.claim([(MESSAGE, first)]) == [True]
-    assert stale.copies([(MESSAGE, first)]) == [None], "it is in the hands of another"
-    (copy,) = other.copies([(MESSAGE, first)])
-    assert copy is not None
-    assert stale.copies([(MESSAGE, first)]) == [None], "that would take from the copy what it rests on"
-    assert other.claim([(MESSAGE, copy)]) == [True]
-
-
-def test_two_messages_that_were_sent_with_one_id_are_both_run() -> None:
-    _, store = make_store()
-    deduplicator = Deduplicator(store)
-    assert deduplicator.claim([(MESSAGE, first_copy()), (MESSAGE, first_copy())]) == [True, True]
-
-
-def test_follow_ups_are_distinguished_from_their_siblings_and_from_the_next_attempt() -> None:
-    _, store = make_store()
-    deduplicator = Deduplicator(store)
+def test_follow_ups_are_distinguished_from_their_siblings_and_from_the_next_attempt(store: StateStore) -> None:
     again = Message("a", "t", "q", b'{"retries":1}', b"[]")
     replaced = Message("a", "t", "q", b'{"retries":0,"replaced_task_nesting":1}', b"[]")
-    pairs = [(MESSAGE, follow_copy(0)), (MESSAGE, follow_copy(1)), (again, follow_copy(0)), (replaced, follow_copy(0))]
-    assert deduplicator.claim(pairs) == [True] * 4
-    assert deduplicator.claim([(message, follow_copy(read_ordinal(text))) for message, text in pairs]) == [False] * 4
-
-
-def test_a_copy_whose_headers_a_server_has_sorted_is_known() -> None:
-    _, store = make_store()
-    sent = Message("a", "t", "q", b'{"task":"t","id":"a","retries":0,"timelimit":[null,null]}', b"[]")
-    moved = Message("a", "t", "q", b'{"id":"a","retries":0,"task":"t","timelimit":[null,null]}', b"[]")
-    (copy,) = Deduplicator(store).copies([(sent, "")])
-    assert copy is not None
-    assert Deduplicator(store).claim([(sent, "")]) == [True]
-    assert Deduplicator(store).claim([(moved, copy)]) == [False]
-
-
-def read_ordinal(text: str) -> int:
-    return int(parse_copy_id(text).root[1:])
+    for expected in ("runs", "discarded"):
+        for messages in ([MESSAGE, MESSAGE], [again], [replaced]):
+            requests = list(map(request, follow_copies("parent", messages), messages))
+            assert fates(store, requests) == [expected] * len(messages)
 
 
 @pytest.mark.parametrize("order", [1, -1])
-def test_only_one_of_two_duplicates_runs_however_often_they_are_copied_during_an_outage(order: int) -> None:
-    _, store = make_store()
-    node = Deduplicator(store)
-    store.breaker.is_down = True
-    names = [follow_copy(0, "parent")]
+def test_only_one_of_two_duplicates_runs_however_often_one_is_moved_unclaimed(store: StateStore, order: int) -> None:
+    names = follow_copies("parent", [MESSAGE])
     for _ in range(3):
-        (name,) = node.copies([(MESSAGE, names[-1])])
-        assert name is not None
+        name = alias_of(identify(names[-1]))
         assert name not in names
         names.append(name)
-    store.breaker.is_down = False
-    assert node.claim([(MESSAGE, names[-1]), (MESSAGE, follow_copy(0, "parent"))][::order]) == [True, False]
+    (other,) = follow_copies("parent", [MESSAGE])
+    assert fates(store, [request(names[-1]), request(other)][::order]) == ["runs", "discarded"]
 
 
-def test_without_a_store_every_copy_is_run() -> None:
-    deduplicator = Deduplicator(None)
-    (copy,) = deduplicator.copies([(MESSAGE, "")])
-    assert copy is not None
-    assert is_copy(copy)
-    assert deduplicator.claim([(MESSAGE, ""), (MESSAGE, copy)]) == [True, True]
+def test_only_a_newly_sent_message_passes_for_an_original() -> None:
+    original = identify(original_copy())
+    assert dedupe.is_original_copy(original.text())
+    assert not any(map(dedupe.is_original_copy, [alias_of(original), next_copy(original), ""]))
 
 
-@pytest.mark.parametrize("text", ["", "nonsense", "a:b:c:d", "a:1:c", "a:1:c:d:e", "ä:1:b:c", "x" * 200])
-def test_an_unreadable_copy_id_counts_as_an_original(text: str) -> None:
-    assert parse_copy_id(text) == parse_copy_id("")
-    assert not is_copy(text)
+@pytest.mark.parametrize("text", ["", "nonsense", "a:b:c:d", ":1:c", "a:1:c:d:e", "ä:1:b:c", "x" * 200])
+def test_a_message_with_an_unreadable_copy_id_gets_a_late_root(text: str) -> None:
+    assert parse_copy_id(text) is None
+    assert identify(text).has_late_root

@@ -337,7 +337,7 @@ def header_with(changes, is_sorted=False, repeated=None, **properties):
 
 def test_every_changed_byte_of_a_known_layout_is_noticed():
     changes = {"group_index": 1, "trace": {"id": "a"}, "at": 1.5}
-    header = header_with(changes, reply_to="r", app_id="celeriac/1 0 0 - a:0::")
+    header = header_with(changes, reply_to="r", app_id="celeriac/1 0 0 - a:0:")
     for place, flipped_bits in product(range(len(header)), (0x01, 0x80)):
         decoder = FastDecoder()
         assert decoder.decode(header, USUAL.body, "q")
@@ -453,7 +453,7 @@ odd_headers = st.dictionaries(
 @given(odd_headers, st.binary(max_size=40), shorts, shorts, shorts, st.integers(0, 255))
 @example({"x-celeriac": '{"task":1}'}, b"", "i", "celeriac/1 0 0 x", "", 0)
 @example({"x-celeriac": '{"id":"","properties":"{","eta":null,"priority":"high"}'}, b"", "i", "celeriac/1 0 0 x", "", 1)
-@example({"x-celeriac": '{"properties":"[1]"}', "id": "j"}, b"", "i", "celeriac/1 0 0 rfx a", "", 2)
+@example({"x-celeriac": '{"properties":"[1]"}', "id": "j"}, b"", "i", "celeriac/1 0 0 rsx a", "", 2)
 @example({"task": "t", "id": "i"}, b"", "i", "", UNREADABLE, 2)
 def test_arbitrary_headers_decode_to_a_message_or_an_unreadable_one_with_a_reason(
     headers, body, known, app_id, kind, mode

@@ -406,10 +406,7 @@ def test_without_a_state_store_the_rest_of_a_chain_runs_twice_and_is_logged(
         site.start()
         eventually(lambda: len(site.runs("third")) >= 2, WAIT_S)
         for result in (third.parent, third):
-            warning = (
-                "Task step[ID] may have run before (attempt 2): "
-                "the task before it may have sent it twice, and no state_backend is set"
-            )
+            warning = "Task step[ID] may have run before (attempt 2): the task before it may have sent it twice"
             eventually(lambda result=result, warning=warning: warning in site.warnings(result.id), WAIT_S)
 
 

@@ -78,7 +78,7 @@ _REPEATS = {
     Cause.HELD_BY_LOST_WORKER: (LOG_MAYBE_REPEATED, "its previous worker was lost while it held the message"),
     Cause.REDELIVERED: (LOG_MAYBE_REPEATED, "it was delivered before, to a worker that was lost or gave it back"),
     Cause.UNREADABLE: (LOG_MAYBE_REPEATED, "the output of the process that held it was corrupt"),
-    Cause.SENT_TWICE: (LOG_MAYBE_REPEATED, "the task before it may have sent it twice, and no state_backend is set"),
+    Cause.SENT_TWICE: (LOG_MAYBE_REPEATED, "the task before it may have sent it twice"),
 }
 
 

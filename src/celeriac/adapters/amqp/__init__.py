@@ -2,7 +2,8 @@
 
 RabbitMQ pushes messages to a consumer, and a message that waits in a queue cannot be changed. To record anything about
 a message, such as a delay or a crash, this adapter therefore publishes a copy and acknowledges the original (ADR 6).
-Revocations, pauses and failures are kept in the state store.
+Revocations, pauses and failures are kept in the state store. If a crash leaves both a message and its copy, one is
+discarded only if the other was taken, and `dedupe.py` shows why some copy always runs.
 
 Read `broker.py` first, and then `consumer/dispatch.py`, which has the states of a delivery. `client/` and `codec/` are
 Celeriac's own AMQP client (ADR 72), and `messages/` converts messages to AMQP's form.

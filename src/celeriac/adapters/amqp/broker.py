@@ -29,8 +29,6 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
-from msgspec.structs import replace
-
 from celeriac._core.model.entities import Entities
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.facts import BrokerFacts
@@ -327,8 +325,7 @@ class AmqpBroker(Broker):
         self._check_open()
         with self._table.lock:
             found = [self._table.find(receipt) for receipt, _ in follow_ups]
-        discards_duplicates = self.state.has_store and not self.state.is_down
-        is_shared = discards_duplicates and all(held is None or held.lineage is None for held in found)
+        is_shared = self._deduplicator.can_claim and all(held is None or held.lineage is None for held in found)
         for some in [follow_ups] if is_shared else [[one] for one in follow_ups]:
             parents: list[tuple[UnackedDelivery, list[Message]]] = []
             with self._table.lock:
@@ -436,7 +433,7 @@ class AmqpBroker(Broker):
         """Return the message of a delivery with the server's name of its queue, or None if it is no longer held."""
         with self._table.lock:
             held = self._table.find(receipt)
-        return None if held is None else replace(held.message, queue=held.consumer.feed.task_queue)
+        return None if held is None else held.message_in_task_queue
 
     @shielded
     def publish_again(self, letters: list[DeadLetter]) -> None:

@@ -33,7 +33,7 @@ from celeriac.adapters.amqp.codec.replies import DeclareOk
 from celeriac.adapters.amqp.consumer.dispatch import history_after, hold_queue_owner
 from celeriac.adapters.amqp.dead_letters import StoredDeadLetter, moved_copy, parse_dead_letter, revived_message
 from celeriac.adapters.amqp.declare import Declarer
-from celeriac.adapters.amqp.dedupe import unclaimed_copy
+from celeriac.adapters.amqp.dedupe import alias_of, identify
 from celeriac.adapters.amqp.header_limit import fit_headers
 from celeriac.adapters.amqp.messages.tasks import DecodedDelivery, copy_properties, decode_message
 from celeriac.adapters.amqp.topology import AmqpTopology, Route
@@ -316,7 +316,7 @@ def _task_copy(delivery: GetOk, queue: str) -> Outgoing:
     _, marks, deaths, delivery_count = decode_message(delivery.header, delivery.body, queue)
     marks = structs.replace(
         marks,
-        copy=unclaimed_copy(marks.copy),
+        copy=alias_of(identify(marks.copy)),
         attempts=marks.attempts + delivery_count,
         suspect=marks.suspect or delivery_count > 0,
         history=history_after(marks, was_held=hold_queue_owner(deaths) is not None, returns=delivery_count),

@@ -26,7 +26,7 @@ from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.properties import decode_properties, encode_properties
 from celeriac.adapters.amqp.declare import REFUSED_S, DeclareQueue, Declarer
-from celeriac.adapters.amqp.dedupe import unclaimed_copy
+from celeriac.adapters.amqp.dedupe import identify, next_copy, original_copy
 from celeriac.adapters.amqp.header_limit import CONTENT_HEAD
 from celeriac.adapters.amqp.messages.deaths import TRANSIT_PREFIXES
 from celeriac.adapters.amqp.messages.headers import DEATHS, DELIVERY_COUNT
@@ -111,6 +111,9 @@ def dead_copy(
     """
     arrival = decode_message(header, body, queue)
     marks = structs.replace(arrival.marks, crashes=death_info.crashes, running=False, history=death_info.history)
+    if not death_info.parked:
+        # The call has ended. If it is revived, it is a new one, whose follow-ups must run again.
+        marks = structs.replace(marks, copy=original_copy())
     reason = death_info.reason.encode("utf-8", "replace")
     max_bytes = max(_REASON_BYTES_MIN, min(_REASON_BYTES_MAX, _HEADER_BYTES_MAX - len(header)))
     headers = {
@@ -158,8 +161,7 @@ def revived_message(letter: StoredDeadLetter) -> Outgoing:
         crashes=0,
         running=False,
         suspect=False,
-        copy=unclaimed_copy(marks.copy),
-        follows=letter.death_info.parked and marks.follows,
+        copy=next_copy(identify(marks.copy)),
     )
     return Outgoing("", letter.queue, copy_properties(letter.header, fresh), letter.body)
 

@@ -1,29 +1,33 @@
 """Deduplication of message copies through a key-value store.
 
 A message is moved by publishing a copy and then acknowledging the original. A crash between the two leaves both, and
-both are delivered. Each copy therefore carries its ancestry (`CopyId`), and the store records the most recently claimed
-copy of a message together with a token (`CopyClaim`). The original is claimed before a copy is made, and the copy names
-that token as its base. A consumer that receives either one tries to claim it, and the recorded claim decides:
+both are delivered. Each message therefore has a *copy id* (`CopyId`). Its *root* is shared by all copies of one call,
+and its *generation* is one more than that of the message it replaces. A consumer that receives a possible duplicate
+*claims* it, and the store records the copy that was taken last (`CopyClaim`). Making a copy does not use the store.
 
-- No claim, or a claim on this same copy: the consumer runs it.
-- A claim on a later generation, or on another copy of this generation: that one was already taken, so this one is
-  dropped.
-- A claim on the original with the token that the copy names: the original was not taken again, so the copy runs.
-- A claim on the original with another token: the original was redelivered and taken, so the copy is dropped.
+**A message is discarded only if another copy of it, of the same or a later generation, was taken** (`is_superseded`).
 
-Of a message whose outcome is not known, there is always one that will not be dropped: the one recorded, or a copy that
-names its token. Where nothing is known of a base, a copy is run: twice rather than never.
+Some copy always runs, for this reason. The store names only a copy that a consumer has received, and its consumer
+acknowledges that copy only if the task has ended, if the server has confirmed a copy to replace it, or if the store has
+named another. Neither of those has an earlier generation. So the copy that the store names last, or one that replaces
+it, is in the broker until the task has ended, and nothing supersedes it. A claim that is late, repeated or forgotten
+does not change that.
 
-A sender with a store gives each message a root of its own (`original_copy`). Without one, a message that is sent again
-with the same id and content cannot be told from a leftover of the first.
+Whatever is not superseded runs. If the claim shows that the task may have started elsewhere, it is marked as a repeat
+(`judge_claim`). That happens in two cases:
 
-Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent that
-runs again publishes them again. Their root derives from the parent (`Deduplicator.lineages`) and is the same each time, which
-makes them copies of one generation: the first that is claimed is run.
+- The server has delivered the very same copy twice, as a delay queue may. That cannot be told from a message that was
+  requeued and then moved by an operator's tool, which would be the only one left.
+- A *suspect*, which is a message that came back from a lost consumer, was taken before its copy. That rarely runs both:
+  a suspect is copied and claimed again before it starts, which supersedes the other copy of that generation.
 
-While a worker goes on without its store, it can claim nothing. The copies that it makes then keep the identity of what they
-replace (`_alias_of`), so these rules still hold when the store is back. If a crash leaves both, both run. Its follow-ups are
-new messages, which need no claim, so they run again if their parent does.
+A sender with a state store gives each message a random root (`original_copy`). Any other message gets a *late root*
+from the consumer that receives it. Its redelivery gets another one, so neither is ever discarded for the other. Late
+roots share one claim for each task id, through which they can still mark each other.
+
+Follow-ups (the next step of a chain, callbacks, a retry) are published before their parent is acknowledged, so a parent
+that runs again publishes them again. Their root derives from that of the parent (`lineage_of`), which makes them copies
+of one generation: the first that is claimed runs.
 """
 
 from __future__ import annotations
@@ -41,80 +45,126 @@ from msgspec import Struct
 
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac.adapters.amqp.messages.headers import normalize_header_order
 from celeriac.adapters.base.errors import StoreUnavailable
 from celeriac.adapters.base.state import StateStore
 
-_VALUE = re.compile(rb"([0-9]{1,10}):([A-Za-z0-9._-]*):([A-Za-z0-9._-]*)")
 _KEEP_S = 86400.0
 """How long a claim is kept. A duplicate that arrives later runs again."""
 _TRIES_MAX = 8
 """The limit on compare-and-set attempts. Each failure means that another process succeeded."""
 _NONCE_CHARS = 12
 _LINEAGE_CHARS = 16
-_ROOT_CHARS_MAX = 32
-_TEXT = re.compile(r"([A-Za-z0-9._-]{0,32}):([0-9]{1,9}):([A-Za-z0-9._-]{0,32}):([A-Za-z0-9._-]{0,40})")
+_LATE_PREFIX = "_"
+_AFTER_ORIGINAL_ROOT = ":0:"
+_TEXT = re.compile(r"([A-Za-z0-9._-]{1,32}):([0-9]{1,9}):([A-Za-z0-9._-]{0,32})(?::[A-Za-z0-9._-]{1,32})?")
+"""The root, the generation, the nonce, and the suffix of an alias."""
+_IN_DOUBT = b"?"
 
 
 class CopyId(NamedTuple):
-    """The identity of one copy of a message, carried in `DeliveryMarks.copy`. A message without one is an original."""
+    """The identity of one copy of a message, carried in `DeliveryMarks.copy`."""
 
-    root: str = ""
+    root: str
     """Shared by all copies of one message. Distinguishes two messages that were sent with the same task id."""
     generation: int = 0
     nonce: str = ""
-    base: str = ""
-    """The token under which the original was claimed when this copy was made, if any."""
+    """Distinguishes the copies of one generation."""
+
+    @property
+    def has_late_root(self) -> bool:
+        """Whether a consumer chose the root, so that a redelivery of the original has another."""
+        return self.root.startswith(_LATE_PREFIX)
 
     def text(self) -> str:
         """Return the wire format."""
-        return f"{self.root}:{self.generation}:{self.nonce}:{self.base}"
-
-
-_FIRST = CopyId()
-_AFTER_ORIGINAL_ROOT = _FIRST.text()
+        return f"{self.root}:{self.generation}:{self.nonce}"
 
 
 class CopyClaim(NamedTuple):
-    """The stored record of which copy of a message was claimed last."""
+    """The stored record of which copy of a message was taken last."""
 
-    generation: int
-    nonce: str
-    token: str
+    copy: CopyId
+    is_in_doubt: bool
+    """Whether its task may start without the knowledge of a later copy, which must then be marked as a repeat."""
 
     def value(self) -> bytes:
         """Return the stored format."""
-        return f"{self.generation}:{self.nonce}:{self.token}".encode("ascii")
+        return self.copy.text().encode("ascii") + _IN_DOUBT * self.is_in_doubt
 
 
-class Parent(NamedTuple):
-    """A delivery whose follow-ups are about to be published."""
+class ClaimRequest(NamedTuple):
+    """A delivery that may be a duplicate."""
 
     message: Message
-    copy: str
-    follows: bool
-    """Whether it is a follow-up itself."""
-    is_repeat: bool
-    """Whether an earlier run may have published follow-ups."""
+    """With the server's name of its queue, as an exchange may route a message to several."""
+    copy: CopyId
+    is_suspect: bool = False
+    was_requeued_here: bool = False
+    """Whether this process has requeued it unstarted, which explains an earlier claim on the same copy."""
 
 
-def parse_copy_id(text: str) -> CopyId:
-    """Parse a copy id. Malformed text is treated as an original."""
+class ClaimResult(NamedTuple):
+    """The answer to a `ClaimRequest`."""
+
+    claim: CopyClaim
+    """The record afterwards. If it names another copy, the delivery is discarded."""
+    is_repeat: bool = False
+    """Whether the task may have been started from another message."""
+
+
+# ------------------------------------------------------------------------------------------------------ the rules
+
+
+def is_superseded(copy: CopyId, taken: CopyId) -> bool:
+    """Return whether `copy` is discarded, given that a consumer has taken the copy `taken`."""
+    return taken.root == copy.root and taken != copy and taken.generation >= copy.generation
+
+
+def judge_claim(recorded: CopyClaim | None, request: ClaimRequest) -> ClaimResult:
+    """Decide a claim, given the record in the store."""
+    copy = request.copy
+    if recorded is None:
+        return ClaimResult(CopyClaim(copy, request.is_suspect))
+    if is_superseded(copy, recorded.copy):
+        return ClaimResult(recorded)
+    is_delivered_twice = recorded.copy == copy and not request.was_requeued_here
+    is_repeat = recorded.is_in_doubt or is_delivered_twice
+    # A doubt is not passed on under another root, or it would mark every later call that reuses the task id.
+    is_in_doubt = request.is_suspect or (is_repeat and recorded.copy.root == copy.root)
+    return ClaimResult(CopyClaim(copy, is_in_doubt), is_repeat)
+
+
+def needs_claim(text: str, *, was_delivered: bool, was_forwarded: bool) -> bool:
+    """Return whether a delivery may be a duplicate. The first delivery of an ordinary task is not.
+
+    Args:
+        text: Its copy id, if any.
+        was_delivered: It was requeued, or comes from a hold queue.
+        was_forwarded: It has passed through another queue, such as a delay queue, which may forward it twice.
+    """
+    if was_delivered:
+        return True
+    return bool(text) and (was_forwarded or not is_original_copy(text))
+
+
+# ------------------------------------------------------------------------------------------------------ copy ids
+
+
+def parse_copy_id(text: str) -> CopyId | None:
+    """Parse a copy id. Return None if it is empty or malformed."""
     found = _TEXT.fullmatch(text)
     if found is None:
-        return _FIRST
-    root, generation, nonce, base = found.groups()
-    return CopyId(root.partition(".")[0], int(generation), nonce, base)
+        return None
+    root, generation, nonce = found.groups()
+    return CopyId(root, int(generation), nonce)
 
 
-def should_run(recorded: CopyClaim | None, copy: CopyId) -> bool:
-    """Return whether `copy` should run, given the recorded claim. The module docstring lists the rules."""
-    if recorded is None or (recorded.generation, recorded.nonce) == (copy.generation, copy.nonce):
-        return True
-    if recorded.generation >= copy.generation:
-        return False
-    # If the recorded claim is on the original, a different token means that another consumer took it over.
-    return not copy.base or copy.base == recorded.token or recorded.generation < copy.generation - 1
+def identify(text: str, unique_number: int | None = None) -> CopyId:
+    """Return the copy id in `text`. Without one, return an id with a late root, which is random or `unique_number`."""
+    copy = parse_copy_id(text)
+    if copy is not None:
+        return copy
+    return CopyId(_LATE_PREFIX + (_nonce() if unique_number is None else f"{unique_number:x}"))
 
 
 def original_copy() -> str:
@@ -123,34 +173,107 @@ def original_copy() -> str:
 
 
 def is_original_copy(text: str) -> bool:
-    """Return whether a name comes from `original_copy`. Such a message has no duplicate at its first delivery."""
+    """Return whether a name comes from `original_copy`."""
     return text.endswith(_AFTER_ORIGINAL_ROOT)
 
 
-def follow_copy(ordinal: int, lineage: str = "") -> str:
-    """Return the name of a follow-up: the same root if its parent is repeated, with another nonce.
+def next_copy(copy: CopyId) -> str:
+    """Return the name of a copy that replaces `copy`, and supersedes it once it is taken."""
+    return CopyId(copy.root, copy.generation + 1, _nonce()).text()
 
-    Args:
-        ordinal: How many follow-ups of this parent with the same task id come before it.
-        lineage: Identifies the parent.
+
+def alias_of(copy: CopyId) -> str:
+    """Return a unique name with the same identity, for moving a possible duplicate that has not been claimed.
+
+    With a later generation, it would supersede the copy that has already run.
     """
-    return CopyId(root=f"{lineage}f{ordinal}", nonce=_nonce()).text()
+    return f"{copy.text()}:{_nonce()}"
+
+
+def lineage_of(parent: Message, copy: CopyId) -> str:
+    """Return what identifies a parent of follow-ups, which is the same for all its copies."""
+    name = f"{_run_name(parent)}:{copy.root}"
+    return sha256(name.encode("utf-8", "surrogatepass")).hexdigest()[:_LINEAGE_CHARS]
 
 
 def follow_copies(lineage: str, messages: Sequence[Message]) -> list[str]:
-    """Return the names of all follow-ups of one parent."""
+    """Return the names of all follow-ups of one parent: the same roots if it is repeated, with other nonces."""
     ordinals: defaultdict[str, count[int]] = defaultdict(count)
-    return [follow_copy(next(ordinals[message.id]), lineage) for message in messages]
+    return [CopyId(f"{lineage}f{next(ordinals[message.id])}", nonce=_nonce()).text() for message in messages]
 
 
 def retry_copy(failed_at: float) -> str:
     """Return the name for the retry of a kept failure. All retries of one failure share a root, so only one runs."""
-    return CopyId(root=f"r{round(failed_at * 1e6)}", nonce=_nonce()).text()
+    return CopyId(f"r{round(failed_at * 1e6)}", nonce=_nonce()).text()
 
 
-def unclaimed_copy(text: str) -> str:
-    """Return the id for a copy made without a claim, such as a revived one. If a crash leaves both, both run."""
-    return _next_copy_id(parse_copy_id(text), "")
+def _nonce() -> str:
+    return secrets.token_hex(_NONCE_CHARS // 2)
+
+
+# ------------------------------------------------------------------------------------------------------ the store
+
+
+class Deduplicator:
+    """A registry of claims on messages that may have duplicates. Thread-safe.
+
+    Args:
+        store: The state store. Without one, nothing is claimed and every message runs.
+    """
+
+    def __init__(self, store: StateStore | None) -> None:
+        self._store = store
+
+    @property
+    def has_store(self) -> bool:
+        """Whether duplicates are detected."""
+        return self._store is not None
+
+    @property
+    def is_store_down(self) -> bool:
+        """Whether the worker goes on without its store, so that `claim` fails."""
+        return self._store is not None and self._store.breaker.is_down
+
+    @property
+    def can_claim(self) -> bool:
+        """Whether there is a store, and it is not known to be down."""
+        return self.has_store and not self.is_store_down
+
+    def claim(self, requests: Sequence[ClaimRequest]) -> list[ClaimResult]:
+        """Claim deliveries. Needs `has_store`. Raises a store error, after which they can be claimed again."""
+        store = self._store
+        assert store is not None
+        keys = [store.key("copies", claim_name(request)) for request in requests]
+        # The common case: no claim is recorded.
+        results = [judge_claim(None, request) for request in requests]
+        entries = [(key, result.claim.value()) for key, result in zip(keys, results, strict=True)]
+        added = store.add_many(entries, _KEEP_S)
+        with store.session() as kv:
+            for at, is_added in enumerate(added):
+                if not is_added:
+                    results[at] = _claim_again(kv, keys[at], requests[at])
+        return results
+
+
+def _claim_again(kv: AtomicKvStore, key: str, request: ClaimRequest) -> ClaimResult:
+    """Claim a message that already has a claim. A malformed one is overwritten."""
+    for _ in range(_TRIES_MAX):
+        (value,) = kv.get_many([key])
+        result = judge_claim(None if value is None else _parse_claim(value), request)
+        if result.claim.copy != request.copy or kv.compare_and_set(key, value, result.claim.value(), _KEEP_S):
+            return result
+    raise StoreUnavailable(f"other processes keep claiming the same message ({key[-80:]}); the claim will be retried")
+
+
+def _parse_claim(value: bytes) -> CopyClaim | None:
+    copy = parse_copy_id(value.removesuffix(_IN_DOUBT).decode("latin-1"))
+    return None if copy is None else CopyClaim(copy, value.endswith(_IN_DOUBT))
+
+
+def claim_name(request: ClaimRequest) -> str:
+    """Return the name under which a delivery is claimed."""
+    root = "" if request.copy.has_late_root else request.copy.root
+    return f"{_run_name(request.message)}:{root}"
 
 
 class _RunHeaders(Struct):
@@ -163,148 +286,9 @@ class _RunHeaders(Struct):
 _decode_run_headers = msgspec.json.Decoder(_RunHeaders).decode
 
 
-class Deduplicator:
-    """A registry of claims on messages that may have duplicates. Thread-safe.
-
-    Without a store, every message may run. Store errors propagate; the message must then stay where it is, neither run
-    nor copied.
-    """
-
-    def __init__(self, store: StateStore | None) -> None:
-        self._store = store
-        self._owner_id = _nonce()
-        self._numbers = count(1)
-
-    @property
-    def has_store(self) -> bool:
-        """Whether duplicates are detected."""
-        return self._store is not None
-
-    @property
-    def is_store_down(self) -> bool:
-        """Whether the worker goes on without its store, so that `claim` fails."""
-        return self._store is not None and self._store.breaker.is_down
-
-    def claim(self, pairs: Sequence[tuple[Message, str]]) -> list[bool]:
-        """Claim (message, copy id) pairs and return whether each one should run. Acknowledge those that should not."""
-        store = self._store
-        if store is None:
-            return [True] * len(pairs)
-        wanted = [(_key(store, message, copy), copy) for message, copy in _parse_pairs(pairs)]
-        # The common case: no claim is recorded.
-        added = store.add_many([(key, self._claim(copy).value()) for key, copy in wanted], _KEEP_S)
-        with store.session() as kv:
-            return [is_added or self._claim_again(kv, *one) for is_added, one in zip(added, wanted, strict=True)]
-
-    def copies(self, pairs: Sequence[tuple[Message, str]]) -> list[str | None]:
-        """Claim (message, copy id) pairs and return the id for a new copy of each.
-
-        None means that another process has claimed the message since. Make no copy and leave the delivery as it is: it
-        is redelivered if it is the one to run.
-        """
-        store = self._store
-        if store is None:
-            return [_next_copy_id(copy, "") for _, copy in _parse_pairs(pairs)]
-        if self.is_store_down:
-            return [_alias_of(copy) for _, copy in _parse_pairs(pairs)]
-        with store.session() as kv:
-            return [self._claim_for_copy(kv, _key(store, message, copy), copy) for message, copy in _parse_pairs(pairs)]
-
-    def lineages(self, parents: Sequence[Parent]) -> list[str]:
-        """Return what identifies each parent of follow-ups, the same for all its runs; empty if no store answers.
-
-        A message that `follows` from a task has a unique root. Any other may be sent again on purpose, or revived, and
-        then its follow-ups must run again: so its first run stores a new token, which repeated runs read.
-        """
-        store = self._store
-        if store is None or self.is_store_down:
-            return [""] * len(parents)
-        lineages: list[str] = []
-        new_tokens: list[tuple[str, bytes]] = []
-        for message, text, follows, is_repeat in parents:
-            key = _key(store, message, parse_copy_id(text))
-            token = b"" if follows else _nonce().encode("ascii")
-            if token and is_repeat:
-                with store.session() as kv:
-                    if not kv.add_if_absent(f"{key}:lineage", token, _KEEP_S):
-                        token = kv.get_many([f"{key}:lineage"])[0] or token
-            elif token:
-                new_tokens.append((f"{key}:lineage", token))
-            lineages.append(sha256(key.encode("utf-8", "surrogatepass") + token).hexdigest()[:_LINEAGE_CHARS])
-        if new_tokens:
-            store.set_many(new_tokens, _KEEP_S)
-        return lineages
-
-    def _claim_again(self, kv: AtomicKvStore, key: str, copy: CopyId) -> bool:
-        """Claim a copy of a message that already has a claim, if the rules allow it."""
-        claim = self._claim(copy)
-        for _ in range(_TRIES_MAX):
-            value, recorded = _load_claim(kv, key)
-            if not should_run(recorded, copy):
-                return False
-            if kv.compare_and_set(key, value, claim.value(), _KEEP_S):
-                return True
-        raise _contention_error(key)
-
-    def _claim_for_copy(self, kv: AtomicKvStore, key: str, copy: CopyId) -> str | None:
-        claim = self._claim(copy)
-        for _ in range(_TRIES_MAX):
-            value, recorded = _load_claim(kv, key)
-            if recorded is not None and not self._is_ours(recorded, copy):
-                return None
-            if kv.compare_and_set(key, value, claim.value(), _KEEP_S):
-                return _next_copy_id(copy, claim.token)
-        raise _contention_error(key)
-
-    def _is_ours(self, recorded: CopyClaim, copy: CopyId) -> bool:
-        """Return True unless another process has since claimed this message or another copy of it."""
-        if (recorded.generation, recorded.nonce) != (copy.generation, copy.nonce):
-            return should_run(recorded, copy)
-        return recorded.token.startswith(f"{self._owner_id}.")
-
-    def _claim(self, copy: CopyId) -> CopyClaim:
-        return CopyClaim(copy.generation, copy.nonce, f"{self._owner_id}.{next(self._numbers)}")
-
-
-def _parse_pairs(pairs: Sequence[tuple[Message, str]]) -> list[tuple[Message, CopyId]]:
-    return [(message, parse_copy_id(text)) for message, text in pairs]
-
-
-def _contention_error(key: str) -> StoreUnavailable:
-    return StoreUnavailable(f"other processes keep claiming the same message ({key[-80:]}); the claim will be retried")
-
-
-def _next_copy_id(copy: CopyId, base: str) -> str:
-    return CopyId(copy.root, copy.generation + 1, _nonce(), base).text()
-
-
-def _alias_of(copy: CopyId) -> str:
-    """Return a unique name that has the same claim as `copy`, and does not pass for a newly sent message."""
-    root = f"{copy.root}.{_nonce()}"[:_ROOT_CHARS_MAX]
-    base = copy.base if copy.generation else "-"  # `should_run` does not read the base of the first generation
-    return copy._replace(root=root, base=base).text()
-
-
-def _key(store: StateStore, message: Message, copy: CopyId) -> str:
+def _run_name(message: Message) -> str:
     try:
         names = _decode_run_headers(message.headers or b"{}")
     except msgspec.MsgspecError:
         names = _RunHeaders()
-    # Other clients' messages have no root, so a hash of the content distinguishes messages with the same id.
-    root = copy.root or sha256(normalize_header_order(message.headers) + message.body).hexdigest()[:_NONCE_CHARS]
-    run = f"{message.id}:{names.retries or 0}:{names.replaced_task_nesting or 0}"
-    return store.key("copies", f"{message.queue}:{run}:{root}")
-
-
-def _load_claim(kv: AtomicKvStore, key: str) -> tuple[bytes | None, CopyClaim | None]:
-    """Return the stored value and the claim parsed from it. A malformed value yields no claim and is overwritten."""
-    (value,) = kv.get_many([key])
-    found = None if value is None else _VALUE.fullmatch(value)
-    if found is None:
-        return value, None
-    generation, nonce, token = found.groups()
-    return value, CopyClaim(int(generation), nonce.decode(), token.decode())
-
-
-def _nonce() -> str:
-    return secrets.token_hex(_NONCE_CHARS // 2)
+    return f"{message.queue}:{message.id}:{names.retries or 0}:{names.replaced_task_nesting or 0}"

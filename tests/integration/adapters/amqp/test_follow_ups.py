@@ -9,7 +9,7 @@ import pytest
 
 from celeriac._core.model.clock import SystemClock
 from celeriac._core.model.entities import Entities, Exchange, Queue
-from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
+from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.message import Ack, Message, Release, Settlement
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.redis.backend import RedisBackend
@@ -261,28 +261,6 @@ def test_a_refused_follow_up_fails_only_its_parent_and_the_others_are_delivered_
         assert runs(broker) == Counter(CHILDREN)
     else:
         assert stored(rabbit_vhost) == Counter(CHILDREN)
-
-
-@pytest.mark.never_rerun
-def test_follow_ups_are_published_once_and_only_after_the_state_store_has_the_batch(
-    rabbit_vhost, state, open_broker, monkeypatch
-):
-    rabbit_vhost.declare("next")
-    broker = open_broker(rabbit_vhost.url(), state=state)
-    settlements = finish_parents(broker)
-    committer = committer_of(broker)
-    set_many = state.kv.set_many
-
-    def write_half(entries, ttl_s):
-        set_many(entries[: PARENTS // 2], ttl_s)
-        raise BackendUnavailable("the connection was lost")
-
-    with monkeypatch.context() as patch, pytest.raises(BrokerUnavailable):
-        patch.setattr(state.kv, "set_many", write_half)
-        committer.commit(settlements, None)
-    assert not stored(rabbit_vhost)
-    committer.commit(settlements, None)
-    assert runs(broker) == Counter(CHILDREN)
 
 
 def test_a_node_with_too_many_waiting_follow_ups_takes_only_from_the_full_queue(rabbit_vhost, open_broker, monkeypatch):

@@ -281,7 +281,7 @@ for _ in range(60):
 _VALID = {"id": "x", "task": "t", "eta": "2020-01-01T00:00:00+00:00", "retries": 0}
 MALFORMED: Mapping[str, Properties] = {
     "nothing": Properties(),
-    "marks-of-a-long-life": Properties(app_id="celeriac/1 999999999 0 fx 0:999999999:a:b"),
+    "marks-of-a-long-life": Properties(app_id="celeriac/1 999999999 0 sx 0:999999999:a:b"),
     "marks-of-other-copies": Properties(app_id="celeriac/1 1 0 r root:1:nonce:base", headers=encode_table({"id": "x"})),
     "a-large-table": Properties(headers=encode_table({f"h{number}": "x" * 100 for number in range(1000)})),
     "a-deep-table": Properties(headers=encode_table(_DEEP)),

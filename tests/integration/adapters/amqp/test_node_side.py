@@ -594,5 +594,17 @@ def test_with_a_state_store_no_task_is_repeated_if_a_node_dies_during_a_bulk_rel
     dying.close()
     other = node()
     wait_until(lambda: other.admin.depth(["q"])[0].ready == 40, BOUND_S * scale(), "both of each wait")
-    deliveries = [*heard(other, 20), *other.take(["q"], 100, 1.0)]
-    assert sorted(delivery.message.id for delivery in deliveries) == sorted(names)
+    started = []
+
+    def start_as_a_worker_does(deliveries):
+        stale = other.record_start([delivery.receipt for delivery in deliveries if delivery.needs_start_record])
+        started.extend(delivery.message.id for delivery in deliveries if delivery.receipt not in stale)
+
+    def is_drained():
+        start_as_a_worker_does(other.take(["q"], 100, 1.0))
+        is_all_taken = all(delivery.is_handed_out for delivery in list(other._table.held.values()))
+        return is_all_taken and not other.admin.depth(["q"])[0].ready
+
+    start_as_a_worker_does(heard(other, 20))
+    wait_until(is_drained, BOUND_S * scale(), "all are started or discarded")
+    assert sorted(started) == sorted(names)

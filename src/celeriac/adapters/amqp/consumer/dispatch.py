@@ -35,6 +35,9 @@ relayed to a hold queue comes back with marks that record whether it was running
 message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: its start is
 recorded (by a copy in the hold queue, marked as running) before its task runs, so that another death is counted.
 
+Every discarded message is logged. Besides a superseded copy (`celeriac.adapters.amqp.dedupe`) and a message that was
+already settled, that may be an *orphan*: a relayed copy whose original has left the table (`is_orphan_needless`).
+
 The decisions are pure functions. `DeliveryDispatcher` applies them under the table's lock and never blocks. Work that needs
 the server, such as publishing a copy or checking an owner, is left in `pending_work` for a thread that may block.
 """
@@ -73,7 +76,7 @@ from celeriac.adapters.amqp.consumer.unacked import (
     UnackedDelivery,
     UnackedTable,
 )
-from celeriac.adapters.amqp.dedupe import is_original_copy
+from celeriac.adapters.amqp.dedupe import ClaimResult, CopyId, is_original_copy, is_superseded, needs_claim
 from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.marks import NO_MARKS, DeliveryMarks
 from celeriac.adapters.amqp.messages.tasks import DeathRecord, decode_message
@@ -92,6 +95,7 @@ EARLY_S = 1.0
 """The shortest delay that is left to the server, which counts whole seconds. Shorter ones wait in the process."""
 _EARLY_AGAIN_S = 2.0
 """Replaces `EARLY_S` for a message that the server has already delayed, to allow for clock skew."""
+_DISCARDED = "A duplicate message of task %.255r with id %.255r is discarded: it is copy %s, and copy %s %s"
 
 
 class Disposition(Enum):
@@ -192,6 +196,14 @@ def choose_disposition(
     return Disposition.RECORD_START if is_suspect else Disposition.DELIVER
 
 
+def is_orphan_needless(*, has_ended: bool, is_from_hold_queue: bool) -> bool:
+    """Return whether a relayed copy is discarded, if its original has been settled or has stayed in its place.
+
+    One that has left the hold queue may have been claimed by another node, and then supersedes that original.
+    """
+    return has_ended or is_from_hold_queue
+
+
 class DeliveryDispatcher:
     """The processor of channel events. Callers hold the table's lock.
 
@@ -268,7 +280,7 @@ class DeliveryDispatcher:
         else:
             message, marks, deaths, delivery_count = decode_message(frame.header, frame.body, feed.queue)
         # A copy that expired in the hold queue, because this node was slow, arrives through the task queue.
-        if marks.copy and self._adopt_relayed_copy(marks, inbound, consumer, frame):
+        if marks.copy and self._adopt_relayed_copy(message, marks, inbound, consumer, frame):
             return
         if frame.exchange:
             message = _with_routing(message, frame, feed)
@@ -311,7 +323,9 @@ class DeliveryDispatcher:
             crashes=delivery.crashes,
             is_suspect=is_suspect,
         )
-        delivery.needs_claim = self.must_claim and _needs_claim(delivery, disposition, owner)
+        was_delivered = requeues > 0 or owner is not None
+        may_be_duplicate = needs_claim(delivery.marks.copy, was_delivered=was_delivered, was_forwarded=bool(deaths))
+        delivery.needs_claim = self.must_claim and may_be_duplicate
         if self.is_node:
             delivery.is_suspect = is_suspect or delivery.crashes > 0
             if owner is not None and delivery.crashes > delivery.marks.crashes:
@@ -319,7 +333,7 @@ class DeliveryDispatcher:
             is_urgent = delivery.is_fetched or delivery_count >= DELIVERY_COUNT_LIMIT
             if is_urgent and not delivery.consumer.feed.is_hold:
                 self.urgent.append((delivery, delivery.inbound))
-        self._dispatch(disposition, delivery)
+        self.dispatch(disposition, delivery)
 
     def _previous_owner(self, delivery: UnackedDelivery, deaths: Sequence[DeathRecord]) -> str | None:
         """Return the owner of the hold queue that a delivery was in, or None. Former ids map to `instance`."""
@@ -340,7 +354,7 @@ class DeliveryDispatcher:
         # If this process requeued the message itself, it is known not to have run.
         returned_in_attempt = self.table.returned(delivery.message, marks) if requeues else 0
         unexplained_requeues = 0 if returned_in_attempt else requeues
-        is_from_unknown_consumer = delivery.redelivered and not returned_in_attempt and owner is None
+        delivery.was_requeued_here = returned_in_attempt > 0
         earlier_attempts = max(marks.attempts + requeues, returned_in_attempt)
         delivery.attempt = earlier_attempts + 1
         delivery.redelivered = earlier_attempts > 0
@@ -348,10 +362,12 @@ class DeliveryDispatcher:
         delivery.history = history_after(marks, was_held=owner is not None, returns=unexplained_requeues)
         # Only a copy in the hold queue shows the next owner that the task was running.
         delivery.is_running = marks.running and delivery.consumer.feed.is_hold
-        return marks.suspect or marks.running or is_from_unknown_consumer
+        return marks.suspect or marks.running or owner is not None or unexplained_requeues > 0
 
-    def _dispatch(self, disposition: Disposition, delivery: UnackedDelivery) -> None:
+    def dispatch(self, disposition: Disposition, delivery: UnackedDelivery) -> None:
+        """Pass a delivery to its next state."""
         if disposition is Disposition.DROP:
+            _log_discard(delivery.message, delivery.marks.copy, delivery.marks.copy, "was settled in this worker")
             self.drop(delivery)
         elif disposition is Disposition.KEEP:
             self.keep(delivery)
@@ -363,14 +379,31 @@ class DeliveryDispatcher:
         else:
             _insert_ready(delivery)
 
-    def resolve_claim(self, disposition: Disposition, delivery: UnackedDelivery, *, is_granted: bool) -> None:
-        """Apply the result of a claim: dispatch the delivery if it was granted, otherwise drop it as a duplicate."""
+    def offer(self, delivery: UnackedDelivery) -> None:
+        """Dispatch a delivery that is due. If it may have a copy on the server, it is treated as a redelivery."""
+        if delivery.may_be_copied:
+            delivery.may_be_copied = False
+            delivery.is_suspect = self.is_node
+            delivery.needs_claim = self.must_claim
+            _mark_as_repeat(delivery)
+        self.dispatch(Disposition.ISOLATE if delivery.crashes else Disposition.DELIVER, delivery)
+
+    def resolve_claim(self, disposition: Disposition, delivery: UnackedDelivery, result: ClaimResult) -> None:
+        """Apply the result of a claim: discard the delivery, or dispatch it."""
+        self.discard_if_superseded(delivery, result.claim.copy)
         if self.table.held.get(delivery.key) is not delivery:
             return
         delivery.needs_claim = False
-        if is_granted:
-            self._dispatch(disposition, delivery)
-        else:
+        if result.is_repeat:
+            _mark_as_repeat(delivery)
+            # If this node has requeued it, another has had it since.
+            delivery.is_suspect |= delivery.was_requeued_here
+        self.dispatch(disposition, delivery)
+
+    def discard_if_superseded(self, delivery: UnackedDelivery, taken: CopyId) -> None:
+        """Discard a delivery if the copy that the store names supersedes the one that is held now."""
+        if self.table.held.get(delivery.key) is delivery and is_superseded(delivery.copy_id, taken):
+            _log_discard(delivery.message, delivery.copy_id.text(), taken.text(), "was taken")
             self.drop(delivery)
 
     def resolve_owner(self, delivery: UnackedDelivery, *, owner_died: bool) -> None:
@@ -380,7 +413,7 @@ class DeliveryDispatcher:
         delivery.owner = ""
         if not owner_died:
             delivery.crashes = delivery.marks.crashes
-        self._dispatch(Disposition.ISOLATE if delivery.crashes else Disposition.DELIVER, delivery)
+        self.offer(delivery)
 
     def drop(self, delivery: UnackedDelivery) -> None:
         """Remove a delivery and queue its acknowledgement, without running it."""
@@ -465,7 +498,7 @@ class DeliveryDispatcher:
         while heap and heap[0].due_at <= now:
             delivery = self.table.held.get(heappop(heap).key)
             if delivery is not None:
-                self._dispatch(Disposition.ISOLATE if delivery.crashes else Disposition.DELIVER, delivery)
+                self.offer(delivery)
 
     @property
     def next_due_at(self) -> float | None:
@@ -478,6 +511,7 @@ class DeliveryDispatcher:
 
     def _adopt_relayed_copy(
         self,
+        message: Message,
         marks: DeliveryMarks,
         inbound: InboundChannel,
         consumer: AmqpConsumer,
@@ -485,11 +519,12 @@ class DeliveryDispatcher:
     ) -> bool:
         """Return whether the message is a copy that this node relayed, and if so hold it in place of its original.
 
-        The copy is dropped if the original was settled meanwhile.
+        A needless orphan is discarded instead. Any other orphan counts as an ordinary message.
         """
         table = self.table
-        if marks.copy in table.orphans:
-            table.orphans.discard(marks.copy)
+        has_ended = table.orphans.pop(marks.copy, None)
+        if has_ended is not None and is_orphan_needless(has_ended=has_ended, is_from_hold_queue=consumer.feed.is_hold):
+            _log_discard(message, marks.copy, "that it was made from", "was taken by this worker")
             self.done.append((inbound, frame.delivery_tag))
             return True
         key = table.copies.pop(marks.copy, None)
@@ -546,16 +581,16 @@ def _with_routing(message: Message, frame: Deliver | GetOk, feed: QueueFeed) -> 
     return replace(message, routing=Routing(feed.exchange, key))
 
 
-def _needs_claim(delivery: UnackedDelivery, disposition: Disposition, owner: str | None) -> bool:
-    """Return whether a delivery may be a duplicate that has to be claimed in the state store now."""
-    if disposition is Disposition.DROP:
-        return False
-    if delivery.marks.follows:
-        return True
-    if disposition in (Disposition.KEEP, Disposition.DELAY):
-        return False
-    is_copy = bool(delivery.marks.copy) and not is_original_copy(delivery.marks.copy)
-    return delivery.redelivered or owner is not None or is_copy
+def _log_discard(message: Message, copy: str, winner: str, fate: str) -> None:
+    log.warning(_DISCARDED, message.task, message.id, copy, winner, fate, extra={"action": "amqp_duplicate"})
+
+
+def _mark_as_repeat(delivery: UnackedDelivery) -> None:
+    """Record that the task may have been started from another message, unless its history already shows a start."""
+    if not delivery.history:
+        delivery.history = after(0, Cause.REDELIVERED)
+        delivery.redelivered = True
+        delivery.needs_copy = True
 
 
 def _insert_ready(delivery: UnackedDelivery) -> None:

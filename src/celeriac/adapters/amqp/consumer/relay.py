@@ -25,14 +25,13 @@ from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
 from celeriac.adapters.amqp.consumer.settle import AmqpSettler
 from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery, UnackedTable
 from celeriac.adapters.amqp.declare import Declarer
-from celeriac.adapters.amqp.dedupe import Deduplicator
+from celeriac.adapters.amqp.dedupe import Deduplicator, alias_of, is_original_copy, next_copy
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 
 log = logging.getLogger("celeriac.amqp")
 
 _BATCH = 200
 _STUCK = {"action": "amqp_not_copied"}
-_DISCARDED = "A duplicate message of task %.255r with id %.255r is discarded"
 _COPY_S = 2.0
 _LOCK_TIMEOUT_S = 5.0
 """How long the node's thread waits for another thread that is relaying."""
@@ -88,8 +87,7 @@ class HoldRelay:
                 batch = [pending_work.popleft() for _ in range(min(len(pending_work), self._batch))]
                 batch = [(disposition, held) for disposition, held in batch if self._table.held.get(held.key) is held]
                 if self._deduplicator.is_store_down:
-                    self._unclaimed += [(disposition, held) for disposition, held in batch if held.needs_claim]
-                    batch = [(disposition, held) for disposition, held in batch if not held.needs_claim]
+                    batch = self._set_aside_unclaimed(batch)
             try:
                 self._work(batch)
             except BaseException as exc:
@@ -101,6 +99,22 @@ class HoldRelay:
                 if not is_refused or len(batch) <= 1:
                     raise
         self._batch = _BATCH
+
+    def _set_aside_unclaimed(
+        self, batch: Sequence[tuple[Disposition, UnackedDelivery]]
+    ) -> list[tuple[Disposition, UnackedDelivery]]:
+        """Let possible duplicates wait for the end of an outage of the store, and return the rest of the batch."""
+        rest: list[tuple[Disposition, UnackedDelivery]] = []
+        for disposition, held in batch:
+            if not held.needs_claim:
+                rest.append((disposition, held))
+            elif is_original_copy(held.marks.copy) and not held.redelivered and not held.history:
+                # It has only been delayed, as is every countdown and retry that is sent during the outage.
+                held.needs_claim = False
+                self._dispatcher.dispatch(disposition, held)
+            else:
+                self._unclaimed.append((disposition, held))
+        return rest
 
     def _put_back(self, batch: Sequence[tuple[Disposition, UnackedDelivery]]) -> None:
         """Return a failed batch to the front of the pending work, or a single failed item to the end."""
@@ -120,13 +134,10 @@ class HoldRelay:
         """Process a batch, removing each item from it once it is done."""
         needs_claim = [(disposition, held) for disposition, held in batch if held.needs_claim]
         if needs_claim:
-            answers = self._deduplicator.claim([held.identity for _, held in needs_claim])
+            results = self._deduplicator.claim([held.claim_request for _, held in needs_claim])
             with self._table.lock:
-                for (disposition, held), is_granted in zip(needs_claim, answers, strict=True):
-                    self._dispatcher.resolve_claim(disposition, held, is_granted=is_granted)
-            for (_, held), is_granted in zip(needs_claim, answers, strict=True):
-                if not is_granted:
-                    log.info(_DISCARDED, held.message.task, held.message.id, extra={"action": "amqp_duplicate"})
+                for (disposition, held), result in zip(needs_claim, results, strict=True):
+                    self._dispatcher.resolve_claim(disposition, held, result)
             batch[:] = [item for item in batch if item not in needs_claim]
         needs_owner_check = [
             (disposition, held) for disposition, held in batch if held.owner and disposition is not Disposition.DELAY
@@ -170,7 +181,8 @@ class HoldRelay:
         """Copy suspects to the hold queue, marked as running, and wait for the copies where possible. Raises
         a store error.
 
-        A suspect is dropped if another process has claimed a different copy of it meanwhile.
+        Each is then claimed again, now as that copy. It is discarded if another copy has been taken meanwhile, and
+        otherwise supersedes a copy that its lost consumer may have left behind.
         """
         for one in suspects:
             one.is_start_recorded = True
@@ -189,12 +201,14 @@ class HoldRelay:
             self.await_copies([*suspects, *self.relay_urgent()])
         finally:
             self._working.release()
-        left = [one for one in suspects if not one.is_running and not one.copy and one.key in self._table.held]
-        answers = self._deduplicator.claim([one.identity for one in left]) if left else []
+        if not self._deduplicator.can_claim:
+            return
         with self._table.lock:
-            for one, is_ours in zip(left, answers, strict=True):
-                if not is_ours and one.key in self._table.held:
-                    self._dispatcher.drop(one)
+            requests = {one: one.claim_request for one in suspects if one.key in self._table.held}
+        results = self._deduplicator.claim(list(requests.values()))
+        with self._table.lock:
+            for one, result in zip(requests, results, strict=True):
+                self._dispatcher.discard_if_superseded(one, result.claim.copy)
 
     def relay_urgent(self) -> list[UnackedDelivery]:
         """Relay and return the deliveries in `DeliveryDispatcher.urgent`. After a store error they are relayed when old."""
@@ -233,39 +247,35 @@ class HoldRelay:
 
     def _move(self, wanted: Sequence[UnackedDelivery], is_running: bool) -> None:
         table = self._table
-        held = [one for one in wanted if not one.copy and not one.is_stuck and self.holds.ensure_queue(one)]
-        moves = [
-            CopyRequest(
-                one,
-                one.proven_crashes,
-                is_running or one.is_start_recorded,
-                to=self.holds.name(one.consumer.feed.task_queue),
-            )
-            for one in held
-        ]
+        movable = [one for one in wanted if not one.copy and not one.is_stuck and self.holds.ensure_queue(one)]
+        with table.lock:
+            # The wait for a hold queue can take seconds.
+            held = [one for one in movable if table.held.get(one.key) is one]
+            for one in held:
+                one.copy = alias_of(one.copy_id) if one.needs_claim else next_copy(one.copy_id)
+                table.copies[one.copy] = one.key
+                table.unconfirmed[one.copy] = None
+            names = [one.copy for one in held]
+            moves = [
+                CopyRequest(
+                    one,
+                    one.proven_crashes,
+                    is_running or one.is_start_recorded,
+                    to=self.holds.name(one.consumer.feed.task_queue),
+                )
+                for one in held
+            ]
         if not moves:
             return
-        names = self._copies.copy_ids(moves)
-        with table.lock:
-            for at, one in enumerate(held):
-                name = names[at]
-                if name is None or table.held.get(one.key) is not one:
-                    names[at] = None
-                    continue
-                one.copy = name
-                table.copies[name] = one.key
-                table.unconfirmed[name] = None
-        sent = [name for name in names if name is not None]
         try:
             self._copies.send(moves, names)
         except BaseException as exc:
             self.holds.mark_unconfirmed({move.to for move in moves})
             with table.lock:
-                self._undo_copies(held, sent, isinstance(exc, StoreUnavailable) and exc.maybe_done)
+                self._undo_copies(held, names, isinstance(exc, StoreUnavailable) and exc.maybe_done)
             raise
-        if sent:
-            self.holds.note_stored({move.to for move, name in zip(moves, names, strict=True) if name is not None})
-        self._stored(sent)
+        self.holds.note_stored({move.to for move in moves})
+        self._stored(names)
 
     def _stored(self, sent: Sequence[str]) -> None:
         """Handle the server's confirms for these copy ids."""
@@ -315,7 +325,7 @@ class HoldRelay:
             return [held for held in self._table.held.values() if held.consumer.feed.is_hold and not held.is_handed_out]
 
     def _undo_copies(self, held: Sequence[UnackedDelivery], sent: Sequence[str], is_maybe_there: bool) -> None:
-        """Undo unconfirmed copies: the originals stay valid, and a copy that arrives later is dropped."""
+        """Undo unconfirmed copies: the originals stay valid, and a copy that arrives later is an orphan."""
         table = self._table
         for name in sent:
             former = table.unconfirmed.pop(name, None)
@@ -324,7 +334,7 @@ class HoldRelay:
             elif name in table.copies:
                 del table.copies[name]
                 if is_maybe_there:
-                    table.orphans.add(name)
+                    table.orphans[name] = False
         for one in held:
             if one.copy in sent:
                 one.copy = ""

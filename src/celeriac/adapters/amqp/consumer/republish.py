@@ -15,25 +15,21 @@ The terms of this module:
   deliveries and crashes. They include the *copy id*, which the code also calls the copy's name.
 - A *follow-up* is a message that the outcome of a task causes, such as a retry or the next step of a chain. The
   delivery of that task is its *parent*.
-- The *lineage* of a parent is a token that is the same in every run of that parent. The copy ids of its follow-ups are
-  derived from it.
-- The mark `follows` says that a message was published as a follow-up with such a copy id. That id is unique, so the
-  message's own lineage can be computed without storing a token for it.
+- The *lineage* of a parent is a value that is the same for every copy of that parent. The copy ids of its follow-ups
+  are derived from it.
 - A *suspect* is a message whose task may have been running when an earlier consumer died. The mark passes from each
   copy to the next, so that a node records the start of the task before it runs it, and a further crash is counted.
 
 The server confirms a copy before the original is acknowledged, so nothing is lost, but a crash in between leaves both.
 Likewise, follow-ups are published before their parent is acknowledged, so a parent that runs again publishes them
-again. With a state store, `celeriac.adapters.amqp.dedupe` recognizes both kinds of duplicate by their copy ids, and
-only one of them runs. Without a state store both run, and follow-ups that may have been published before are marked as
-possible repeats.
+again. With a state store, `celeriac.adapters.amqp.dedupe` recognizes both kinds of duplicate by their copy ids.
+Without a state store both run, and follow-ups that may have been published before are marked as possible repeats.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from enum import Enum
 from itertools import repeat
 
 from msgspec import Struct
@@ -52,9 +48,10 @@ from celeriac.adapters.amqp.consumer.unacked import UnackedDelivery
 from celeriac.adapters.amqp.dead_letters import DeadLetterInfo, DeadLetterQueues, dead_copy
 from celeriac.adapters.amqp.dedupe import (
     Deduplicator,
-    Parent,
     follow_copies,
     is_original_copy,
+    lineage_of,
+    next_copy,
     original_copy,
     retry_copy,
 )
@@ -91,16 +88,6 @@ class CopyRequest(Struct, frozen=True):
     """Why a run that was started ended without an outcome."""
     only_delays: bool = False
     """Whether the copy is made only to let the server hold a message that is not due yet."""
-
-
-class CopyResult(Enum):
-    """The outcome of one `CopyRequest`, as `Republisher.move` reports it."""
-
-    STORED = 1
-    SUPERSEDED = 2
-    """No copy was made, because another copy of the message takes precedence."""
-    REFUSED = 3
-    """The queue for the copy is full."""
 
 
 class Republisher:
@@ -210,19 +197,16 @@ class Republisher:
     def _follow_up_marks(self, parents: Sequence[tuple[UnackedDelivery, list[Message]]]) -> list[DeliveryMarks | None]:
         """Return the marks of each follow-up, or None for one that needs none.
 
-        With a state store, every run of the parent gives them the same copy ids, and only one message per id is run.
-        Without one, or while it is down, messages that may have been published before are marked as possible repeats.
-        Raises StoreUnavailable.
+        With a state store, every run of the parent gives them the same roots, and only one message per root is run.
+        Where that is impossible, messages that may have been published before are marked as possible repeats.
         """
-        repeats = [held.lineage is not None or _may_have_published(held.history) for held, _ in parents]
-        new = [(held, is_repeat) for (held, _), is_repeat in zip(parents, repeats, strict=True) if held.lineage is None]
-        asked = [Parent(*held.identity, held.marks.follows, is_repeat) for held, is_repeat in new]
-        for (held, _), lineage in zip(new, self._deduplicator.lineages(asked), strict=True):
-            held.lineage = lineage
         marks: list[DeliveryMarks | None] = []
-        for (held, messages), is_repeat in zip(parents, repeats, strict=True):
+        for held, messages in parents:
+            is_repeat = held.lineage is not None or _may_have_published(held.history)
+            if held.lineage is None:
+                held.lineage = self._lineage(held, is_repeat=is_repeat)
             if held.lineage:
-                marks += [DeliveryMarks(copy=copy, follows=True) for copy in follow_copies(held.lineage, messages)]
+                marks += [DeliveryMarks(copy=copy) for copy in follow_copies(held.lineage, messages)]
             elif is_repeat:
                 marks += [DeliveryMarks(history=after(0, Cause.SENT_TWICE))] * len(messages)
             elif self._deduplicator.has_store:
@@ -230,6 +214,14 @@ class Republisher:
             else:
                 marks += [None] * len(messages)
         return marks
+
+    def _lineage(self, parent: UnackedDelivery, *, is_repeat: bool) -> str:
+        """Return the lineage of a parent, or an empty string if duplicates of its follow-ups cannot be recognized."""
+        copy = parent.copy_id
+        may_have_had_other_root = is_repeat and copy.has_late_root
+        if may_have_had_other_root or not self._deduplicator.can_claim:
+            return ""
+        return lineage_of(parent.message_in_task_queue, copy)
 
     def _send(self, items: Sequence[Outgoing], messages: Sequence[Message], now: float) -> None:
         """Publish `items`. Redeclare the queues of unroutable ones and retry those once."""
@@ -262,32 +254,32 @@ class Republisher:
             second.maybe_sent = second.maybe_sent or len(first.unsent) < len(items)
             raise
 
-    def move(self, moves: Sequence[CopyRequest]) -> list[CopyResult]:
-        """Publish copies and return what came of each. Raises StoreUnavailable, BrokerRejected."""
-        new = [move for move in moves if move.held not in self._stored]
-        results = dict(zip((move.held for move in new), self._move(new), strict=True))
-        self._stored.difference_update(move.held for move in moves)
-        return [results.get(move.held, CopyResult.STORED) for move in moves]
+    def move(self, moves: Sequence[CopyRequest]) -> set[UnackedDelivery]:
+        """Publish copies, and return the deliveries whose copies a full queue has refused.
 
-    def _move(self, moves: Sequence[CopyRequest]) -> list[CopyResult]:
-        names = self.copy_ids(moves)
-        for at, move in enumerate(moves):
-            if not (move.cause or move.crashes) and self.returns_as_new(move.held):
-                names[at] = original_copy()
-        results = [CopyResult.SUPERSEDED if name is None else CopyResult.STORED for name in names]
+        Raises StoreUnavailable, BrokerRejected.
+        """
+        refused = self._move([move for move in moves if move.held not in self._stored])
+        self._stored.difference_update(move.held for move in moves)
+        return refused
+
+    def _move(self, moves: Sequence[CopyRequest]) -> set[UnackedDelivery]:
+        refused: set[UnackedDelivery] = set()
         try:
-            self.send(moves, names)
+            self.send(moves, list(map(self._name, moves)))
         except Nacked as exc:
-            sent = [at for at, name in enumerate(names) if name is not None]
-            refused = [sent[at] for at in exc.unsent]
-            if any(moves[at].death_info is not None for at in refused):
-                self._stored.update(moves[at].held for at in set(sent).difference(refused))
+            refused = {moves[at].held for at in exc.unsent}
+            if any(moves[at].death_info is not None for at in exc.unsent):
+                self._stored.update(move.held for move in moves if move.held not in refused)
                 raise
-            for at in refused:
-                results[at] = CopyResult.REFUSED
         # The sender of an early message may be Celery, which records nothing.
         self._delayed_ids.add([move.held.message for move in moves if move.only_delays])
-        return results
+        return refused
+
+    def _name(self, move: CopyRequest) -> str:
+        if not (move.cause or move.crashes) and self.returns_as_new(move.held):
+            return original_copy()
+        return next_copy(move.held.copy_id)
 
     def returns_as_new(self, delivery: UnackedDelivery) -> bool:
         """Return whether an unstarted delivery goes back as a new message, because any other would wait for the store."""
@@ -297,24 +289,18 @@ class Republisher:
         is_periodic = read_tick_headers(delivery.message.headers).mark is not None  # its run needs the store
         return is_original and not (delivery.history or delivery.needs_claim or is_periodic)
 
-    def copy_ids(self, moves: Sequence[CopyRequest]) -> list[str | None]:
-        """Return the id of each copy, or None for a copy that must not be made. Raises StoreUnavailable."""
-        pairs = [move.held.identity for move in moves]
-        return self._deduplicator.copies(pairs)
-
-    def send(self, moves: Sequence[CopyRequest], names: Sequence[str | None]) -> None:
-        """Publish copies under the ids in `names`, skipping those whose id is None. Raises as `move`."""
-        named = [(move, name) for move, name in zip(moves, names, strict=True) if name is not None]
+    def send(self, moves: Sequence[CopyRequest], names: Sequence[str]) -> None:
+        """Publish copies under the ids in `names`. Raises as `move`."""
         dead_letters = [
             (move.held.consumer.feed.task_queue, move.death_info.parked)
-            for move, _ in named
+            for move in moves
             if move.death_info is not None
         ]
         if dead_letters:
             self._dead.declare(dead_letters)
         now = time.time()
-        items = [_fit_copy(self._copy(move, name, now), move, now) for move, name in named]
-        if any(move.to or move.death_info is not None for move, _ in named):
+        items = [_fit_copy(self._copy(move, name, now), move, now) for move, name in zip(moves, names, strict=True)]
+        if any(move.to or move.death_info is not None for move in moves):
             try:
                 self._publisher.publish(items)
             except Unroutable as exc:
@@ -325,7 +311,7 @@ class Republisher:
                 self._dead.declare(dead_letters)
                 self._publisher.publish([items[at] for at in exc.unsent])
         elif items:
-            self._send(items, [_addressed_to_task_queue(move.held) for move, _ in named], now)
+            self._send(items, [_addressed_to_task_queue(move.held) for move in moves], now)
 
     def _copy(self, move: CopyRequest, name: str, now: float) -> Outgoing:
         held = move.held
@@ -339,7 +325,6 @@ class Republisher:
             crashes=move.crashes,
             running=move.running,
             copy=name,
-            follows=held.marks.follows,
             suspect=held.is_suspect,
             history=history,
         )

@@ -19,9 +19,11 @@ from msgspec.structs import replace
 from celeriac._core.model.attempts import after
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable
 from celeriac._core.model.message import Ack, Bury, Receipt, Release, Settlement, SettleResult, Verdict
+from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted
+from celeriac.adapters.amqp.client.publisher import Unroutable
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, Disposition
 from celeriac.adapters.amqp.consumer.rejections import Rejections
-from celeriac.adapters.amqp.consumer.republish import CopyRequest, CopyResult, Republisher
+from celeriac.adapters.amqp.consumer.republish import CopyRequest, Republisher
 from celeriac.adapters.amqp.consumer.unacked import (
     UnackedDelivery,
     UnackedTable,
@@ -79,7 +81,7 @@ class AmqpSettler:
                     continue
                 verdict = settlement.verdict
                 if type(verdict) is Ack:
-                    table.remove(held)
+                    table.remove(held, has_ended=True)
                     acked.append(held)
                 elif is_node and _is_plain_release(verdict):
                     back[held] = verdict
@@ -167,7 +169,7 @@ class AmqpSettler:
                 for one, verdict in mine:
                     table.restore(one)
                     if verdict is not _LATER and not one.is_handed_out and not one.inbound.is_closed:
-                        one.consumer.feed.ready.append(one)
+                        self._dispatcher.offer(one)
             raise
         if acked:
             self._acknowledge(acked)
@@ -189,18 +191,28 @@ class AmqpSettler:
                 has_backlog = held.consumer.feed.task_queue in self._table.backlogs
                 moves.append(_copy_request(held, verdict, has_backlog=has_backlog))
         verdicts = dict(others)
-        for move, result in zip(moves, self._copies.move(moves) if moves else (), strict=True):
-            if result is CopyResult.STORED:
+        refused = self._move(moves) if moves else ()
+        for move in moves:
+            if move.held not in refused:
                 done.append(move.held)
-            elif result is CopyResult.REFUSED and not _is_unchanged(move.held, verdicts[move.held]):
-                self._keep_refused(move)
-            else:
-                # A superseded message is redelivered in case the other copy is not held.
+            elif _is_unchanged(move.held, verdicts[move.held]):
                 back.append(move.held)
+            else:
+                self._keep_refused(move)
         self._requeue(back)
         to_reject = {held for held in done if held in rejected and held.is_in_task_queue}
         self._reject(to_reject)
         return [held for held in done if held not in to_reject]
+
+    def _move(self, moves: Sequence[CopyRequest]) -> set[UnackedDelivery]:
+        """Call `Republisher.move`. If that fails, note the deliveries that may have a copy nevertheless."""
+        try:
+            return self._copies.move(moves)
+        except BaseException as exc:
+            if _may_have_stored(exc, len(moves)):
+                for move in moves:
+                    move.held.may_be_copied = True
+            raise
 
     def _keep_refused(self, move: CopyRequest) -> None:
         """Keep a delivery in the process, with all that its copy would have recorded, because its queue is full."""
@@ -223,7 +235,7 @@ class AmqpSettler:
     def _requeue(self, back: Sequence[UnackedDelivery]) -> None:
         with self._table.lock:
             for held in back:
-                if not held.is_suspect:
+                if not (held.is_suspect or held.may_be_copied):
                     self._table.note_returned(held)
         for inbound, tags in tags_by_channel((held.inbound, held.tag) for held in back).items():
             # A closed channel has already requeued its deliveries.
@@ -251,6 +263,13 @@ _NOT_COPIED = {"action": "amqp_not_copied"}
 _UNSTARTED = Release()
 _LATER = Release()
 """A sentinel, compared by identity: release the delivery when it is due instead of at once."""
+
+
+def _may_have_stored(error: BaseException, count: int) -> bool:
+    """Return whether the server may have stored some of `count` messages, although their publish has failed."""
+    if isinstance(error, BrokerUnavailable):
+        return error.maybe_sent
+    return count > 1 and isinstance(error, (ChannelRefused, Unroutable)) and not is_not_permitted(error)
 
 
 def _is_plain_release(verdict: Verdict) -> bool:

@@ -23,7 +23,7 @@ from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent, Pen
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.prefetch import QueueLoad
 from celeriac.adapters.amqp.declare import DeadLetterExchange, KnownQueue
-from celeriac.adapters.amqp.messages.headers import normalize_header_order
+from celeriac.adapters.amqp.dedupe import ClaimRequest, CopyId, identify
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 
@@ -73,31 +73,17 @@ class DeliveryTags:
 
 _DONE_MAX = 10_000
 """How many settlements are remembered in case their acknowledgements are lost with the connection."""
-_KEPT_HEADER_BYTES_MAX = 1024
-"""Of larger headers only the hash is remembered, which bounds the memory."""
 _ACK_TRANSIT_S = 60.0
 """An acknowledgement sent this long before a connection loss has arrived: a silent connection fails much sooner."""
 _REDELIVERY_S = 300.0
-"""How long a redelivery is expected. The server requeues at once, so a later match is a different, identical message.
-"""
+"""How long a redelivery is expected. The server requeues at once."""
 _RETURNED_MAX = 10_000
 _KEY_BITS = 62
 """Keys start at a random value, so that processes differ, and must fit an unsigned 64-bit integer."""
 
 
-Fingerprint = tuple[str, str, int, str, int]
-"""The identity of a delivery: queue, task id, hash of the headers, copy id and attempt count."""
-_Settled = tuple[str, str, "bytes | int", DeliveryMarks]
-"""The arguments of `_fingerprint`, which is needed only after the loss of a channel."""
-
-
-def _fingerprint(queue: str, task_id: str, headers: bytes | int, marks: DeliveryMarks) -> Fingerprint:
-    digest = _hash_headers(headers) if isinstance(headers, bytes) else headers
-    return queue, task_id, digest, marks.copy, marks.attempts
-
-
-def _hash_headers(headers: bytes) -> int:
-    return hash(normalize_header_order(headers))
+Fingerprint = tuple[str, str, str]
+"""The identity of a message: queue, task id and copy id. One without a copy id cannot be told from an identical call."""
 
 
 class QueueFeed:
@@ -361,6 +347,10 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     """Whether the server refuses copies of it."""
     needs_claim: bool = False
     """Whether it may be a duplicate and has not been claimed in the state store yet."""
+    was_requeued_here: bool = False
+    """Whether this process requeued it without running it, before this delivery."""
+    may_be_copied: bool = False
+    """Whether the server may have stored a copy of it, although the publish has failed."""
     is_suspect: bool = False
     """Whether it may have been interrupted. Its start is recorded before it runs, and its copies bypass a backlog."""
     is_fetched: bool = False
@@ -372,12 +362,22 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     is_forwarded: bool = False
     """Whether a copy has reached the dead-letter exchange of its queue."""
     lineage: str | None = None
-    """The token from which the copy ids of follow-ups derive; None until they are first published."""
+    """What the copy ids of its follow-ups derive from; None until they are first published."""
 
     @property
-    def identity(self) -> tuple[Message, str]:
-        """The key for detecting duplicates. It includes the queue, as an exchange may route a message to several."""
-        return replace(self.message, queue=self.consumer.feed.task_queue), self.marks.copy
+    def copy_id(self) -> CopyId:
+        """The identity of the copy that is currently held."""
+        return identify(self.marks.copy, self.key)
+
+    @property
+    def message_in_task_queue(self) -> Message:
+        """The message, with the server's name of its queue."""
+        return replace(self.message, queue=self.consumer.feed.task_queue)
+
+    @property
+    def claim_request(self) -> ClaimRequest:
+        """The request by which it is claimed in the state store."""
+        return ClaimRequest(self.message_in_task_queue, self.copy_id, self.is_suspect, self.was_requeued_here)
 
     @property
     def is_in_task_queue(self) -> bool:
@@ -398,7 +398,7 @@ class UnackedDelivery(Struct, gc=False, eq=False):
     @property
     def fingerprint(self) -> Fingerprint:
         """The value by which a redelivery of this message is recognized."""
-        return _fingerprint(self.consumer.feed.task_queue, self.message.id, self.message.headers, self.marks)
+        return self.consumer.feed.task_queue, self.message.id, self.marks.copy
 
 
 class UnackedTable:
@@ -412,8 +412,8 @@ class UnackedTable:
         """Deliveries that have not been taken yet, by task queue."""
         self.copies: dict[str, int] = {}
         """Copies in flight to a hold queue: copy id to the key of the original."""
-        self.orphans: set[str] = set()
-        """Ids of in-flight copies whose original was settled meanwhile. They are acknowledged on arrival."""
+        self.orphans: dict[str, bool] = {}
+        """Ids of in-flight copies that no delivery waits for any more, each with whether its task has ended."""
         self.unconfirmed: dict[str, tuple[InboundChannel, int] | None] = {}
         """Ids of unconfirmed copies. If one has already arrived, its value is the original to acknowledge on confirm.
         """
@@ -421,7 +421,7 @@ class UnackedTable:
         """Task queues that have a backlog and a front queue."""
         self.keys = count(secrets.randbits(_KEY_BITS))
         """The unused delivery keys."""
-        self._done: deque[tuple[float, Sequence[_Settled]]] = deque()
+        self._done: deque[tuple[float, Sequence[Fingerprint]]] = deque()
         """Recent settlements with their monotonic times."""
         self._done_count = 0
         self._doubtful: dict[Fingerprint, float] = {}
@@ -433,15 +433,15 @@ class UnackedTable:
         held = self.held.get(receipt.key)  # type: ignore[arg-type]  # a string key is simply not found
         return held if held is not None and held.attempt == receipt.attempt and held.is_handed_out else None
 
-    def remove(self, held: UnackedDelivery) -> None:
-        """Remove a delivery that is being settled or moved."""
+    def remove(self, held: UnackedDelivery, has_ended: bool = False) -> None:
+        """Remove a delivery that is being settled or moved. `has_ended` says that its task needs no further run."""
         del self.held[held.key]
         consumer = held.consumer
         consumer.unacked -= 1
         consumer.feed.unacked -= 1
         if held.copy:
             self.copies.pop(held.copy, None)
-            self.orphans.add(held.copy)
+            self.orphans[held.copy] = has_ended
 
     def restore(self, held: UnackedDelivery) -> None:
         """Put back a delivery that could not be settled, unless its channel has closed."""
@@ -451,7 +451,7 @@ class UnackedTable:
         held.consumer.unacked += 1
         held.consumer.feed.unacked += 1
         if held.copy and held.copy in self.orphans:
-            self.orphans.discard(held.copy)
+            del self.orphans[held.copy]
             self.copies[held.copy] = held.key
 
     def end(self, inbound: InboundChannel) -> None:
@@ -472,19 +472,16 @@ class UnackedTable:
             consumer.feed.remove_consumer(consumer)
         inbound.consumers.clear()
         inbound.incoming.clear()
-        self._expect_redeliveries(gone)
+        self._expect_redeliveries()
 
-    def _expect_redeliveries(self, gone: Sequence[UnackedDelivery]) -> None:
+    def _expect_redeliveries(self) -> None:
         """Expect redeliveries of recently settled messages, whose acknowledgements may have been lost."""
         now = time.monotonic()
         for at, done in self._done:
             if now - at < _ACK_TRANSIT_S:
-                self._doubtful.update({_fingerprint(*each): now + _REDELIVERY_S for each in done})
+                self._doubtful.update(dict.fromkeys(done, now + _REDELIVERY_S))
         self._done.clear()
         self._done_count = 0
-        for held in gone:
-            # An identical message has not run yet. Running twice is better than never.
-            self._doubtful.pop(held.fingerprint, None)
         for fingerprint in list(islice(self._doubtful, max(0, len(self._doubtful) - 2 * _DONE_MAX))):
             del self._doubtful[fingerprint]
 
@@ -492,11 +489,9 @@ class UnackedTable:
 
     def note_done(self, deliveries: Sequence[UnackedDelivery]) -> None:
         """Remember settled messages, in case the connection is lost before the server processes them."""
-        done: list[_Settled] = []
-        for held in deliveries:
-            headers = held.message.headers
-            kept = headers if len(headers) <= _KEPT_HEADER_BYTES_MAX else _hash_headers(headers)
-            done.append((held.consumer.feed.task_queue, held.message.id, kept, held.marks))
+        done = [held.fingerprint for held in deliveries if held.marks.copy]
+        if not done:
+            return
         self._done.append((time.monotonic(), done))
         self._done_count += len(done)
         while self._done_count > _DONE_MAX and len(self._done) > 1:

@@ -109,11 +109,6 @@ def parse_count(value: object) -> int:
     return min(value, _COUNT_MAX) if type(value) is int and value > 0 else 0
 
 
-def normalize_header_order(headers: bytes) -> bytes:
-    """Return the headers in a canonical order, because the server sorts the headers of a message that it moves."""
-    return b",".join(sorted(headers[1:-1].split(b",")))
-
-
 def table_to_json(table: Mapping[str, Any]) -> bytes:
     """Encode a header table as JSON."""
     return _encode(to_json_value(table))

@@ -20,9 +20,7 @@ EXTRA_HEADER = "x-celeriac"
 """The header for data that fits nowhere else. Headers with this prefix never belong to the task."""
 
 _COUNT_MAX = 10**9 - 1
-_read = re.compile(
-    r"celeriac/1 (\d{1,9}) (\d{1,9})(?:/(\d{1,9}))? (-|r?f?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?"
-).fullmatch
+_read = re.compile(r"celeriac/1 (\d{1,9}) (\d{1,9})(?:/(\d{1,9}))? (-|r?s?x?)(?: ([A-Za-z0-9:._-]{1,120}))?").fullmatch
 _read_unmarked = re.compile(r"celeriac/1 0 0 - ([A-Za-z0-9:._-]{1,120})").fullmatch
 """Matches the `app_id` of every new message from a sender with a state store."""
 
@@ -37,8 +35,6 @@ class DeliveryMarks(Struct, frozen=True, gc=False):
     """Whether the task was running when this copy was made."""
     copy: str = ""
     """The id of this copy: up to 120 letters, digits and any of ``:._-``."""
-    follows: bool = False
-    """Whether the message was published as a follow-up of another message."""
     suspect: bool = False
     """Whether the message may have crashed a previous consumer and has not run to completion since."""
     history: int = 0
@@ -50,7 +46,7 @@ NO_MARKS = DeliveryMarks()
 
 def format_app_id(marks: DeliveryMarks, extra: bool) -> str:
     """Format `marks` as an `app_id`. `extra` announces the header `x-celeriac`."""
-    flags = "r" * marks.running + "f" * marks.follows + "s" * marks.suspect + "x" * extra
+    flags = "r" * marks.running + "s" * marks.suspect + "x" * extra
     attempts = min(marks.attempts, _COUNT_MAX)
     crashes = min(marks.crashes, _COUNT_MAX)
     history = f"/{min(marks.history, _COUNT_MAX)}" if marks.history else ""
@@ -73,7 +69,6 @@ def parse_app_id(app_id: str) -> tuple[DeliveryMarks, bool] | None:
         crashes=int(crashes),
         running="r" in flags,
         copy=copy or "",
-        follows="f" in flags,
         suspect="s" in flags,
         history=int(history or 0),
     )
