@@ -79,6 +79,7 @@ from celeriac.adapters.base.state import BrokerState, StateStore
 from celeriac.adapters.base.state_failures import StateFailures
 
 _HOLD_TTL_S = 4.0
+_CRASH_LIMIT = 3
 _COPY_S = 0.5
 """How long a settlement waits for an in-flight copy of its message, which is late if a publish stalls."""
 _ACK_SYNC_S = 2.0
@@ -106,6 +107,7 @@ class AmqpBroker(Broker):
             - ``amqp_keep_queues``: whether a worker protects queues from the policy ``expires``.
             - ``queue_type`` ("classic" or "quorum"), ``queue_max_priority``: for queues that the app does not declare.
             - ``confirm_publish``: the default of `Message.confirm_publish`.
+            - ``crash_limit``: the setting ``task_crash_limit``.
             - ``entities``: the app's queues and exchanges.
             - ``state``: a `StateBackend` for cancellations, pauses, failures and deduplication.
             - ``state_namespace``: the setting of that name.
@@ -186,7 +188,8 @@ class AmqpBroker(Broker):
     def _reset_consumers(self) -> None:
         """Build the consuming components with empty state."""
         table = UnackedTable()
-        dispatcher = DeliveryDispatcher(table, secrets.token_hex(6))
+        crash_limit = int(self._options.get("crash_limit") or _CRASH_LIMIT)
+        dispatcher = DeliveryDispatcher(table, secrets.token_hex(6), crash_limit)
         dispatcher.must_claim = self._store is not None
         deduplicator = Deduplicator(self._store)
         copies = Republisher(

@@ -158,8 +158,18 @@ def test_a_suspect_moves_to_a_hold_queue_only_when_its_start_is_recorded(opened,
 
 
 @pytest.mark.never_rerun
-def test_messages_that_crashed_before_are_delivered_one_at_a_time(opened):
-    broker = opened(amqp_relay_s=60.0)
+@pytest.mark.parametrize(("crash_limit", "crashes"), [(3, 1), (4, 2)])
+def test_crashed_messages_with_an_attempt_to_spare_are_delivered_together(opened, crash_limit, crashes):
+    broker = opened(amqp_relay_s=60.0, crash_limit=crash_limit)
+    broker.publish([message("a"), message("b")])
+    for _ in range(crashes):
+        broker.settle([Settlement(delivery.receipt, Release(crashed=True)) for delivery in heard(broker, 2)])
+    assert [delivery.crashes for delivery in heard(broker, 2)] == [crashes] * 2
+
+
+@pytest.mark.never_rerun
+def test_messages_at_their_last_attempt_are_delivered_one_at_a_time(opened):
+    broker = opened(amqp_relay_s=60.0, crash_limit=2)
     broker.publish([message("a"), message("b")])
     for delivery in heard(broker, 2):
         broker.settle([Settlement(delivery.receipt, Release(crashed=True))])
@@ -310,7 +320,7 @@ def test_every_message_of_a_large_backlog_is_delivered_once(opened, count):
 
 @pytest.mark.never_rerun
 def test_the_next_crashed_message_is_delivered_as_soon_as_the_previous_one_is_settled(opened):
-    broker = opened(amqp_relay_s=60.0)
+    broker = opened(amqp_relay_s=60.0, crash_limit=2)
     broker.publish([message(f"m{number}") for number in range(20)])
     broker.settle([Settlement(delivery.receipt, Release(crashed=True)) for delivery in heard(broker, 20)])
     began = time.monotonic()

@@ -10,7 +10,7 @@ from celeriac.adapters.amqp.consumer.dispatch import (
 
 
 def fate(**facts):
-    plain = {"is_done": False, "left_s": 0.0, "was_delayed": False, "crashes": 0, "is_suspect": False}
+    plain = {"is_done": False, "left_s": 0.0, "was_delayed": False}
     return choose_disposition(**{**plain, **facts})
 
 
@@ -20,7 +20,7 @@ def test_an_ordinary_due_message_is_delivered():
 
 
 def test_an_already_settled_message_is_always_dropped():
-    assert fate(is_done=True, is_suspect=True, crashes=2, left_s=9.0) is Disposition.DROP
+    assert fate(is_done=True, left_s=9.0) is Disposition.DROP
 
 
 def test_a_message_due_in_a_second_or_more_is_delayed_and_a_sooner_one_is_kept():
@@ -31,20 +31,6 @@ def test_a_message_due_in_a_second_or_more_is_delayed_and_a_sooner_one_is_kept()
 def test_an_already_delayed_message_is_delayed_again_only_for_two_seconds_or_more():
     assert fate(left_s=1.9, was_delayed=True) is Disposition.KEEP
     assert fate(left_s=2.0, was_delayed=True) is Disposition.DELAY
-
-
-def test_an_early_suspect_is_delayed_or_kept_like_any_other_message():
-    assert fate(left_s=1.0, is_suspect=True) is Disposition.DELAY
-    assert fate(left_s=0.5, crashes=1) is Disposition.KEEP
-
-
-def test_a_suspect_without_crashes_only_needs_a_start_record():
-    assert fate(is_suspect=True) is Disposition.RECORD_START
-
-
-def test_a_message_that_crashed_before_is_isolated():
-    assert fate(crashes=1) is Disposition.ISOLATE
-    assert fate(crashes=2, is_suspect=True) is Disposition.ISOLATE
 
 
 @pytest.mark.parametrize("queue", ["q", "a.b.c", "", "x" * 250, "ü" * 120])

@@ -13,7 +13,7 @@ The states of a delivery in a worker node are in capitals. The arrows to the rig
        |   claim or an owner check      |        +-- due later -------> moved to a delay queue
        |<----------- checked -----------+
        |
-       +-- has a crash count --------> ISOLATED ---- not taken -------> returned to the server
+       +-- is at its last attempt ---> ISOLATED ---- not taken -------> returned to the server
        |<-------- one at a time --------+
        v
      READY ----------------------------------------- not taken -------> returned to the server
@@ -34,6 +34,9 @@ it is not due yet; or a process may have died while holding it. A death shows in
 relayed to a hold queue comes back with marks that record whether it was running, which counts as a crash. Any other
 message comes back `redelivered` with no record of whether it ran. Such a message is a *suspect*: its start is
 recorded (by a copy in the hold queue, marked as running) before its task runs, so that another death is counted.
+
+The death of a node counts a crash for every task that it was running. So that a task that kills nodes takes no other
+with it to the dead letters, last attempts are *isolated*: a node runs one of them at a time, beside its other tasks.
 
 Every discarded message is logged. Besides a superseded copy (`celeriac.adapters.amqp.dedupe`) and a message that was
 already settled, that may be an *orphan*: a relayed copy whose original has left the table (`is_orphan_needless`).
@@ -109,10 +112,6 @@ class Disposition(Enum):
     """Keep it in the process, because it is due very soon."""
     DELAY = 4
     """Republish it with its remaining delay and acknowledge the original."""
-    RECORD_START = 5
-    """Hand it out as a suspect, whose start must be recorded before it runs."""
-    ISOLATE = 6
-    """Like `RECORD_START`, but one such delivery at a time, because it was running during a crash."""
 
 
 class _KeptDelivery(NamedTuple):
@@ -174,26 +173,20 @@ def history_after(marks: DeliveryMarks, was_held: bool, returns: int) -> int:
     return history
 
 
-def choose_disposition(
-    *, is_done: bool, left_s: float, was_delayed: bool, crashes: int, is_suspect: bool
-) -> Disposition:
+def choose_disposition(*, is_done: bool, left_s: float, was_delayed: bool) -> Disposition:
     """Return the action to take for a delivery.
 
     Args:
         is_done: It was settled here before the connection was lost.
         left_s: Seconds until it is due.
         was_delayed: It came through a delay queue.
-        crashes: Its crash count.
-        is_suspect: It was delivered before and may have been running.
     """
     if is_done:
         return Disposition.DROP
     if left_s > 0:
         shortest_delay_s = _EARLY_AGAIN_S if was_delayed else EARLY_S
         return Disposition.DELAY if left_s >= shortest_delay_s else Disposition.KEEP
-    if crashes:
-        return Disposition.ISOLATE
-    return Disposition.RECORD_START if is_suspect else Disposition.DELIVER
+    return Disposition.DELIVER
 
 
 def is_orphan_needless(*, has_ended: bool, is_from_hold_queue: bool) -> bool:
@@ -210,11 +203,13 @@ class DeliveryDispatcher:
     Args:
         table: The unacknowledged deliveries.
         instance: This process's owner id in hold queue names. Must not contain dots.
+        crash_limit: The number of crashes at which a task becomes a dead letter.
     """
 
-    def __init__(self, table: UnackedTable, instance: str) -> None:
+    def __init__(self, table: UnackedTable, instance: str, crash_limit: int) -> None:
         self.table = table
         self.instance = instance
+        self._last_attempt_crashes = max(1, crash_limit - 1)
         self._former_ids: set[str] = set()
         """This process's earlier owner ids."""
         self.is_node = False
@@ -230,7 +225,7 @@ class DeliveryDispatcher:
         would lose their precedence, and those near the delivery limit might be dropped by the server.
         """
         self.isolated: deque[UnackedDelivery] = deque()
-        """Deliveries with a crash that wait to run one at a time."""
+        """Deliveries at their last attempt, which wait to run one at a time."""
         self.error: AmqpError | None = None
         """The error that last closed a channel."""
         self._decoder = FastDecoder()
@@ -320,8 +315,6 @@ class DeliveryDispatcher:
             is_done=came_back and self.table.was_done(delivery.fingerprint),
             left_s=0.0 if eta_at is None else eta_at - time.time(),
             was_delayed=was_dead_lettered or exchange.startswith(PREFIX),
-            crashes=delivery.crashes,
-            is_suspect=is_suspect,
         )
         was_delivered = requeues > 0 or owner is not None
         may_be_duplicate = needs_claim(delivery.marks.copy, was_delivered=was_delivered, was_forwarded=bool(deaths))
@@ -373,7 +366,7 @@ class DeliveryDispatcher:
             self.keep(delivery)
         elif disposition is Disposition.DELAY or delivery.needs_claim or delivery.owner:
             self.pending_work.append((disposition, delivery))
-        elif disposition is Disposition.ISOLATE and self.is_node:
+        elif self.is_node and delivery.crashes >= self._last_attempt_crashes and delivery is not self._active_isolated:
             self.isolated.append(delivery)
             self.release_next_isolated()
         else:
@@ -386,7 +379,7 @@ class DeliveryDispatcher:
             delivery.is_suspect = self.is_node
             delivery.needs_claim = self.must_claim
             _mark_as_repeat(delivery)
-        self.dispatch(Disposition.ISOLATE if delivery.crashes else Disposition.DELIVER, delivery)
+        self.dispatch(Disposition.DELIVER, delivery)
 
     def resolve_claim(self, disposition: Disposition, delivery: UnackedDelivery, result: ClaimResult) -> None:
         """Apply the result of a claim: discard the delivery, or dispatch it."""
@@ -421,7 +414,7 @@ class DeliveryDispatcher:
         self.done.append((delivery.inbound, delivery.tag))
 
     def release_next_isolated(self) -> None:
-        """Make the next delivery with a crash ready, unless another one is still held."""
+        """Make the next isolated delivery ready, unless another one is still held."""
         deliveries = self.table.held
         if self._active_isolated is not None and deliveries.get(self._active_isolated.key) is self._active_isolated:
             return
@@ -594,9 +587,9 @@ def _mark_as_repeat(delivery: UnackedDelivery) -> None:
 
 
 def _insert_ready(delivery: UnackedDelivery) -> None:
-    """Insert a delivery in order into the ready queue. Checks may have delayed it, and front queue messages go first."""
+    """Insert a delivery in order into the ready queue. Checks may have delayed it, and interrupted tasks go first."""
     ready_queue = delivery.consumer.feed.ready
-    if delivery.is_fetched:
+    if delivery.is_fetched or delivery.crashes:
         position = sum(1 for _ in takewhile(lambda neighbor: neighbor.sort_key < delivery.sort_key, ready_queue))
         ready_queue.insert(position, delivery)
         return

@@ -173,7 +173,7 @@ class HoldRelay:
         self.missing = []
         if missing:
             with self._table.lock:
-                self._dispatcher.pending_work.extend((Disposition.ISOLATE, held) for held in missing)
+                self._dispatcher.pending_work.extend((Disposition.DELIVER, held) for held in missing)
 
     # ---------------------------------------------------------------- relays
 
