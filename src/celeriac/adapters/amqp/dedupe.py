@@ -13,6 +13,9 @@ named another. Neither of those has an earlier generation. So the copy that the 
 it, is in the broker until the task has ended, and nothing supersedes it. A claim that is late, repeated or forgotten
 does not change that.
 
+That assumes that the server keeps what it has delivered. A classic queue may deliver a message before it is on disk, and
+lose it in a crash. A consumer that loses its channel therefore withdraws such claims (`Deduplicator.withdraw`).
+
 Whatever is not superseded runs. If the claim shows that the task may have started elsewhere, it is marked as a repeat
 (`judge_claim`). That happens in two cases:
 
@@ -253,6 +256,13 @@ class Deduplicator:
                 if not is_added:
                     results[at] = _claim_again(kv, keys[at], requests[at])
         return results
+
+    def withdraw(self, requests: Sequence[ClaimRequest]) -> None:
+        """Replace claims by a record that supersedes nothing and marks the next copy. Needs `has_store`. Raises as `claim`."""
+        store = self._store
+        assert store is not None
+        withdrawn = CopyClaim(CopyId(_LATE_PREFIX), is_in_doubt=True).value()
+        store.set_many([(store.key("copies", claim_name(request)), withdrawn) for request in requests], _KEEP_S)
 
 
 def _claim_again(kv: AtomicKvStore, key: str, request: ClaimRequest) -> ClaimResult:

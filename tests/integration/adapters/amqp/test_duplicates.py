@@ -195,6 +195,23 @@ def test_the_next_step_of_a_repeated_task_is_discarded_or_marked(node, send, cap
     assert sorted(run_all(node("next"), caplog, 2, "next")) == ([1] if has_copy_id else [1, 2])
 
 
+def test_a_next_step_runs_if_the_server_has_lost_the_copy_that_was_taken(node, send, caplog, rabbit_vhost):
+    send()
+    parent = node()
+    receipt = take(parent).receipt
+    parent.publish_follow_ups([(receipt, [NEXT_STEP])])
+    broker = node("next")
+    take(broker, "next")
+    table = broker._table
+    broker.stop_consuming(["next"])
+    broker._push.feeds["next"].inbound.acknowledge([999])  # the server closes the channel for an unknown tag
+    eventually(lambda: rabbit_vhost.take("next"), WAIT_S)  # as a crash before the write would
+    eventually(lambda: (broker.wakeups.drain_wakeups(), not table.held and not table.lost_claims)[1], WAIT_S)
+    broker.close()
+    parent.publish_follow_ups([(receipt, [NEXT_STEP])])
+    assert run_all(node("next"), caplog, 1, "next") == [2]
+
+
 def test_the_next_step_of_a_revived_dead_letter_runs_again(node, send, caplog):
     send()
     broker = node()

@@ -335,6 +335,7 @@ class NodeConsumer:
         error: BaseException | None = None
         steps = (
             self.push.discard_stalled_channels,
+            self._withdraw_lost_claims,
             self._reconnect,
             self._process_received,
             self._poll_front_queues,
@@ -365,6 +366,12 @@ class NodeConsumer:
         self._relay.recheck_owners()
         self._relay.work()
         self._relay.relay_urgent()
+
+    def _withdraw_lost_claims(self) -> None:
+        """Do this before reconnecting, because the server may be down, and the claims must be gone when it is back."""
+        with self._table.lock:
+            self.push.process_incoming()
+        self._relay.withdraw_lost_claims()
 
     def _reconnect(self) -> None:
         """Reconnect if necessary, and restore the consumers of the hold queues. `take` restores the others."""

@@ -116,6 +116,20 @@ class HoldRelay:
                 self._unclaimed.append((disposition, held))
         return rest
 
+    def withdraw_lost_claims(self) -> None:
+        """Withdraw the claims in `UnackedTable.lost_claims`. While the store fails, they stay there."""
+        lost_claims = self._table.lost_claims
+        if not lost_claims or not self._deduplicator.can_claim:
+            return
+        with self._table.lock:
+            requests = list(lost_claims)
+            lost_claims.clear()
+        try:
+            self._deduplicator.withdraw(requests)
+        except STORE_ERRORS:  # this must not keep the node from reconnecting
+            with self._table.lock:
+                lost_claims.extend(requests)
+
     def _put_back(self, batch: Sequence[tuple[Disposition, UnackedDelivery]]) -> None:
         """Return a failed batch to the front of the pending work, or a single failed item to the end."""
         pending_work = self._dispatcher.pending_work

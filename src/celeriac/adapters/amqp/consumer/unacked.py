@@ -23,7 +23,7 @@ from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent, Pen
 from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.consumer.prefetch import QueueLoad
 from celeriac.adapters.amqp.declare import DeadLetterExchange, KnownQueue
-from celeriac.adapters.amqp.dedupe import ClaimRequest, CopyId, identify
+from celeriac.adapters.amqp.dedupe import ClaimRequest, CopyId, identify, is_original_copy
 from celeriac.adapters.amqp.messages.marks import DeliveryMarks
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 
@@ -417,6 +417,8 @@ class UnackedTable:
         self.unconfirmed: dict[str, tuple[InboundChannel, int] | None] = {}
         """Ids of unconfirmed copies. If one has already arrived, its value is the original to acknowledge on confirm.
         """
+        self.lost_claims: deque[ClaimRequest] = deque(maxlen=_DONE_MAX)
+        """The claims on copies that were lost with their channel, and that the server may have lost too."""
         self.backlogs: frozenset[str] = frozenset()
         """Task queues that have a backlog and a front queue."""
         self.keys = count(secrets.randbits(_KEY_BITS))
@@ -446,6 +448,7 @@ class UnackedTable:
     def restore(self, held: UnackedDelivery) -> None:
         """Put back a delivery that could not be settled, unless its channel has closed."""
         if held.inbound.is_closed:
+            self._note_lost(held)
             return
         self.held[held.key] = held
         held.consumer.unacked += 1
@@ -460,6 +463,7 @@ class UnackedTable:
         gone = [held for held in self.held.values() if held.inbound is inbound]
         for held in gone:
             del self.held[held.key]
+            self._note_lost(held)
             if held.copy:
                 self.copies.pop(held.copy, None)
             held.consumer.feed.unacked -= 1
@@ -473,6 +477,12 @@ class UnackedTable:
         inbound.consumers.clear()
         inbound.incoming.clear()
         self._expect_redeliveries()
+
+    def _note_lost(self, held: UnackedDelivery) -> None:
+        """Note a delivery of a closed channel, if it can supersede another and need not have reached the disk."""
+        is_copy = bool(held.marks.copy) and not is_original_copy(held.marks.copy)
+        if is_copy and held.is_in_task_queue and held.consumer.feed.kind == "classic":
+            self.lost_claims.append(held.claim_request)
 
     def _expect_redeliveries(self) -> None:
         """Expect redeliveries of recently settled messages, whose acknowledgements may have been lost."""
