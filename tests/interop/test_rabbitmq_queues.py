@@ -216,7 +216,7 @@ def test_a_retry_with_a_countdown_is_kept_by_the_server(make_stage: Callable[...
 def test_celery_retries_a_task_that_came_through_our_delay_queues(
     make_stage: Callable[..., MixedFleet], request: pytest.FixtureRequest, settings: dict[str, str], has_policy: bool
 ) -> None:
-    """Celery sends the retry to the exchange of the last delay level, with the headers unless the task replaces them."""
+    """Celery sends the retry to the last exchange of the delay queues, with the headers unless the task replaces them."""
     stage = make_stage(**settings)
     vhost = _vhost(stage)
     if has_policy:
@@ -225,7 +225,7 @@ def test_celery_retries_a_task_that_came_through_our_delay_queues(
         vhost.server.http("PUT", path, {"pattern": ".*", "definition": definition, "apply-to": "queues"})
         request.addfinalizer(lambda: vhost.server.http("DELETE", path))
     client = stage.client(OURS, "tasks")
-    options = [{}] if has_policy else [{}, {"headers": {"own": 1}}]
+    options = [{}, {"headers": {"own": 1}}]
     ids = [
         client.send("retries_late", 1, "", option, countdown=delay_s) for option in options for delay_s in (1.9, 2.9)
     ]

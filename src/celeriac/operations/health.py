@@ -385,7 +385,7 @@ def _warning(kind: WarningKind, statement: str, details: Mapping[str, str]) -> S
 def _of_parked(parked: Mapping[str, int]) -> Sequence[HealthWarning]:
     listed = _listed([f"{name} ({count:,} parked)" for name, count in parked.items()])
     text = (
-        f"Tasks are parked, because workers do not know their names or arguments, in queues: {listed}. "
+        f"Tasks are parked, usually because workers do not know their names or arguments, in queues: {listed}. "
         "`celeriac -A APP queues dead` shows the reasons."
     )
     return [HealthWarning("parked_tasks", text, list(parked))] if parked else []

@@ -89,7 +89,7 @@ def _cleared(vhost: Vhost) -> bool | None:
         vhost.disconnect()
         queues = vhost.server.http("GET", f"queues/{vhost.quoted}?columns=name,arguments")
         exchanges = [name for name in vhost.names("exchanges") if not name.startswith("amq.")]
-        delays = [queue["name"] for queue in queues if queue["name"].startswith(_DELAY_PREFIX)]
+        delays = [queue["name"] for queue in queues if any(queue["name"] in group for group in DELAY_GROUPS)]
         # Purge from the highest level down, as messages move, so that one that moves meanwhile is purged too.
         delays.sort(key=lambda name: (len(name), name), reverse=True)
         kinds = {queue["arguments"].get("x-queue-type") for queue in queues if queue["name"] in delays}
@@ -106,7 +106,9 @@ def _cleared(vhost: Vhost) -> bool | None:
                 if queue["name"] not in delays
             ]
             requests += [
-                _exchange_delete(channel.number, name) for name in exchanges if not name.startswith(_DELAY_PREFIX)
+                _exchange_delete(channel.number, name)
+                for name in exchanges
+                if not (delays and name.startswith(_DELAY_PREFIX))
             ]
             if requests:
                 channel.calls(requests)

@@ -18,6 +18,12 @@ To return a message may cost its place in the queue, so a worker does not search
 does on other brokers. Such a message stops its queue in that worker until the pool has room
 (`_core/engine/blocked_queues.py`).
 
+Delays
+------
+
+A delayed message waits in queues that all task queues share, and then passes a queue of its own task queue, so that one
+which refuses it holds up no other (`delays.py`, ADR 81). If its task queue has been deleted, it is parked.
+
 Queues under policies
 ---------------------
 

@@ -45,6 +45,10 @@ _NO_PARKING = (
     "messages of unknown tasks cannot be parked, and stay unacknowledged in this worker until it stops: %s. Hold "
     "queues and front queues also need permissions on ^celeriac\\., to count crashes and to outlast consumer_timeout"
 )
+_NO_QUEUE = (
+    "delayed tasks are due for queue %s, which does not exist or is on a lost node. They wait in %s until it is back; "
+    "`celeriac queues dead` shows them"
+)
 _UNPARK_INTERVAL_S = 60.0
 """How often parked messages are rescanned even though their count has not changed."""
 _UNPARK_PAUSE_FACTOR = 20
@@ -102,6 +106,8 @@ class AmqpAdmin(BrokerAdmin):
         # Use the consuming connection, so that a worker needs no second connection to scan.
         self._parking = DeadLetterQueues(broker.consume_connection, broker.consume_topology)
         self._parked = _NEVER_SCANNED
+        self._missing: set[str] = set()
+        """The missing task queues for which the last scan found due messages. They have been reported."""
         self._named: set[str] = set()
         """Task queues that were requested by name and have a dead-letter queue."""
         self._expected: Callable[[], Iterable[str]] = tuple
@@ -303,7 +309,7 @@ class AmqpAdmin(BrokerAdmin):
         return found
 
     def _unpark(self, tasks: frozenset[str]) -> int:
-        """Revive the parked messages of `tasks`. Workers call this often; an empty queue costs one round trip."""
+        """Revive the parked messages that can run now. Workers call this often; an empty queue costs one round trip."""
         seen = self._parked
         now = time.monotonic()
         if now < seen.pause_until:
@@ -316,14 +322,36 @@ class AmqpAdmin(BrokerAdmin):
             self._is_parking_refused = True
             return 0
         found = self._browser.counts([PARKED]).get(PARKED)
+        if found is None:
+            self._parking.forget()  # the next call declares it again, with its binding
         count = 0 if found is None else found.messages
         if not count or (count == seen.letters and tasks == seen.tasks and now < seen.until):
             return 0
-        revived = self._browser.visit(PARKED, _make_matcher(frozenset(), tasks), revive=True)
+        revived = self._scan_parked(tasks)
         end = time.monotonic()
         self._parked = _ParkedScan(
             count - revived, tasks, end + _UNPARK_INTERVAL_S, end + _UNPARK_PAUSE_FACTOR * (end - now)
         )
+        return revived
+
+    def _scan_parked(self, tasks: frozenset[str]) -> int:
+        """Revive the messages of `tasks`, and the unrouted ones whose queue exists. Warn of the queues that do not."""
+        exists: dict[str, bool] = {}
+
+        def can_run(letter: StoredDeadLetter) -> bool:
+            if not letter.is_unrouted:
+                return letter.message.task in tasks
+            if letter.queue not in exists:
+                exists[letter.queue] = False
+                with self._denials.skipping(letter.queue):
+                    exists[letter.queue] = bool(self._browser.counts([letter.queue]))
+            return exists[letter.queue]
+
+        revived = self._browser.visit(PARKED, can_run, revive=True)
+        missing = {queue for queue, is_there in exists.items() if not is_there}
+        for queue in sorted(missing - self._missing):
+            log.warning(_NO_QUEUE, queue, PARKED, extra={"action": "amqp_queue_missing", "queue": queue})
+        self._missing = missing
         return revived
 
 

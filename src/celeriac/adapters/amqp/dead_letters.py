@@ -1,8 +1,9 @@
 """Dead letters on RabbitMQ, stored as copies in ordinary queues that any client can inspect.
 
 The dead letters of a queue are in ``<queue>.dead``, with the reason and time in headers. Messages for unknown tasks
-share one queue, `PARKED`, so that a worker can check for them with a single count. Messages that the server or another
-program dead-lettered into these queues are listed and can be revived, too.
+share one queue, `PARKED`, so that a worker can check for them with a single count. The server also puts a delayed
+message there whose task queue has been deleted. Messages that the server or another program dead-lettered into these
+queues are listed and can be revived, too.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from msgspec import Struct, structs
 from celeriac._core.model.entities import NAME_BYTES_MAX
 from celeriac._core.model.errors import DecodeError, EncodeError
 from celeriac._core.model.message import DeadLetter, Message, Routing
+from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.errors import ChannelRefused, is_not_permitted, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import Outgoing
@@ -36,7 +38,7 @@ from celeriac.adapters.amqp.topology import AmqpTopology
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected
 
 PARKED = "celeriac.parked"
-"""The queue in which messages from all queues wait for a worker that knows their task."""
+"""The queue in which messages from all queues wait for a worker that knows their task, or for their task queue."""
 _SUFFIX = ".dead"
 _DIGEST_CHARS = 16
 _REASON_BYTES_MIN = 200
@@ -51,6 +53,7 @@ _BURIED_AT = "x-celeriac-buried-at"
 _EXPIRES_AT = "x-celeriac-expires-at"
 _CRASHES = "x-celeriac-crashes"
 _QUEUE = "x-celeriac-queue"
+_UNROUTED_REASON = "its queue was deleted while it was delayed"
 
 
 class DeadLetterInfo(Struct, frozen=True):
@@ -73,6 +76,8 @@ class StoredDeadLetter(NamedTuple):
     message: Message
     death_info: DeadLetterInfo
     marks: DeliveryMarks
+    is_unrouted: bool = False
+    """Whether the server has parked it, because the delay queues did not lead to its task queue."""
 
     @property
     def queue(self) -> str:
@@ -186,11 +191,13 @@ def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDead
         table = properties.table()
     except ProtocolError:
         table = {}
-    queue = _text(table.get(_QUEUE)) or _death_queue(table) or queue_name.removesuffix(_SUFFIX)
+    # A worker's copy does not have the headers of a delay.
+    delayed_for = _text(table.get(delays.QUEUE_HEADER)) if queue_name == PARKED else ""
+    queue = delayed_for or _text(table.get(_QUEUE)) or _death_queue(table) or queue_name.removesuffix(_SUFFIX)
     arrival = decode_message(header, body, queue)
     crashes = table.get(_CRASHES)
     death_info = DeadLetterInfo(
-        _text(table.get(_REASON)) or _death_reason(table),
+        _UNROUTED_REASON if delayed_for else _text(table.get(_REASON)) or _death_reason(table),
         _death_time(table),
         crashes if type(crashes) is int and crashes >= 0 else 0,
         queue_name == PARKED,
@@ -201,6 +208,7 @@ def parse_dead_letter(header: bytes, body: bytes, queue_name: str) -> StoredDead
         message=arrival.message,
         death_info=death_info,
         marks=arrival.marks,
+        is_unrouted=bool(delayed_for),
     )
 
 
@@ -316,4 +324,6 @@ class DeadLetterQueues:
             raise DeadLettersRefused(refusal) from exc
         if kind == "quorum":
             self._declarer.flush_if_new([queue_name])
+        if queue_name == PARKED:
+            self._declarer.declare_each(delays.unrouted_declarations(PARKED))
         self._declared[queue_name] = self._connection.epoch

@@ -136,14 +136,17 @@ def queue_declaration(queue: Queue) -> DeclareQueue:
     )
 
 
-def transit_queue(name: str, ttl_s: float, onward: str, unused_s: float | None = None) -> DeclareQueue:
+def transit_queue(
+    name: str, ttl_s: float, onward: str, unused_s: float | None = None, *, exchange: str = ""
+) -> DeclareQueue:
     """Return the declaration of a queue that forwards unheld messages to the queue `onward` after `ttl_s` seconds.
 
-    With `unused_s`, the server deletes the queue after that many seconds without use.
+    With `unused_s`, the server deletes the queue after that many seconds without use. With `exchange`, `onward` is
+    a routing key of that exchange.
     """
     arguments: dict[str, object] = {
         "x-message-ttl": max(1, round(ttl_s * 1000)),
-        "x-dead-letter-exchange": "",
+        "x-dead-letter-exchange": exchange,
         "x-dead-letter-routing-key": onward,
         # Other queue types lose messages that expire while the server starts.
         "x-queue-type": "quorum",

@@ -2,7 +2,17 @@
 
 A delay is a number of seconds, with one header for each bit that is set. Level n consists of a queue with a time to live
 of 2**n seconds and an exchange. The exchange puts a message with the header of bit n into that queue, and passes any
-other to its alternate exchange, the next level. After level 0, a further header selects the task queue.
+other to its alternate exchange, the next level. All task queues share the levels.
+
+A queue keeps each message until the next queue has confirmed it, and forwards nothing more once it keeps 32. A task
+queue may be full, or on a lost node, so the levels do not lead to it directly. After level 0, a further header selects
+the task queue's own *due queue*, which forwards at once and keeps what is refused. Only that queue's tasks then wait.
+
+    ENTRY -> levels -> DUE -> due queue -> DELIVERY -> task queue
+
+Either of the last two queues may have been deleted, so the exchanges before them have alternates too. Without a due
+queue, a message goes straight to `DELIVERY`. Without a task queue, it goes through `UNROUTED` to the parked queue,
+where workers report it, and send it on when its queue exists again (`celeriac.adapters.amqp.admin`).
 
 The server does not report when delayed messages are due, so `DueTimes` tracks those that this process published.
 """
@@ -13,15 +23,24 @@ import threading
 import time
 from bisect import insort
 from collections.abc import Mapping, Sequence
+from hashlib import sha256
 
 from msgspec.structs import replace
 
+from celeriac._core.model.entities import NAME_BYTES_MAX
 from celeriac.adapters.amqp import celery_delays
 from celeriac.adapters.amqp.celery_delays import DELAY_S_MAX, LEVELS
 from celeriac.adapters.amqp.client.publisher import Outgoing
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.properties import decode_properties, encode_properties
-from celeriac.adapters.amqp.declare import BindQueue, Declaration, DeclareExchange, DeclareQueue
+from celeriac.adapters.amqp.declare import (
+    BindQueue,
+    Declaration,
+    DeclareExchange,
+    DeclareQueue,
+    KnownQueue,
+    transit_queue,
+)
 from celeriac.adapters.amqp.header_limit import CONTENT_HEAD
 
 PREFIX = celery_delays.PREFIX + "celeriac_"
@@ -32,13 +51,21 @@ TIERS = (range(8), range(8, 18), range(18, LEVELS))
 """The levels that are declared together, when a delay first needs them: up to four minutes, three days, and beyond."""
 ENTRY = PREFIX + "entry"
 """The exchange to publish to. It has no alternate, so the server returns a message whose first queue was deleted."""
+DUE = PREFIX + "due"
+"""The exchange that routes messages from the levels to their due queues."""
 DELIVERY = PREFIX + "delivery"
-"""The final exchange, which routes due messages to their task queues."""
+"""The final exchange, whose routing keys are the names of the task queues. A Celery worker sends a retry to the
+exchange and the key that it has received, perhaps without the headers.
+"""
+UNROUTED = PREFIX + "unrouted"
+"""The exchange for the due messages of a task queue that has been deleted."""
 
 _HEADER_PREFIX = "x-celeriac-delay-"
 _FIRST_LEVEL_HEADER = _HEADER_PREFIX + "first"
 QUEUE_HEADER = _HEADER_PREFIX + "queue"
 _LENGTH_BYTES = 4
+_TEMPORARY_UNUSED_S = 86400.0
+"""When the due queue of a temporary task queue is deleted. Each worker may have one, under a name of its own."""
 
 
 def first_level(delay_s: float) -> int:
@@ -52,22 +79,19 @@ def delayed(queue: str, delay_s: float, properties: bytes, body: bytes) -> Outgo
     highest_level = first_level(delay_s)
     bits = {_bit_header(level): "1" for level in range(highest_level) if seconds & 2**level}
     headers = {**bits, _FIRST_LEVEL_HEADER: str(highest_level), QUEUE_HEADER: queue}
-    # A Celery worker sends a retry to the exchange and the key that it has received. If it leaves out the headers, the
-    # retry passes all alternate exchanges, and Celery's final exchange routes it by this key.
-    routing_key = celery_delays.delay_key(queue, 0)
-    return Outgoing(ENTRY, routing_key, _replace_delay_headers(properties, headers), body)
+    return Outgoing(ENTRY, queue, _replace_delay_headers(properties, headers), body)
 
 
 def tier_declarations(levels: range, kind: str) -> list[Declaration]:
     """Return the declarations of one of `TIERS`, with queues of type `kind`. They need those of the lower tiers."""
     declarations: list[Declaration] = [
-        DeclareExchange(celery_delays.DELIVERY, "topic"),
-        DeclareExchange(DELIVERY, "headers", arguments={"alternate-exchange": celery_delays.DELIVERY}),
+        DeclareExchange(DELIVERY, "direct", arguments={"alternate-exchange": UNROUTED}),
+        DeclareExchange(DUE, "headers", arguments={"alternate-exchange": DELIVERY}),
         DeclareExchange(ENTRY, "headers"),
     ]
     for level in levels:
         name = QUEUES[level]
-        onward = QUEUES[level - 1] if level else DELIVERY
+        onward = QUEUES[level - 1] if level else DUE
         declarations += [
             DeclareExchange(name, "headers", arguments={"alternate-exchange": onward}),
             DeclareQueue(name, arguments=celery_delays.queue_arguments(level, kind, onward)),
@@ -77,12 +101,34 @@ def tier_declarations(levels: range, kind: str) -> list[Declaration]:
     return declarations
 
 
-def queue_bindings(queue: str) -> list[Declaration]:
-    """Return the bindings that route delayed messages to `queue` alone, independently of its other bindings."""
-    return [_binding(queue, DELIVERY, QUEUE_HEADER, queue), *celery_delays.queue_bindings(queue)]
+def due_queue(queue: str) -> str:
+    """Return the name of the due queue of the task queue `queue`."""
+    name = f"{DUE}.{queue}"
+    return name if len(name.encode()) <= NAME_BYTES_MAX else f"{DUE}.{sha256(queue.encode()).hexdigest()}"
 
 
-def _binding(queue: str, exchange: str, header: str, value: str) -> BindQueue:
+def due_declarations(queue: KnownQueue) -> list[Declaration]:
+    """Return the declarations of a task queue's due queue."""
+    name = due_queue(queue.name)
+    unused_s = _TEMPORARY_UNUSED_S if queue.needs_consumer else None
+    return [
+        transit_queue(name, ttl_s=0, onward=queue.name, unused_s=unused_s, exchange=DELIVERY),
+        _binding(name, DUE, QUEUE_HEADER, queue.name),
+    ]
+
+
+def delivery_binding(queue: str) -> BindQueue:
+    """Return the binding that routes delayed messages to `queue` alone, independently of its other bindings."""
+    return BindQueue(queue, DELIVERY, queue)
+
+
+def unrouted_declarations(queue: str) -> list[Declaration]:
+    """Return the declarations that let `queue` receive the due messages of all deleted task queues."""
+    return [DeclareExchange(UNROUTED, "headers"), _binding(queue, UNROUTED, QUEUE_HEADER, None)]
+
+
+def _binding(queue: str, exchange: str, header: str, value: str | None) -> BindQueue:
+    """Bind a queue to the messages whose header has this value, or any value if it is None."""
     # With "all", the server would ignore a header that begins with "x-".
     return BindQueue(queue, exchange, "", {"x-match": "all-with-x", header: value})
 

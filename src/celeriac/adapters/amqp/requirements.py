@@ -64,7 +64,7 @@ def _of_queue(queue: Queue, options: Mapping[str, Any]) -> Iterator[Resource]:
 
 def _shared(usage: BrokerUsage, bus: BusOptions) -> Iterator[Resource]:
     yield Resource("exchange", "amq.default", ("write",), "sending to a queue")
-    yield Resource("queue", PARKED, _UNBOUND, "unknown tasks")
+    yield Resource("queue", PARKED, _ALL, "unknown tasks")
     yield Resource("queue", f"{HOLD_PREFIX}*", _UNBOUND, "long tasks")
     yield Resource("queue", f"{FRONT_PREFIX}*", _UNBOUND, "interrupted tasks")
     yield Resource("queue", f"{SCRATCH_PREFIX}*", ("configure",), "creating queues safely")

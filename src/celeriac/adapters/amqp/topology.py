@@ -45,7 +45,7 @@ _DELAY_S_MIN = 1.0
 """Shorter delays are left to the worker, because the server counts whole seconds."""
 _BOUND_S = 60.0
 """How often a queue's binding to the delay exchange is renewed. Recreating a queue removes the binding without making
-any publish fail. Quorum delay queues, the default, keep unroutable messages until then.
+any publish fail. Until then, its due messages take the way of a deleted queue's.
 """
 
 
@@ -182,7 +182,8 @@ class AmqpTopology(Topology):
         # The queue is usable without delays.
         with suppress(DelaysRefused), self._remembering_refusal(known, celery_delays.QUEUES[0]):
             if not self._current_cache().has_celery_delays:
-                self._declare_delay_queues(celery_delays.level_declarations(self.entities.delay_kind))
+                kind = self.entities.delay_kind
+                self._declare_delay_queues(celery_delays.level_declarations(kind), kind)
                 self._writable_cache().has_celery_delays = True
             self._declarer.declare_all([*bindings, *celery_delays.queue_bindings(known.name)])
             self._cache.consumed.add(known.name)
@@ -296,14 +297,17 @@ class AmqpTopology(Topology):
         return True
 
     def _bind_to_delays(self, known: KnownQueue, delay_s: float) -> None:
-        """Declare the delay queues that `delay_s` needs, and bind a queue to them. Raises DelaysRefused."""
+        """Declare the delay queues that `delay_s` needs, and lead them to a queue. Raises DelaysRefused."""
+        kind = self.entities.delay_kind
         for levels in delays.TIERS:
             if self._current_cache().delay_levels <= levels.start <= delays.first_level(delay_s):
                 with self._remembering_refusal(known, delays.QUEUES[levels.start]):
-                    self._declare_delay_queues(delays.tier_declarations(levels, self.entities.delay_kind))
+                    self._declare_delay_queues(delays.tier_declarations(levels, kind), kind)
                 self._writable_cache().delay_levels = levels.stop
         with self._remembering_refusal(known, delays.DELIVERY):
-            self._declarer.declare_all(delays.queue_bindings(known.name))
+            self._declarer.declare_all([delays.delivery_binding(known.name)])
+            # A killed server may forget its last binding. Messages arrive without that of the due queue.
+            self._declare_delay_queues(delays.due_declarations(known), "quorum")
         self._writable_cache().delayed[known.name] = time.monotonic() + _BOUND_S
 
     @contextmanager
@@ -323,8 +327,8 @@ class AmqpTopology(Topology):
             self._undelayed_until[key] = time.monotonic() + pause_s
             raise DelaysRefused(_REFUSED) from None
 
-    def _declare_delay_queues(self, declarations: Sequence[Declaration]) -> None:
-        """Declare delay levels in one write. Existing queues of another type are used as they are."""
+    def _declare_delay_queues(self, declarations: Sequence[Declaration], kind: str) -> None:
+        """Declare delay queues of type `kind` in one write. Existing queues of another type are used as they are."""
         queues = queue_names(declarations)
         are_new = self._declarer.is_missing(queues[-1])
         if are_new and self._declarer.is_missing(queues[0]):
@@ -338,7 +342,7 @@ class AmqpTopology(Topology):
             if is_not_permitted(exc):
                 self._declarer.declare_all(declarations[-1:])
             self._declarer.declare_each(declarations)
-        if are_new and self.entities.delay_kind == "quorum":
+        if are_new and kind == "quorum":
             self._declarer.flush()
 
     def _to_exchange(self, message: Message) -> Route:

@@ -141,10 +141,11 @@ def test_a_worker_uses_the_queues_that_have_no_consumer_and_reports_a_deleted_on
     shop.send(countdown=3000)
     shop.app.send_task("jobs.reject")
 
-    def was_used(queue: str) -> bool:
-        return queue in vhost.names() and vhost.queue(queue).get("message_stats", {}).get("get", 0) > 0
+    def was_used(queue: str, request: str = "get") -> bool:
+        return queue in vhost.names() and vhost.queue(queue).get("message_stats", {}).get(request, 0) > 0
 
     eventually(lambda: was_used("celery_delayed_celeriac_11") and was_used("celery.dead"), 40)
+    eventually(lambda: was_used(delays.due_queue("celery"), "get_empty"), 40)
     assert "`expires`" not in shop.worker.output()
     vhost.delete(SENTINEL)
     shop.await_log("the policy `expires` seems to apply")
@@ -375,6 +376,7 @@ def test_the_exemption_in_the_guide_replaces_the_owners_policy(vhost):
     vhost.server.ctl(*shlex.split(command.replace("-p shop", f"-p {vhost.name}")))
     set_policy(vhost, {"expires": 500})
     exempt = {delays.QUEUES[3]: "quorum", "celeriac.front.q": "quorum", "q.dead": "classic", PARKED: "classic"}
+    exempt[delays.due_queue("q")] = "quorum"
     for queue, kind in exempt.items():
         vhost.declare(queue, x_queue_type=kind)
 

@@ -19,7 +19,7 @@ from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.declare import DeadLetterExchange, Declarer, KnownQueue
-from celeriac.adapters.amqp.delays import DELIVERY, ENTRY, QUEUES
+from celeriac.adapters.amqp.delays import DELIVERY, ENTRY, QUEUES, due_queue
 from celeriac.adapters.amqp.messages.tasks import encode_message
 from celeriac.adapters.amqp.topology import AmqpTopology, Route
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, CeleriacWarning
@@ -373,9 +373,10 @@ def test_a_delayed_message_arrives_with_its_body_and_the_routing_of_the_delay_qu
     while not messages and time.monotonic() < deadline:
         time.sleep(0.02)
         messages = rabbit_vhost.take("orders")
-    assert (messages[0].exchange, messages[0].routing_key) == (DELIVERY, delay_key("orders", 0))
+    assert (messages[0].exchange, messages[0].routing_key) == (DELIVERY, "orders")
     assert messages[0].body == sent.body
-    assert messages[0].properties["headers"]["x-death"][0]["queue"] == QUEUES[0]
+    deaths = messages[0].properties["headers"]["x-death"]
+    assert [death["queue"] for death in deaths] == [due_queue("orders"), QUEUES[0]]
 
 
 def test_a_delay_below_one_second_bypasses_the_delay_queues(connect: Callable[..., Client], rabbit_vhost: Vhost):
@@ -390,7 +391,7 @@ def test_a_delay_declares_only_the_levels_that_it_needs(connect: Callable[..., C
         route = client.topology.delay_route("q", delay_s)
         client.publisher.publish([route.address(*encode_message(message("q")))])
         assert ids(rabbit_vhost, QUEUES[first_level]) == ["id"]
-        assert {name for name in rabbit_vhost.names() if "delayed" in name} == set(QUEUES[:queue_count])
+        assert {name for name in rabbit_vhost.names() if "delayed" in name} == {*QUEUES[:queue_count], due_queue("q")}
 
 
 def test_the_headers_of_an_earlier_delay_do_not_route_a_message(connect: Callable[..., Client], rabbit_vhost: Vhost):
@@ -399,7 +400,7 @@ def test_the_headers_of_an_earlier_delay_do_not_route_a_message(connect: Callabl
     client.publisher.publish([client.topology.delay_route("q", 2).address(earlier.properties, earlier.body)])
     eventually(lambda: rabbit_vhost.look("q"))
     (arrival,) = rabbit_vhost.take("q")
-    assert [death["queue"] for death in arrival.properties["headers"]["x-death"]] == [QUEUES[1]]
+    assert [death["queue"] for death in arrival.properties["headers"]["x-death"]] == [due_queue("q"), QUEUES[1]]
     assert ids(rabbit_vhost, "other") == []
 
 

@@ -46,7 +46,7 @@ _HAS_POLICY = (
 
 
 class QueueKeepAlive:
-    """The periodic use of a worker's delay, front, dead-letter, parked and task queues. For one thread.
+    """The periodic use of a worker's delay, due, front, dead-letter, parked and task queues. For one thread.
 
     Each round has a connection of its own, because a request to a quorum queue without a leader may close it.
     """
@@ -125,6 +125,7 @@ class QueueKeepAlive:
         for feed in feeds:
             queue = feed.task_queue
             uses[front_queue_name(queue)] = self._get_and_return
+            uses[delays.due_queue(queue)] = self._get_and_return
             if feed.kind == "quorum":
                 uses[PARKED] = self._rotate_dead_letters
                 uses[dead_queue(queue)] = self._rotate_dead_letters
