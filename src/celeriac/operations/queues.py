@@ -640,6 +640,7 @@ class QueueOperations:
 
         A deleted unique task can be sent again at once. If the broker `can_search`, workflows, durable tasks and their
         calls end as with `deleting`. For that, each message is read. Other calls get no state.
+        Some brokers leave the delayed tasks; see `count_shared_delayed`.
         """
         queue = self._connections.queue_name(queue)
         admin = self._connections.admin()
@@ -647,6 +648,10 @@ class QueueOperations:
         record_purge(self._connections.app, admin, queue)
         self._connections.depths.forget()
         return count
+
+    def count_shared_delayed(self) -> int:
+        """Count the tasks in RabbitMQ's delay queues, which all queues share and `purge` leaves. 0 on other brokers."""
+        return self._connections.admin().count_shared_delayed()
 
     def _purge_and_end(self, queue: str) -> int:
         action = Purge(self._connections, self._tasks, queue)

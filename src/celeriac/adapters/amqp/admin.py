@@ -1,7 +1,7 @@
 """Administrative operations on RabbitMQ queues.
 
-RabbitMQ only reports how many messages of a queue are ready. It does not expose delayed messages or those held by other
-consumers, so the claimed counts cover this broker object alone.
+RabbitMQ only reports how many messages of a queue are ready. It does not expose a queue's delayed messages or those held
+by other consumers, so the claimed counts cover this broker object alone.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.consumer.keep_alive import DELAY_GROUPS
 from celeriac.adapters.amqp.consumer.wakeups import AmqpWakeups
 from celeriac.adapters.amqp.dead_letters import (
     PARKED,
@@ -206,6 +207,15 @@ class AmqpAdmin(BrokerAdmin):
     def find_unclaimed(self, ids: Sequence[str]) -> Sequence[str]:
         """Return those of `ids` that the state store knows not to be due."""
         return self._broker.delayed_ids.find(ids)
+
+    def count_shared_delayed(self) -> int:
+        """Return the number of messages in the delay queues, Celeriac's and Celery's."""
+        count = 0
+        for group in DELAY_GROUPS:
+            with self._denials.skipping(group[-1]):
+                if self._browser.counts([group[-1]]):
+                    count += sum(found.messages for found in self._browser.counts(group).values())
+        return count
 
     def count_consumers(self, queue: str) -> int:
         """Return the number of consumers of a queue, 0 if it does not exist."""

@@ -37,7 +37,8 @@ Examples:
   celeriac -A proj purge --everything   empty a copy of a store
 
 Without --everything, claimed tasks, dead letters and schedules are not deleted (see `celeriac failures delete`). A
-durable task that waits ends without its clean-up.
+durable task that waits ends without its clean-up. RabbitMQ's delay queues cannot be purged; if they hold tasks, the
+exit code is 1.
 """
 
 
@@ -71,13 +72,22 @@ def purge(invocation: Invocation, /, **params: Any) -> int:
     if not params["force"]:
         total = sum(waiting.get(name, 0) for name in names)
         confirm(f"Permanently delete {counted(total, 'message')} from {', '.join(names)}?", "-f")
+    # Count before and after, because a task may enter or leave the delay queues meanwhile, or be between two of them.
+    unreached = queues.count_shared_delayed()
     count = sum(queues.purge(name) for name in names)
+    unreached = max(unreached, queues.count_shared_delayed())
     click.echo(f"Deleted {counted(count, 'message')} from {', '.join(names)}.")
     _report_skipped({name: number for name, number in waiting.items() if number and name not in names}, params)
     if remains := _contents(app, names):
         click.echo(f"These remain: {remains}.", err=True)
         if app._celeriac.operations.servers.broker_facts().is_movable:
             click.echo("To empty a copy of a store, use --everything.", err=True)
+    if unreached:
+        raise CommandError(
+            f"The delay queues, which all queues share, hold {counted(unreached, 'task')} that a purge cannot reach. "
+            "Those that wait for a limit, a countdown or a retry will still run.",
+            "Keep the workers stopped and purge again when the tasks are due, or revoke them.",
+        )
     return 0
 
 

@@ -20,10 +20,21 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.cli import main
 from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from support.servers.rabbit import Vhost
+from support.servers.vhosts import declare_delays
 from support.waiting import WAIT_S, eventually
-from support.workers import lines, running
+from support.workers import Worker, lines, running
 
 Open = Callable[..., AmqpBroker]
+LIMITED_JOBS = """
+from celeriac import Celeriac
+
+app = Celeriac("jobs", broker={url!r}, broker_connection_timeout=30)
+
+
+@app.task(rate_limit="1/s")
+def mail():
+    pass
+"""
 
 
 @pytest.fixture
@@ -328,6 +339,49 @@ def test_a_purge_deletes_the_backlog_of_a_worker_with_a_full_pool(rabbit_vhost: 
         app.send_task("process_jobs.raises", ("later", "ValueError"))
         eventually(lambda: lines(tmp_path / "later"))
         assert len(lines(tmp_path / "runs")) == 21 - sum(counts)
+
+
+@pytest.mark.proof
+@pytest.mark.delays
+@pytest.mark.timeout(600)
+def test_the_command_purge_fails_until_a_limited_backlog_has_left_the_delay_queues(
+    rabbit_vhost: Vhost, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+):
+    declare_delays(rabbit_vhost)
+    (tmp_path / "jobs.py").write_text(LIMITED_JOBS.format(url=rabbit_vhost.url()))
+    with Celeriac(broker=rabbit_vhost.url(), set_as_current=False) as app:
+        queues = app.operations.queues
+        for _ in range(60):
+            app.send_task("jobs.mail")
+        worker = Worker(tmp_path, "-c", "1")
+        try:
+            eventually(lambda: queues.count_shared_delayed() > 10, 30)
+        finally:
+            worker.kill_all()
+        assert main(["purge", "-f"], app=app) == 1
+        assert "tasks that a purge cannot reach" in capsys.readouterr().err
+
+        def is_purged() -> bool:
+            time.sleep(2)
+            return main(["purge", "-f"], app=app) == 0
+
+        eventually(is_purged, 400)
+        time.sleep(2)
+        assert (queues.count_shared_delayed(), rabbit_vhost.look("celery")) == (0, [])
+
+
+@pytest.mark.delays
+@pytest.mark.parametrize(("countdown", "exit_code"), [(None, 0), (200, 1), (3000, 1)])
+def test_the_command_purge_fails_only_if_the_delay_queues_hold_tasks(
+    rabbit_vhost: Vhost, capsys: pytest.CaptureFixture[str], countdown: int | None, exit_code: int
+):
+    declare_delays(rabbit_vhost)
+    with Celeriac(broker=rabbit_vhost.url(), set_as_current=False, broker_connection_timeout=30) as app:
+        app.send_task("ready")
+        app.send_task("later", countdown=countdown)
+        assert main(["purge", "-f"], app=app) == exit_code
+    assert ("hold 1 task that a purge cannot reach" in capsys.readouterr().err) == bool(countdown)
+    assert not rabbit_vhost.look("celery")
 
 
 def test_the_command_purge_warns_of_durable_tasks(rabbit_vhost: Vhost, capsys: pytest.CaptureFixture[str]):

@@ -59,6 +59,10 @@ class BrokerAdmin(ABC):
         """Return whether `peek` moves the ready messages that it lists to the end of this queue."""
         return False
 
+    def count_shared_delayed(self) -> int:
+        """Count the delayed messages that wait apart from their queues, where `purge` cannot tell whose they are."""
+        return 0
+
     @abstractmethod
     def purge(self, queue: str) -> int:
         """Delete the ready and delayed messages of a queue. Claimed messages, dead letters and failures stay.
