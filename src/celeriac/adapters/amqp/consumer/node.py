@@ -180,6 +180,7 @@ class NodeConsumer:
         if new_queues:
             self._add_queues(new_queues)
             with suppress(*STORE_ERRORS):  # the next `take` raises it
+                self._connection.open()  # also if all queues are paused, or `take` would report it as lost
                 self._read_pauses()
                 self.push.ensure_consumers(new_queues)
         if self.keep_alive is not None and self._keep_alive_thread is None:
