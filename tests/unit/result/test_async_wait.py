@@ -296,6 +296,7 @@ def test_then_without_a_loop_calls_on_the_thread_that_waits(app, div, drain, cap
     result.then(fails)
     result.then(note)
     result.then(lambda _: names.append("never"), weak=True)
+    gc.collect()  # without reference counts, as on PyPy, nothing else frees that function
     drain(app)
     assert done.wait(20)
     assert names == [("celeriac-results", 3)]
