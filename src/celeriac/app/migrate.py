@@ -69,6 +69,8 @@ class MigrationState:
 
     They are paused, delayed, held by a worker, ordered behind such a message, newer than the scan, or beyond its limit.
     """
+    shared_delayed: int = 0
+    """The messages in RabbitMQ's delay queues, which no scan reaches. They may belong to any queue."""
     paused_queues: Collection[str] = ()
     """The queues that were paused at the end. A scan gets no message from them."""
     has_counted_all: bool = False
@@ -203,6 +205,7 @@ def _count_remaining(broker: Broker, queues: Sequence[str], released: Counter[st
     remaining = Counter({depth.queue: depth.ready + depth.delayed + depth.claimed for depth in depths})
     state.missed = remaining - released
     state.delayed = sum(depth.delayed for depth in depths)
+    state.shared_delayed = broker.admin.count_shared_delayed()
     state.paused_queues = [depth.queue for depth in depths if depth.paused]
     state.has_counted_all = broker.facts.admin_sees_all or broker.facts.depth_counts_all
 

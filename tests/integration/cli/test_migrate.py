@@ -151,7 +151,7 @@ def test_a_migration_fails_until_a_paused_queue_is_resumed(source, options, urls
         assert main(command, app=old) == 1
         report = capsys.readouterr().err
         assert "Not migrated:\n  mail: 2 messages (the queue is paused)\nError" in report
-        assert ("cannot count delayed messages" in report) == source.startswith("amqp")
+        assert ("cannot count all messages" in report) == source.startswith("amqp")
         assert (ids(new), ids(new, "mail")) == (others, [])
 
         old.operations.queues.resume("mail")

@@ -181,13 +181,17 @@ def _move_messages(app: Celeriac, source: str, destination: str, **params: Any) 
 def _report_missed(state: MigrationState) -> None:
     """Raise CommandError if the source has messages that the migration has not reached."""
     if not state.has_counted_all:
-        click.echo("The source cannot count delayed messages or those that workers hold, so some may remain.", err=True)
-    if not state.missed:
+        click.echo(
+            "The source cannot count all messages, such as those that workers hold, so some may remain.", err=True
+        )
+    if not state.missed and not state.shared_delayed:
         return
     lines = ["Not migrated:"]
     for queue, count in sorted(state.missed.items()):
         note = " (the queue is paused)" if queue in state.paused_queues else ""
         lines.append(f"  {queue}: {counted(count, 'message')}{note}")
+    if state.shared_delayed:
+        lines.append(f"  the delay queues, which all queues share: {counted(state.shared_delayed, 'message')}")
     hint = "Stop its senders and workers, and resume its paused queues. Then -a moves all messages that are due."
     raise CommandError("Some messages are only in the source.", hint, details="\n".join(lines))
 

@@ -371,6 +371,19 @@ def test_the_command_purge_fails_until_a_limited_backlog_has_left_the_delay_queu
 
 
 @pytest.mark.delays
+@pytest.mark.parametrize(("countdown", "exit_code"), [(None, 0), (200, 1)])
+def test_a_migration_fails_only_if_the_delay_queues_hold_tasks(
+    rabbit_vhost: Vhost, tmp_path: Path, capsys: pytest.CaptureFixture[str], countdown: int | None, exit_code: int
+):
+    declare_delays(rabbit_vhost)
+    with Celeriac(broker=rabbit_vhost.url(), set_as_current=False, broker_connection_timeout=30) as app:
+        app.send_task("later", countdown=countdown)
+        command = ["migrate", "-a", "-t", "1", rabbit_vhost.url(), f"sqlite:///{tmp_path}/new.db"]
+        assert main(command, app=app) == exit_code
+    assert ("which all queues share: 1 message" in capsys.readouterr().err) == bool(countdown)
+
+
+@pytest.mark.delays
 @pytest.mark.parametrize(("countdown", "exit_code"), [(None, 0), (200, 1), (3000, 1)])
 def test_the_command_purge_fails_only_if_the_delay_queues_hold_tasks(
     rabbit_vhost: Vhost, capsys: pytest.CaptureFixture[str], countdown: int | None, exit_code: int
