@@ -248,6 +248,10 @@ class AppInternalsLike(Protocol):
         """Return a new, unopened result backend, or None if results are disabled."""
         ...
 
+    def check_without_state_store(self, broker: Broker | None) -> Sequence[str]:
+        """Return the warning for an app that has no state store, if an earlier one has left state behind."""
+        ...
+
     def make_state_store(self, needed_by: str) -> StateBackend:
         """Return a new, unopened state store. `needed_by` names the feature in an error."""
         ...

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple, TypeGuard
@@ -31,6 +31,7 @@ from celeriac._settings.transport_options import (
 from celeriac.adapters.registry import (
     add_scope,
     can_keep_results,
+    find_earlier_store,
     import_before_fork,
     is_sqlite_store,
     load_broker_class,
@@ -430,11 +431,37 @@ def make_state_store(conf: Settings, needed_by: str) -> StateBackend:
         ImproperlyConfigured: None of them is suitable. The message starts with `needed_by`.
     """
     store = make_unscoped_state_store(conf, needed_by)
-    only_writes = not (conf["broker_read_url"] or conf["broker_url"])
-    identity = make_identity(store, partial(make_broker, conf, only_writes), conf["state_namespace"])
+    identity = make_identity(
+        store, partial(_make_marked_broker, conf), conf["state_namespace"], conf["task_default_queue"]
+    )
     schedules = schedule_prefix(conf["beat_namespace"], conf["task_default_queue"])
     add_scope(store, identity, schedules, is_store_named=conf["state_backend"] is not None)
     return store
+
+
+def check_without_state_store(conf: Settings, broker: Broker | None) -> Sequence[str]:
+    """Return the warning for an app that has no state store, if an earlier one has stored periodic tasks or pauses.
+
+    Args:
+        conf: The settings.
+        broker: The app's open broker. With None, it is opened for this call.
+
+    Raises:
+        CeleriacError: The broker cannot be used.
+    """
+    if conf["state_backend"] is not None:  # it is "disabled"
+        return []
+    if broker is not None:
+        return find_earlier_store(broker, conf["task_default_queue"])
+    with closing(_make_marked_broker(conf)) as own_broker:
+        own_broker.open()
+        return find_earlier_store(own_broker, conf["task_default_queue"])
+
+
+def _make_marked_broker(conf: Settings) -> Broker:
+    """Return the unopened broker whose identity the app's state has."""
+    only_writes = not (conf["broker_read_url"] or conf["broker_url"])
+    return make_broker(conf, only_writes)
 
 
 def make_unscoped_state_store(conf: Settings, needed_by: str) -> StateBackend:
@@ -601,6 +628,7 @@ def _amqp_options(conf: Settings) -> dict[str, Any]:
         "login_method": conf["broker_login_method"],
         "failover_strategy": conf["broker_failover_strategy"],
         "crash_limit": conf["task_crash_limit"],
+        "task_default_queue": conf["task_default_queue"],
     }
 
 

@@ -20,7 +20,7 @@ from __future__ import annotations
 import importlib
 import re
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -212,12 +212,19 @@ def is_sqlite_store(path: str) -> bool:
 
 
 def make_identity(
-    store: StateBackend, make_broker: Callable[[], Broker], namespace: str | None = None
+    store: StateBackend, make_broker: Callable[[], Broker], namespace: str | None = None, default_queue: str = ""
 ) -> BrokerIdentity:
     """Return the identity of a broker in a store without a scope; see `identity_in`. Does not connect."""
     from celeriac.adapters.base.scope import identity_in  # imported lazily: a plain send needs no state
 
-    return identity_in(store, make_broker, namespace)
+    return identity_in(store, make_broker, namespace, default_queue)
+
+
+def find_earlier_store(broker: Broker, default_queue: str) -> Sequence[str]:
+    """Return the result of `celeriac.adapters.base.left_behind.check_without_store`."""
+    from celeriac.adapters.base.left_behind import check_without_store  # imported lazily: a plain send needs no state
+
+    return check_without_store(broker, default_queue)
 
 
 def add_scope(store: StateBackend, identity: BrokerIdentity, schedule_prefix: str, *, is_store_named: bool) -> None:

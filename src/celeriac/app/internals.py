@@ -56,6 +56,7 @@ from celeriac._settings.adapters import (
     BrokerAddress,
     backend_url,
     broker_url,
+    check_without_state_store,
     implicit_transactions,
     is_own_broker,
     is_same_server,
@@ -261,6 +262,10 @@ class AppInternals:
     def with_backends(self, backends: Sequence[Any]) -> Celeriac:
         """Return the app through which results in `backends` are reached. Only the compatibility package has others."""
         return self.app
+
+    def check_without_state_store(self, broker: Broker | None) -> Sequence[str]:
+        """Return the warning for an app that has no state store, if an earlier one has left state behind."""
+        return check_without_state_store(self.app.conf, broker)
 
     def make_state_store(self, needed_by: str) -> StateBackend:
         """Return a new, unopened store for state that all processes share.

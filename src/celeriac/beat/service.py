@@ -98,7 +98,7 @@ class Service:
         scheduler = self.scheduler
         logger.info("beat: Starting...", extra={"action": "beat.starting"})
         try:
-            with watching_scope(self.app._celeriac.make_state_store):
+            with watching_scope(self.app._celeriac):
                 beat_init.send(self)
                 if embedded_process:
                     beat_embedded_init.send(self)

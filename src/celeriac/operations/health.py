@@ -7,14 +7,14 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime, timezone
-from functools import cache
+from functools import cache, cached_property
 from heapq import nlargest
 from statistics import median
 from typing import Literal, NamedTuple
 
 from msgspec import Struct
 
-from celeriac._core.model.errors import ImproperlyConfigured, RightMissing
+from celeriac._core.model.errors import BackendUnavailable, ImproperlyConfigured, RightMissing
 from celeriac._core.model.ports.adapter import Shortage, StoreAdapter
 from celeriac._core.model.ports.failures import FailureStore
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
@@ -144,13 +144,21 @@ class HealthOperations:
         """Return the warning about stored periodic tasks and pauses that a change of broker or store may have left behind.
 
         It also restores the markers by which the broker is recognized.
-
-        Raises:
-            ImproperlyConfigured: There is no state store.
         """
-        store = self._connections.app._celeriac.state_store.open("warnings")
-        texts = store.check_scope(self._connections.broker()).warnings
+        try:
+            store = self._connections.app._celeriac.state_store.open("warnings")
+        except BackendUnavailable:
+            raise
+        except ImproperlyConfigured:  # an app need not have a state store
+            texts = self._warnings_without_store
+        else:
+            texts = store.check_scope(self._connections.broker()).warnings
         return [HealthWarning("state_left_behind", " ".join(texts))] if texts else []
+
+    @cached_property
+    def _warnings_without_store(self) -> Sequence[str]:
+        """Looked up only once, because RabbitMQ logs each request for an absent marker as an error."""
+        return self._connections.app._celeriac.check_without_state_store(self._connections.broker())
 
     def of_schedules(self, entries: Sequence[EntryInfo] | None = None) -> Sequence[HealthWarning]:
         """Return the warnings about schedules. `entries` is the result of `app.schedules.list`, if it is at hand."""

@@ -245,6 +245,10 @@ class WorkerAppInternals(Protocol):
         """Return a new, unopened result backend, or None if results are disabled."""
         ...
 
+    def check_without_state_store(self, broker: Broker | None) -> Sequence[str]:
+        """Return the warning for an app that has no state store, if an earlier one has left state behind."""
+        ...
+
     def make_state_store(self, needed_by: str) -> StateBackend:
         """Return a new, unopened state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...

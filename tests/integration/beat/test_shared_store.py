@@ -315,10 +315,10 @@ def test_the_state_survives_a_flush_of_the_broker_and_a_later_rename(world, make
     with server.client() as client:
         if not is_running:
             client.flushall()
-        with scope_watch.watching_scope(app._celeriac.make_state_store):
+        with scope_watch.watching_scope(app._celeriac):
             if is_running:
                 client.flushall()
-                eventually(lambda: client.keys("*identity:lasting"))
+                eventually(lambda: client.keys("*identity:lasting-*"))
     renamed = world.app(respelled(server.url()))
     assert all(has(renamed) for _, has, _ in LASTING.values())
     assert not left_behind(renamed)

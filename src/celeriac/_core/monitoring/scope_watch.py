@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
+from typing import Protocol
 
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac._core.model.ports import Broker, StateBackend
@@ -15,22 +16,36 @@ log = logging.getLogger("celeriac.broker")
 CHECK_EACH_S = 60.0
 
 
+class StateOwner(Protocol):
+    """The members of `app._celeriac` that the check uses."""
+
+    def make_state_store(self, needed_by: str) -> StateBackend:
+        """Return a new, unopened state store. Raises ImproperlyConfigured if there is none."""
+        ...
+
+    def check_without_state_store(self, broker: Broker | None) -> Sequence[str]:
+        """Return the warning for an app that has no state store, if an earlier one has left state behind."""
+        ...
+
+
 @contextmanager
-def watching_scope(make_store: Callable[[str], StateBackend], broker: Broker | None = None) -> Iterator[None]:
+def watching_scope(owner: StateOwner, broker: Broker | None = None) -> Iterator[None]:
     """Log the warnings about state that may have been left behind, and keep the broker recognizable during the block.
 
     A broker that restarts empty loses its marker, while the processes that use it go on. A thread therefore repeats the
     check, which restores the marker. It also does so if the first check has failed, which is no reason not to start.
 
     Args:
-        make_store: Returns a new, unopened state store.
+        owner: The engine's side of the app.
         broker: The app's broker, if it is open. Only the first check uses it.
     """
     stopping = threading.Event()
     try:
-        watch = _ScopeWatch(make_store("the identity of the broker"))
+        watch = _ScopeWatch(owner.make_state_store("the identity of the broker"))
     except ImproperlyConfigured:  # an app need not have a state store
-        pass
+        with suppress(CeleriacError):  # whatever needs the broker reports that
+            for warning in owner.check_without_state_store(broker):
+                log.warning("%s", warning, extra={"action": "state_left_behind"})
     else:
         if watch.check(broker):
             threading.Thread(target=watch.repeat, args=(stopping,), name="identity", daemon=True).start()

@@ -110,7 +110,7 @@ class AmqpBroker(Broker):
             - ``crash_limit``: the setting ``task_crash_limit``.
             - ``entities``: the app's queues and exchanges.
             - ``state``: a `StateBackend` for cancellations, pauses, failures and deduplication.
-            - ``state_namespace``: the setting of that name.
+            - ``state_namespace``, ``task_default_queue``: the settings of those names.
 
     Raises:
         StoreMisconfigured: The URL or an option is invalid.
@@ -147,7 +147,8 @@ class AmqpBroker(Broker):
         self.publish_topology = AmqpTopology(self.publish_connection, entities)
         kv = merged.get("state")
         namespace = options.get("state_namespace")
-        self._store = None if kv is None else StateStore(kv, self, AmqpMarkers.key_prefix, namespace)
+        default_queue = options.get("task_default_queue", "")
+        self._store = None if kv is None else StateStore(kv, self, AmqpMarkers.key_prefix, namespace, default_queue)
         self.state = BrokerState(self._store)
         self._is_state_optional = bool(options.get("is_state_optional"))
         self.failures = StateFailures.of(self, self._store)

@@ -122,6 +122,7 @@ class BrokerIdentity:
         read_address: Returns the broker's `BrokerFacts.queues_id`.
         open_broker: Yields the open broker.
         namespace: The setting ``state_namespace``. If it is given, it is the identity, and no server is asked.
+        default_queue: The setting ``task_default_queue``, by which `celeriac.adapters.base.left_behind` tells apps apart.
     """
 
     def __init__(
@@ -131,7 +132,9 @@ class BrokerIdentity:
         read_address: Callable[[], str],
         open_broker: Callable[[], AbstractContextManager[Broker]],
         namespace: str | None = None,
+        default_queue: str = "",
     ) -> None:
+        self.default_queue = default_queue
         self.session = session
         self.store_id = store_id
         self._read_address = read_address

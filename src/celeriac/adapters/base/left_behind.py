@@ -5,7 +5,8 @@ changes. Before a lasting key is first written, it is therefore noted in two pla
 
 - The key ``scope:lasting`` lists it under its identity, where the apps on other brokers find it without a scan.
 - The broker gets two markers, unless it has the first already. One says that some store has lasting state for it, and
-  the other says which. An app that finds only the first has another store.
+  the other says which. An app that finds only the first has another store, or none. Both are for the app's default
+  queue, because apps with different ones may share a broker and each have a store of its own.
 
 A second site cannot be told from a replaced broker or store. So nothing is taken over, and each check reports the
 doubt until a setting declares what is meant.
@@ -28,7 +29,7 @@ from celeriac.adapters.base.identity import MARKER_REFUSED, BrokerIdentity, Brok
 
 SEARCH_EACH_S = 600.0
 """How often a process asks for the markers that a broker should not have. RabbitMQ logs each absent one as an error."""
-_ANY_STORE_MARKER = "lasting"
+_ANY_STORE = "lasting"
 _OTHER_IDENTITY = (
     "The state store has {contents} of the broker {other!r}, which this app does not use. If its broker replaces that "
     "one, set state_namespace to {other!r}. If it is another site, set state_namespace to {own!r}."
@@ -41,6 +42,11 @@ _OTHER_STORE = (
     "The broker {address} has been used with another state store, which may have stored periodic tasks and pauses that "
     "this app does not see. Unless state_backend is set, the state store follows result_backend. Set state_backend to "
     "the earlier store to keep them, or to the present one to do without."
+)
+_NO_STORE = (
+    "The broker {address} has been used with a state store, which may have stored periodic tasks and pauses, and this app "
+    "has none. Unless state_backend is set, the state store follows result_backend. Set state_backend to the earlier "
+    "store to keep them, or to 'disabled' to do without."
 )
 
 
@@ -67,7 +73,7 @@ def note_lasting(identity: BrokerIdentity, key: str) -> None:
         # If this fails, the next check adds the markers.
         with suppress(BrokerUnavailable, BrokerRejected, BrokerMisconfigured), identity.open_broker() as broker:
             if (markers := broker.markers()) is not None:
-                _has_other_store(markers, before.store_marker, may_mark=True)
+                _has_other_store(markers, before.store_marker, identity.default_queue, may_mark=True)
     elif new_keys.issubset(before.keys[name]):
         return
 
@@ -78,14 +84,33 @@ def note_lasting(identity: BrokerIdentity, key: str) -> None:
     shared.update(add)
 
 
-def _has_other_store(markers: Markers, store_marker: str, *, may_mark: bool) -> bool:
+def _store_token(store: str, default_queue: str) -> str:
+    return f"{store}-{short_digest(default_queue)}"
+
+
+def _has_other_store(markers: Markers, store_marker: str, default_queue: str, *, may_mark: bool) -> bool:
     """Return whether another store has marked a broker. If none has, mark it for this store, provided `may_mark`."""
-    if markers.has(_ANY_STORE_MARKER):
-        return not markers.has(store_marker)
+    any_token = _store_token(_ANY_STORE, default_queue)
+    own_token = _store_token(store_marker, default_queue)
+    if markers.has(any_token):
+        return not markers.has(own_token)
     if may_mark:
-        markers.add(store_marker)  # first, so that an interruption causes no warning
-        markers.add(_ANY_STORE_MARKER)
+        markers.add(own_token)  # first, so that an interruption causes no warning
+        markers.add(any_token)
     return False
+
+
+def check_without_store(broker: Broker, default_queue: str) -> Sequence[str]:
+    """Return the warning for an app that has no state store, if its open broker shows that it once had lasting state.
+
+    Raises:
+        BrokerUnavailable: The broker cannot be reached.
+    """
+    markers = broker.markers()
+    with suppress(BrokerRejected, BrokerMisconfigured):  # the user may lack the right to look
+        if markers is not None and markers.has(_store_token(_ANY_STORE, default_queue)):
+            return [_NO_STORE.format(address=broker.facts.queues_id)]
+    return []
 
 
 class LeftBehind:
@@ -136,7 +161,10 @@ class LeftBehind:
             for other in identity.marked_identities(markers):
                 if other != own:
                     yield _OTHER_MARKER.format(address=identity.address, own=own, other=other)
-        if _has_other_store(markers, lasting.store_marker, may_mark=own in lasting.keys) and not self._is_store_named:
+        has_other = _has_other_store(
+            markers, lasting.store_marker, identity.default_queue, may_mark=own in lasting.keys
+        )
+        if has_other and not self._is_store_named:
             yield _OTHER_STORE.format(address=identity.address)
 
     def _of_other_identities(self, lasting: _Lasting) -> Iterator[str]:

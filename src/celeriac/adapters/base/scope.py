@@ -22,13 +22,16 @@ from celeriac.adapters.base.left_behind import LeftBehind, note_lasting
 _SCOPED_PREFIXES = tuple(prefix for prefix, owner in KEY_FAMILIES.items() if owner is Owner.BROKER)
 
 
-def identity_in(store: StateBackend, make_broker: Callable[[], Broker], namespace: str | None) -> BrokerIdentity:
+def identity_in(
+    store: StateBackend, make_broker: Callable[[], Broker], namespace: str | None, default_queue: str
+) -> BrokerIdentity:
     """Return the identity of a broker that is not open. It raises the errors of a backend, also for the broker.
 
     Args:
         store: The state store, without a scope. It must be open at the first use.
         make_broker: Returns the broker, unopened.
         namespace: The setting ``state_namespace``.
+        default_queue: The setting ``task_default_queue``.
     """
 
     def read_address() -> str:
@@ -50,7 +53,9 @@ def identity_in(store: StateBackend, make_broker: Callable[[], Broker], namespac
             raise StoreMisconfigured(f"{context}: {exc}") from exc
 
     kv = store.kv  # the store's attribute is about to get the scope
-    identity = BrokerIdentity(lambda: nullcontext(kv), store.facts.store_id, read_address, open_broker, namespace)
+    identity = BrokerIdentity(
+        lambda: nullcontext(kv), store.facts.store_id, read_address, open_broker, namespace, default_queue
+    )
     return identity
 
 

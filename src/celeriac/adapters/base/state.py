@@ -68,13 +68,21 @@ class StateStore:
         broker: The broker whose state it keeps.
         prefix: The start of each key.
         namespace: The setting ``state_namespace``.
+        default_queue: The setting ``task_default_queue``. Only a broker with markers needs it.
     """
 
-    def __init__(self, backend: StateBackend, broker: Broker, prefix: str, namespace: str | None = None) -> None:
+    def __init__(
+        self, backend: StateBackend, broker: Broker, prefix: str, namespace: str | None = None, default_queue: str = ""
+    ) -> None:
         self.prefix = prefix
         self._backend = backend
         self.identity = BrokerIdentity(
-            self.session, backend.facts.store_id, lambda: broker.facts.queues_id, lambda: nullcontext(broker), namespace
+            self.session,
+            backend.facts.store_id,
+            lambda: broker.facts.queues_id,
+            lambda: nullcontext(broker),
+            namespace,
+            default_queue,
         )
         self._opening = threading.Lock()
         self._is_open = False

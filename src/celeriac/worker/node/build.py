@@ -122,7 +122,7 @@ def build_node(worker: WorkController, tasks: Mapping[str, Runnable], host: Node
         attempt(lambda: log_broker_notices(broker, config.queues))
         attempt(lambda: require_readable_queue(broker, config.queues))
         log_store_notices(app, broker, backend, tasks)
-        stores.enter_context(watching_scope(app._celeriac.make_state_store, broker))
+        stores.enter_context(watching_scope(app._celeriac, broker))
         log_shared_queues(config.policy, broker.facts)
         with suppress(AccessDenied):  # the lease renewer tries again, and logs it
             attempt(lambda: revive_known(broker, tasks))

@@ -16,6 +16,7 @@ import redis
 
 from celeriac import Celeriac
 from celeriac._core.model.message import Bury, ErrorSummary, Message, Settlement
+from celeriac._core.monitoring.scope_watch import watching_scope
 from celeriac._settings.adapters import make_broker, make_state
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.base import identity
@@ -286,6 +287,27 @@ def test_a_paused_queue_is_reported_after_a_change_of_the_broker_or_the_result_b
     assert "has pauses of the broker 'a/" in fleet.check(other)
     queues.resume("mail")
     assert not fleet.check(other)
+
+
+@pytest.mark.parametrize("lasting", ["schedule", "pause"])
+@pytest.mark.parametrize("backend", ["sqlite", "rpc"])
+def test_another_result_backend_is_reported_only_to_an_app_with_the_same_default_queue(
+    fleet: Fleet, tmp_path: Path, caplog: pytest.LogCaptureFixture, lasting: str, backend: str
+) -> None:
+    node = fleet.node("a")
+    url = "rpc://" if backend == "rpc" else f"sqlite:///{tmp_path}/results.db"
+    assert not fleet.check(node, backend=url)
+    shop = fleet.app(node)
+    if lasting == "schedule":
+        shop.task(name="task", shared=False)(lambda: None)
+        shop.schedules.add("stored", "task", 3600)
+    else:
+        shop.operations.queues.pause("mail")
+    assert "Set state_backend" in fleet.check(node, backend=url)
+    with watching_scope(fleet.app(node, backend=url)._celeriac):
+        assert "Set state_backend" in caplog.text
+    assert not fleet.check(node, backend=url, task_default_queue="billing")
+    assert not fleet.check(node, backend=url, state_backend="disabled")
 
 
 def test_all_state_follows_a_broker_that_is_migrated(fleet: Fleet) -> None:

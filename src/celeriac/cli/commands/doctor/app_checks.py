@@ -6,7 +6,7 @@ import inspect
 import sysconfig
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,7 +17,6 @@ from celeriac._core.model.errors import (
     BrokerRejected,
     BrokerUnavailable,
     CeleriacError,
-    ImproperlyConfigured,
 )
 from celeriac._core.model.urls import mask_url
 from celeriac._core.rules.options import ADDRESS, nearest, override_route
@@ -241,8 +240,7 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
 
 def _check_foreign_state(app: Celeriac) -> Iterator[Finding]:
     try:
-        with suppress(ImproperlyConfigured):  # an app need not have a state store
-            yield from (Finding("warning", "state", each.text) for each in app._celeriac.operations.health.of_state())
+        yield from (Finding("warning", "state", each.text) for each in app._celeriac.operations.health.of_state())
         states = app._celeriac.operations.servers.foreign_state()
     except (CeleriacError, NotImplementedError) as exc:
         yield Finding("note", "state", f"the state of other brokers was not checked: {exc}")
