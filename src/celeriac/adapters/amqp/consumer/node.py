@@ -446,7 +446,7 @@ class NodeConsumer:
             return False
         return should_return(
             feed.load,
-            waited_s=time.monotonic() - min(delivery.received_at for delivery in deliveries),
+            waited_s=max(map(_slot_wait_s, deliveries)),
             stalled_s=time.monotonic() - self._running_since,
             waiting_count=len(deliveries),
             running_count=len(self._running),
@@ -509,6 +509,13 @@ class NodeConsumer:
         """Return whether an old delivery stays in its queue, where a standby would find it in its turn."""
         is_reserved = held.consumer.feed.is_single_active and not held.is_handed_out
         return is_reserved and time.monotonic() < held.received_at + _IN_TURN_RELAYS * self.relay_s
+
+
+def _slot_wait_s(delivery: UnackedDelivery) -> float:
+    """Return how long a delivery has waited for a slot. A delayed one arrives early, and waits only once it is due."""
+    held_s = time.monotonic() - delivery.received_at
+    eta_at = delivery.message.eta_at
+    return held_s if eta_at is None else min(held_s, time.time() - eta_at)
 
 
 def _is_fetched_in_vain(delivery: UnackedDelivery) -> bool:

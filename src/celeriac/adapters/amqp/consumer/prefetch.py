@@ -58,7 +58,7 @@ def should_return(
 
     Args:
         load: The queue's state on the server.
-        waited_s: How long the first of them has been in this worker.
+        waited_s: How long the first of them has been in this worker and due.
         stalled_s: How long the worker has been running the same tasks.
         waiting_count: Their number.
         running_count: The number of tasks that the worker runs, from any queue.
