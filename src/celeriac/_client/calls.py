@@ -47,6 +47,7 @@ from celeriac._client.resolved import ResolvedOptions
 from celeriac._client.retry_policy import PublishRetries
 from celeriac._client.signals import before_publish, has_publish_receivers
 from celeriac._core.model.call import Call
+from celeriac._core.model.cancel_scope import CancelScope
 from celeriac._core.model.context import Context, get_current_run, get_worker_run, peek_run
 from celeriac._core.model.dumped import PassedResult
 from celeriac._core.model.durable import SENT_PROPERTY
@@ -54,7 +55,7 @@ from celeriac._core.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY, S
 from celeriac._core.model.errors import EncodeError
 from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.hidden import ALL_HIDDEN
-from celeriac._core.model.ids import new_id
+from celeriac._core.model.ids import is_derived, new_id
 from celeriac._core.model.internal_tasks import INTERNAL_TASKS
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
@@ -125,6 +126,8 @@ def make_call(
         elif defaults.is_timed:
             now = app._celeriac.times.wall()
         call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
+        if "task_id" in options and not call.cancel_scope:
+            call = _with_send_time(call, now)
         if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
         call, serializer = _for_serializer(app, resolved, call)
@@ -141,6 +144,12 @@ def make_call(
         if is_in_task:
             shield.mine.leave()
     return _ready_to_publish(resolved, call, message, options, on_published)
+
+
+def _with_send_time(call: Call, now: float) -> Call:
+    """Give a new call the time of sending, because its sender may have used the id before, and have revoked it."""
+    is_new = not (call.retries or call.replaced_task_nesting or is_derived(call.id))
+    return replace(call, cancel_scope=CancelScope(now).encode()) if is_new else call
 
 
 def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendStamp | None) -> Call:

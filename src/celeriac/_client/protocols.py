@@ -228,10 +228,6 @@ class AppInternalsLike(Protocol):
         """Return a context manager that publishes all tasks sent inside it as one batch."""
         ...
 
-    def revoke(self, task_id: str | Sequence[str]) -> None:
-        """See `Celeriac.revoke`."""
-        ...
-
     def decode_result(self, record: Record) -> ResultMeta:
         """Decode a stored result record."""
         ...

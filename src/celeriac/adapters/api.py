@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from celeriac._core.model.atomic import AtomicCall
 from celeriac._core.model.attempts import Cause, after
+from celeriac._core.model.cancel_scope import revocable_ids, with_revocations
 from celeriac._core.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
 from celeriac._core.model.facts import BackendFacts, BrokerFacts
 from celeriac._core.model.failures import FailureGroup, FailureLimits, FailurePage, FailureTotals
@@ -158,4 +159,6 @@ __all__ = [
     "mask_url",
     "parse_url",
     "random_id",
+    "revocable_ids",
+    "with_revocations",
 ]

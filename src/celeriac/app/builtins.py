@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
-from celeriac._client.map_items import MAP_END_HEADER, forget_items
 from celeriac._client.maps import expands
 from celeriac._core.execution.chords import retry_backend_call
 from celeriac._core.model.chords import UNLOCK_TASK
@@ -15,6 +14,7 @@ from celeriac._core.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, ChordError, Replaced, TaskError
 from celeriac._core.model.hidden import hides_all
 from celeriac._core.model.states import PROPAGATE_STATES, SUCCESS
+from celeriac._core.rules.workflow.chords import body_as_chain
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.exceptions import caught_error_record
 from celeriac._core.wire.serialization.serializers import JSON
@@ -55,8 +55,6 @@ def _own_run(self: Task[Any, Any]) -> Run | None:
 def _accumulate(self: Task[Any, Any], *args: Any, index: int | None = None) -> Any:
     """Return all positional arguments, or only the one at `index`."""
     value = args if index is None else args[index]
-    if self.request.get(MAP_END_HEADER) and not self.request.is_eager:
-        forget_items(self.app, str(self.request.id))
     run = _own_run(self)
     return value if run is None else restore_result(run, value)
 
@@ -150,9 +148,7 @@ def _chord_unlock(self: Task[Any, Any], /, group_id: str, callback: Mapping[str,
         is_due = header.ready() or (limit is not None and self.request.retries >= limit)
     if not is_due:
         raise self.retry(countdown=kwargs.get("interval") or self.app.conf["result_chord_retry_interval"] or 1.0)
-    options = dict(callback.get("options") or {})
-    later_steps = options.pop("chain", None) or ()
-    self.request.chain = [*later_steps, {**callback, "options": options}]
+    self.request.chain = body_as_chain(callback)
     return _header_values(header)
 
 

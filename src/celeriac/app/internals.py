@@ -34,7 +34,6 @@ from msgspec.structs import replace
 from celeriac._client.blobs import make_blobs, make_body_offloader
 from celeriac._client.blocking import LoopAwareBatchBlock
 from celeriac._client.integration import Integration
-from celeriac._client.map_items import revoke_maps
 from celeriac._client.options import check_shared_limits
 from celeriac._client.other_brokers import producer_for
 from celeriac._client.producer import MessageProducer
@@ -334,10 +333,6 @@ class AppInternals:
                 entries += [json.loads(row.fields) for row in store.entries.read().values()]
         option_sets = [entry.get("options") for entry in entries if isinstance(entry, Mapping)]
         return [options["task_id"] for options in option_sets if isinstance(options, Mapping) and "task_id" in options]
-
-    def revoke_maps(self, task_ids: Sequence[str]) -> list[str]:
-        """See `WorkerAppInternals.revoke_maps`."""
-        return revoke_maps(self.app, task_ids)
 
     def without_spent_timers(self, views: Sequence[PeekedMessage]) -> Sequence[PeekedMessage]:
         """Leave out the timers of those waits of durable tasks that have ended early."""

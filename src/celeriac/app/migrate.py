@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from celeriac._core.model.cancel_scope import revocable_ids
 from celeriac._core.model.entities import DIRECT
 from celeriac._core.model.errors import CeleriacError, DecodeError
 from celeriac._core.model.message import Ack, Message, PeekedMessage, Receipt, Release, Settlement, Verdict, confirmed
@@ -215,7 +216,7 @@ class _Claims:
 
     def __init__(self, broker: Broker, queues: Sequence[str], include_revoked: Collection[str]) -> None:
         self._broker = broker
-        self._included_ids = include_revoked
+        self._included_ids = frozenset(include_revoked)
         self._queues = queues
         self._held: dict[Receipt, str] = {}
         """The queue of each message that is not settled yet."""
@@ -238,7 +239,7 @@ class _Claims:
             claims = [
                 (delivery.receipt, delivery.message)
                 for delivery in deliveries
-                if not delivery.cancelled or delivery.message.id in self._included_ids
+                if not delivery.cancelled or not self._included_ids.isdisjoint(revocable_ids(delivery.message))
             ]
             if claims or (not deliveries and time.monotonic() >= deadline):
                 return claims
@@ -358,7 +359,7 @@ def migrate_tasks(
         callback = kwargs.get("callback")
         state.missed -= Counter(message.queue for message in unseen.values())
         for message in unseen.values():
-            if message.id in revoked_ids and message.id not in copied_ids:
+            if not revoked_ids.intersection(revocable_ids(message)).issubset(copied_ids):
                 continue
             body = _body_of(message, accept)
             queued = QueuedMessage(message, broker.facts.name)

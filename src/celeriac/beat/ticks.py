@@ -7,6 +7,7 @@ from hashlib import blake2b
 from typing import Any
 
 from celeriac._client.options import resolve_options_by_name
+from celeriac._core.model.cancel_scope import CancelScope
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.ticks import TICK_HEADER
 from celeriac.beat.store import ScheduleStore
@@ -22,6 +23,10 @@ def tick_id(seed: str, run_key: str, due_at: float) -> str:
     digits = blake2b(text.encode("utf-8", "surrogatepass"), digest_size=9).hexdigest()
     time = f"{max(int(due_at * 1000), 0):012x}"
     return f"{time[:8]}-{time[8:]}-7{digits[:3]}-8{digits[3:6]}-{digits[6:]}"
+
+
+def _due_time_of(run_id: str) -> float:
+    return int(run_id[:8] + run_id[9:13], 16) / 1000
 
 
 def overlap_key(store: ScheduleStore, entry: PeriodicEntry, run_key: str) -> str:
@@ -48,6 +53,8 @@ def tick_options(
         jitter_s: The longest added delay in seconds. The delay derives from the id, so all copies have the same.
     """
     options: dict[str, Any] = {**entry.options, "task_id": entry.task_id or run_id}
+    if entry.task_id:  # the revocation of one run must not end the later ones
+        options["cancel_scope"] = CancelScope(_due_time_of(run_id), is_periodic=True).encode()
     mark = {  # a `TickMark`
         "id": run_id,
         "copy": new_id(),

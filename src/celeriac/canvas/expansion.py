@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
-from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
 from celeriac._client.lanes import as_served
-from celeriac._client.map_items import MAP_END_HEADER, register_items
 from celeriac._client.maps import map_options, mapped_name
-from celeriac._client.protocols import AppLike, TaskLike
-from celeriac._core.execution.chords import chord_life_s, retry_backend_call
+from celeriac._client.protocols import TaskLike
 from celeriac._core.model.call import Call, RequestFields
 from celeriac._core.model.canvas import Chord, Group, Leaf, Node, apply_partial
 from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
@@ -38,30 +35,14 @@ def expand_map(map_task: TaskLike, fields: RequestFields, call: Node, items: Ite
     options.pop("task_id", None)  # the items cannot share it
     template = replace(call, options=options)
     members = tuple(apply_partial(template, tuple(item)) for item in items)
-    if not map_task.request.is_eager:
-        members = _make_revocable(map_task.app, fields.id, members)
     served = replace(as_served(map_task._celeriac.policy, fields), name=mapped_name(fields.kwargs))
     body_options = {
-        "headers": {MAP_END_HEADER: True, **served.as_headers()},
+        "headers": served.as_headers(),
         "queue": fields.queue,  # the default queue may have no worker
         "serializer": by_content_type(fields.content_type).name,
         "ignore_result": fields.ignore_result,
     }
     return Chord(Group(members), Leaf(ACCUMULATE_TASK, (), {"index": 0}, _without_unset(body_options)))
-
-
-def _make_revocable(app: AppLike, map_id: str, members: tuple[Node, ...]) -> tuple[Node, ...]:
-    """Return the members with the ids that a revocation of the map finds. Revoke them if it has come already."""
-    keep_s = chord_life_s(app.conf.seconds("result_expires"))
-    item_ids, is_revoked = retry_backend_call(partial(register_items, app, map_id, len(members), keep_s))
-    if not item_ids:
-        return members
-    if is_revoked:
-        app._celeriac.revoke(item_ids)
-    return tuple(
-        replace(member, options={**member.options, "task_id": item_id})
-        for member, item_id in zip(members, item_ids, strict=True)
-    )
 
 
 def _options_of_caller(map_task: TaskLike, fields: RequestFields) -> dict[str, Any]:

@@ -6,14 +6,18 @@ from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any, NoReturn
 
+from msgspec.structs import replace
+
 from celeriac._client.embedded_calls import dump_workflow
 from celeriac._client.encrypted_calls import as_encrypted, has_encrypted_task
 from celeriac._client.lanes import as_served
+from celeriac._client.options import MAP_TASKS
 from celeriac._client.protocols import TaskLike
 from celeriac._client.seeds import read_id_secret
 from celeriac._core.execution.chords import chord_life_s, retry_backend_call
 from celeriac._core.model.call import RequestFields
-from celeriac._core.model.canvas import Node
+from celeriac._core.model.cancel_scope import decode_scope, scope_of_next_step
+from celeriac._core.model.canvas import Node, with_tasks
 from celeriac._core.model.context import amend_fields, get_current_run
 from celeriac._core.model.derived_ids import DerivedIds
 from celeriac._core.model.durable import Replacing
@@ -103,15 +107,30 @@ def _end_with(task: TaskLike, actions: Iterable[StartAction]) -> NoReturn:
     sends, headers = split_start_actions(task.app, actions)
     if headers and not is_eager:
         task.app._celeriac.result_consumer.require_chords()
+    cancel_scope = _scope_of_replacement(task)
     messages = [
         message
         for send in sends
-        for message in task._celeriac.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
+        for message in task._celeriac.follow_ups(
+            send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send, cancel_scope)
+        )
     ]
     run = get_current_run()
     if run is not None and run.durable is not None and run.durable.is_in_body:
         raise Replacing from Replaced(messages, headers)
     raise Replaced(messages, headers)
+
+
+def _scope_of_replacement(task: TaskLike) -> str | None:
+    """Return the header through which a revocation of the task reaches its replacement.
+
+    In Celery it reaches only the last step, and programs that are written for Celery keep that. A map is one task there.
+    """
+    request = task.request
+    scope = decode_scope(request.cancel_scope)
+    if follows_celery() and not scope.owners and task.name not in MAP_TASKS:
+        return request.cancel_scope
+    return scope.within(str(request.id)).encode()
 
 
 def _derived_ids(task: TaskLike, task_id: str, purpose: str) -> DerivedIds:
@@ -164,6 +183,8 @@ def add_to_chord(task: TaskLike, sig: Mapping[str, Any], lazy: bool) -> Signatur
     position = {"group_id": fields.group, "chord": fields.chord, "group_index": fields.group_index}
     if fields.content_type == ENCRYPTED:  # its messages carry the chord's body
         frozen = as_encrypted(frozen)
+    if cancel_scope := scope_of_next_step(fields):
+        frozen = with_tasks(frozen, lambda leaf: replace(leaf, options={**leaf.options, "cancel_scope": cancel_scope}))
     node = as_part(frozen, position)
     signature = Signature.of(node, task.app)
     if task.request.is_eager:

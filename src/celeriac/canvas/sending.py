@@ -22,6 +22,7 @@ from celeriac._client.overrides import with_signatures
 from celeriac._client.producer import BatchBlock
 from celeriac._client.protocols import AppLike
 from celeriac._core.execution.chords import header_of
+from celeriac._core.model.cancel_scope import CancelScope
 from celeriac._core.model.canvas import (
     E_NESTED,
     Chain,
@@ -38,10 +39,20 @@ from celeriac._core.model.chords import UNLOCK_TASK, ChordHeader
 from celeriac._core.model.context import get_worker_run, is_in_dry_run
 from celeriac._core.model.derived_ids import SEED_PROPERTY, DerivedIds
 from celeriac._core.model.errors import CeleriacWarning, EncodeError
+from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.rules.options import LINK_OPTIONS, check_lane_options
 from celeriac._core.rules.prepare import check_deferred_options
 from celeriac._core.rules.workflow.build import ends_in_group, with_final_group_options
-from celeriac._core.rules.workflow.start import BeginChord, SendCall, StartAction, freeze, handle_of, options_of, starts
+from celeriac._core.rules.workflow.start import (
+    BeginChord,
+    SendCall,
+    StartAction,
+    freeze,
+    handle_of,
+    options_of,
+    result_id,
+    starts,
+)
 from celeriac._core.wire.serialization.compression import get_compression
 from celeriac._core.wire.serialization.serializers import serializer_named
 from celeriac._core.wire.signatures import with_links
@@ -146,8 +157,16 @@ def _send_flat_chain(
     if frozen:
         first = apply_partial(frozen[0], tuple(args), kwargs) if args or kwargs else frozen[0]
         assert isinstance(first, Leaf)
-        add_to_parent_task(send_call(app, SendCall(first, tuple(frozen[:0:-1]) or None)), {})
+        send = SendCall(first, tuple(frozen[:0:-1]) or None)
+        add_to_parent_task(send_call(app, send, new_cancel_scope(app, frozen[-1])), {})
     return result
+
+
+def new_cancel_scope(app: AppLike, frozen: Node) -> str | None:
+    """Return the header through which the id of a workflow's result stands for all its steps. In Celery it does not."""
+    if follows_celery():
+        return None
+    return CancelScope(app._celeriac.times.wall(), (result_id(frozen),)).encode()
 
 
 class _PreparedWorkflow(Struct, frozen=True):
@@ -157,6 +176,7 @@ class _PreparedWorkflow(Struct, frozen=True):
     sends: Sequence[SendCall]
     headers: Sequence[ChordHeader]
     is_chain: bool
+    cancel_scope: str | None
 
     def register_chords(self, app: AppLike) -> None:
         """Store the sizes of the chords. Call it before `send`: a worker needs them to count a finished task."""
@@ -169,18 +189,20 @@ class _PreparedWorkflow(Struct, frozen=True):
         choice = broker_choice(options) if options else None
         if self.is_chain and len(self.sends) == 1:
             # The rest of a chain is reachable through the children of its first task.
-            child = send_call(app, self.sends[0], choice)
+            child = send_call(app, self.sends[0], self.cancel_scope, choice)
         else:
             with app._celeriac.batch():
                 for send in self.sends:
-                    send_call(app, send, choice)
+                    send_call(app, send, self.cancel_scope, choice)
         add_to_parent_task(child, options)
         return self.result
 
 
-def send_call(app: AppLike, send: SendCall, choice: Mapping[str, Any] | None = None) -> AsyncResult[Any]:
+def send_call(
+    app: AppLike, send: SendCall, cancel_scope: str | None, choice: Mapping[str, Any] | None = None
+) -> AsyncResult[Any]:
     """Send one of the first calls of a workflow and return its result. `choice` is the caller's `broker_choice`."""
-    options = options_of(send)
+    options = options_of(send, cancel_scope)
     if choice:
         options.update(choice)
     options["add_to_parent"] = False
@@ -207,7 +229,7 @@ def _prepare_workflow(
     sends, headers = split_start_actions(app, share_chords(app, actions) if has_chords else actions)
     if headers or (has_chords and any(send.leaf.task == UNLOCK_TASK for send in sends)):
         check_chord(app, options)
-    return _PreparedWorkflow(result, sends, headers, isinstance(node, Chain))
+    return _PreparedWorkflow(result, sends, headers, isinstance(node, Chain), new_cancel_scope(app, frozen))
 
 
 def split_start_actions(app: AppLike, actions: Iterable[StartAction]) -> tuple[list[SendCall], list[ChordHeader]]:

@@ -26,6 +26,7 @@ from celeriac.canvas.sending import (
     WORKFLOW_OPTIONS,
     add_to_parent_task,
     check_node_options,
+    new_cancel_scope,
     send_call,
     split_start_actions,
     validate_and_freeze,
@@ -74,8 +75,9 @@ class _Outbox:
     in-process broker has no round trip, so there each member is published at once.
     """
 
-    def __init__(self, app: AppLike) -> None:
+    def __init__(self, app: AppLike, cancel_scope: str | None) -> None:
         self._app = app
+        self._cancel_scope = cancel_scope
         self._batch = Batch(app._celeriac.producer, current_batch())
         self._lock = threading.Lock()
         """Guards the headers, and keeps flushes in order."""
@@ -117,7 +119,7 @@ class _Outbox:
             with self._lock:
                 self._headers.update((header.group_id, header) for header in headers)
         for send in sends:
-            self._batch.collect(send_call, self._app, send)
+            self._batch.collect(send_call, self._app, send, self._cancel_scope)
 
     def _keep_flushing(self) -> None:
         with suppress(Exception):  # kept in `_error`, and raised in the caller's thread
@@ -185,7 +187,7 @@ def stream_chord(
 
     sent_chord = apply_partial(frozen_chord, options=without(options, *WORKFLOW_OPTIONS))
     assert isinstance(sent_chord, Chord)
-    _Outbox(app).send(streamed_starts(sent_chord, members_to_send()))
+    _Outbox(app, new_cancel_scope(app, sent_chord)).send(streamed_starts(sent_chord, members_to_send()))
     full_header = replace(sent_chord.header, members=tuple(members))
     result = build_result(replace(sent_chord, header=full_header), app)
     assert result is not None, "a chord with a body has a result"

@@ -20,6 +20,7 @@ from celeriac._core.control.messages import Request
 from celeriac._core.control.revocation import REVOKED_MAX
 from celeriac._core.limits.table import LimitTable
 from celeriac._core.model.blobs import BLOB
+from celeriac._core.model.cancel_scope import revocable_ids
 from celeriac._core.model.durable import NOTIFY_TASK
 from celeriac._core.model.equal_calls import read_stamp
 from celeriac._core.model.errors import CeleriacError, NotFound
@@ -231,7 +232,7 @@ class _Rules:
 
     def is_obsolete(self, view: ScannedMessage) -> bool:
         """Return whether a worker of Celeriac would discard a message, which one of Celery would run."""
-        is_revoked = view.message.id in self._revoked
+        is_revoked = not self._revoked.isdisjoint(revocable_ids(view.message))
         if not is_durable(view.message):
             return is_revoked or self._is_superseded(view)
         journals = DurableMessages(self._connections.app, [view.message])

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from celeriac._client.control import make_control_channel
 from celeriac._client.hidden import hidden_of
-from celeriac._client.map_items import revoke_maps
 from celeriac._client.producer import MessageProducer
 from celeriac._core.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac._core.control.messages import Request
@@ -49,6 +48,7 @@ from celeriac._core.wire.records import encode_failure
 from celeriac._core.wire.saferepr import saferepr
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac._features.durable.journals.events import notify
+from celeriac._features.durable.journals.index import revoke_owned_tasks
 from celeriac._features.durable.journals.store import revoke_durable_tasks
 from celeriac._features.durable.journals.views import JournalView, find_journal
 from celeriac._features.equal_calls.debounce import successor_of
@@ -441,7 +441,7 @@ class TaskOperations:
             )
         if not broker.facts.cancels:
             warn_of_unstored_revocation()
-        ids, begun = self._revoke_in_state_store(ids, terminate=terminate)
+        begun = self._revoke_journals(ids, terminate=terminate)
         options: dict[str, object] = {"terminate": terminate, "stored": broker.facts.cancels}
         if signal is not None:
             options["signal"] = str(signal)
@@ -466,20 +466,19 @@ class TaskOperations:
             for start in range(0, len(ids), _IDS_PER_REQUEST):
                 send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
 
-    def _revoke_in_state_store(self, ids: list[str], *, terminate: bool) -> tuple[list[str], set[str]]:
-        """Tell maps and durable tasks. Return `ids` with the items of the maps, and the durable tasks that have begun.
+    def _revoke_journals(self, ids: list[str], *, terminate: bool) -> set[str]:
+        """Tell the durable tasks that have these ids or run in their name. Return those of `ids` that have begun.
 
         It comes first, so that a terminated task does not begin to clean up when its message arrives as cancelled.
         """
+        begun: set[str] = set()
         try:
-            ids = [*ids, *revoke_maps(self._connections.app, ids)]
-            return ids, revoke_durable_tasks(self._connections.app, ids, terminate=terminate)
+            begun = revoke_durable_tasks(self._connections.app, ids, terminate=terminate)
+            revoke_owned_tasks(self._connections.app, ids, terminate=terminate)
         except CeleriacError as error:
-            text = (
-                "A durable task among the revoked ones may learn of that up to 12 hours later, and a map may go on: %s"
-            )
+            text = "A durable task among the revoked ones may learn of that up to 12 hours later: %s"
             log.warning(text, error, extra={"action": "journals_not_revoked"})
-            return ids, set()
+        return begun
 
     def _write_revoked(self, admin: BrokerAdmin, ids: Sequence[str]) -> None:
         results = self._connections.results()

@@ -615,6 +615,9 @@ class AsyncResult(ResultBase, Generic[R_co]):
     ) -> None:
         """Revoke the task. A task that has not started does not run, and its state becomes REVOKED.
 
+        The same holds for the work that runs in its name: its retries, its replacement, the members of its
+        `durable.call` and, for the result that `delay()` has returned for a workflow, all the steps.
+
         A durable task that has begun gets `durable.Cancelled` at its next call, and is REVOKED after its clean-up.
 
         Args:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.ports import Backend
+from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.wire.records import SAVED_GROUP, RecordHead, encode_group
 from celeriac._settings.serializers import result_serializer
 from celeriac._state import get_current_app
@@ -41,6 +42,11 @@ class GroupResult(ResultSet[R_co]):
         super().__init__(results or (), app)
         self.id = id
         self.parent = parent
+
+    def _ids_to_revoke(self) -> list[str]:
+        """Add the group's own id, which stands for the earlier steps of its members."""
+        ids = super()._ids_to_revoke()
+        return ids if self.id is None or follows_celery() else [*ids, self.id]
 
     def save(self, backend: ResultStore | None = None) -> GroupResult[R_co]:
         """Store the ids and order of the members in the result backend, for `restore`.

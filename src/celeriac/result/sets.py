@@ -460,9 +460,10 @@ class ResultSet(ResultBase, Generic[R_co]):
         timeout: float | None = None,
     ) -> None:
         """Revoke all tasks in the set with a single request. The arguments are as for `AsyncResult.revoke`."""
-        self.app._celeriac.revoke(
-            [leaf.id for leaf in self.leaves()], terminate=terminate, signal=signal, connection=connection
-        )
+        self.app._celeriac.revoke(self._ids_to_revoke(), terminate=terminate, signal=signal, connection=connection)
+
+    def _ids_to_revoke(self) -> list[str]:
+        return [leaf.id for leaf in self.leaves()]
 
     def as_list(self) -> list[str]:
         """Return the ids of all members and their parents."""

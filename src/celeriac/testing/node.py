@@ -16,7 +16,7 @@ from math import inf
 from typing import Any, NamedTuple, cast
 
 from msgspec import Struct, field
-from msgspec.structs import astuple, replace
+from msgspec.structs import astuple
 
 from celeriac._core.engine import effects as fx
 from celeriac._core.engine import events as ev
@@ -52,7 +52,7 @@ from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked
+from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked, durable_among
 from celeriac.worker.embedded import LivePolicies
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.keys import configure_limits
@@ -130,6 +130,7 @@ def _frame_of(job: fx.Job) -> JobFrame:
         history=delivery.history or 0,
         final_state=final,
         is_cancelled=delivery.cancelled,
+        revoked_owners=delivery.revoked_owners,
     )
 
 
@@ -265,6 +266,13 @@ class SandboxNode:
         """Revoke the tasks with these stamps, now and for the life of this node."""
         self._events.append(self._revoked.note(revoked, self._state))
 
+    def revoke(self, event: ev.TasksCancelled) -> None:
+        """Apply a revocation to the messages that this node holds, as a worker does with a broadcast."""
+        self._events += [*self._started_events(), event]
+        running = [job.message for child in self._children.values() if (job := child.slot.job) is not None]
+        for task_id, name in durable_among(running, set(event.ids), self._tasks).items():
+            self._tasks[name]._celeriac.revoke_journals((), {task_id: name}, (), terminate=event.terminate)
+
     def close(self) -> None:
         """Close the children's event loops."""
         for child in self._children.values():
@@ -285,8 +293,7 @@ class SandboxNode:
 
     def _arrived(self, delivery: Delivery) -> ev.Arrival:
         self._held[delivery.receipt] = delivery.message
-        if self._revoked.covers(delivery.message):
-            delivery = replace(delivery, cancelled=True)
+        delivery = self._revoked.apply_to(delivery)
         try:
             return ev.Arrival(delivery, decode_head(delivery.message, self._config.results.accept))
         except Exception as exc:  # noqa: BLE001 - as in every node: a message that cannot be read becomes a dead letter

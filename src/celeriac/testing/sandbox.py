@@ -627,12 +627,14 @@ class Sandbox:
         return self._broker
 
     def _on_control(self, topic: str, data: bytes) -> None:
-        """Apply a revoke by stamps. The sandbox obeys no other remote command."""
+        """Apply a revocation. The sandbox obeys no other remote command."""
         channel = make_control_channel(self.app, self._worker_broker().bus)
         if topic == control_topic(channel.name):
             revoked = cancelled_by(decode_request(data, channel.accept))
             if isinstance(revoked, StampsRevoked):
                 self._call_exclusively(lambda: self._worker_node().revoke_stamps(revoked))
+            elif revoked is not None and self._node is not None:
+                self._node.revoke(revoked)
 
     def _worker_node(self) -> SandboxNode:
         if self._undo is None:

@@ -229,10 +229,6 @@ class WorkerAppInternals(Protocol):
         """Return the ``task_id`` options of the periodic tasks."""
         ...
 
-    def revoke_maps(self, task_ids: Sequence[str]) -> list[str]:
-        """Tell the maps among any tasks of their revocation, and return the ids of their items. Raises BackendError."""
-        ...
-
     def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:
         """Return whether one of some waiting messages is neither of a paused task nor a spent timer."""
         ...

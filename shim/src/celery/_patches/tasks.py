@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from celeriac import Task, signature
 from celeriac._client.options import FROM_SETTINGS, TaskOptions, missing_attribute_message
 from celeriac._client.retry import raise_original
+from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.canvas import as_signatures
 from celeriac._core.model.context import Context, queue_of_request
 from celeriac._core.model.introspection import is_function_proxy, passes_arguments_on
@@ -67,6 +68,8 @@ class _Context:
         options["time_limit"], options["soft_time_limit"] = self.timelimit or (None, None)
         options.update(task_id=self.id, group_id=self.group, link=self.callbacks, link_error=self.errbacks)
         options["headers"] = strip_broker_headers(self.headers or {})
+        if decode_scope(self.cancel_scope).owners:
+            options["cancel_scope"] = self.cancel_scope
         if self.stamps:
             options.update(self.stamps, stamped_headers=self.stamped_headers)
         return options

@@ -147,6 +147,13 @@ _DECLARED = (
         ),
         is_visible=False,
     ),
+    Command(
+        "working_for",
+        "inspect",
+        "List the ids of the work that is running or reserved in the name of a call.",
+        (Argument("task_id", "text", "Id of the call.", is_required=True),),
+        is_visible=False,
+    ),
     Command("shutdown", "control", "Shut down workers after their running tasks finish."),
     Command("revoke", "control", "Revoke tasks so that they do not run.", (_IDS, _TERMINATE, _SIGNAL, _STORED)),
     Command(

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Literal
 
 from msgspec.structs import replace
 
+from celeriac._core.model.cancel_scope import revocable_ids, scope_of
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.ids import created_at, is_derived
 from celeriac._core.model.message import Message, Record
@@ -47,7 +48,8 @@ def make_revoked_due(broker: Broker, ids: Sequence[str]) -> None:
 
     def rewrite(view: ScannedMessage) -> Message | Literal["keep"]:
         message = view.message
-        return replace(message, eta_at=time.time()) if message.id in wanted and _holds_up_others(message) else "keep"
+        is_revoked = not wanted.isdisjoint(revocable_ids(message))
+        return replace(message, eta_at=time.time()) if is_revoked and _holds_up_others(message) else "keep"
 
     for queue, cursor in backlog.seek_delayed(sorted(wanted)):
         backlog.change(queue, "delayed", cursor, SEEK_RANGE, Change(rewrite, makes_ready=True))
@@ -60,7 +62,7 @@ def _may_be_step(task_id: str) -> bool:
 
 def _holds_up_others(message: Message) -> bool:
     try:
-        return message.ordered or decode_head(message).linked
+        return message.ordered or bool(scope_of(message).owners) or decode_head(message).linked
     except CeleriacError:  # a node may be able to read it
         return True
 
@@ -79,6 +81,11 @@ def unclaimed_unfinished_ids(admin: BrokerAdmin, backend: Backend, ids: Sequence
         for task_id, record in zip(left, records, strict=True)
         if record is None or record.state not in READY_STATES
     ]
+
+
+def ids_working_for(owner: str, messages: Iterable[Message]) -> set[str]:
+    """Return the `revocable_ids` of those messages that run in the name of a call."""
+    return set(revocable_ids(*(message for message in messages if owner in scope_of(message).owners)))
 
 
 @cache

@@ -147,6 +147,7 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
     if task is not None and task.lane is not None and _moves_into_order(state, delivery, task.lane, out):
         return None
     if delivery.cancelled or head.expires_at is not None:
+        _warn_if_id_is_reused(delivery, head, out)
         final = revocation_of(delivery, head, task, now)
         # A durable task may have begun in an earlier delivery, which only its journal shows.
         if final is not None and not (task is not None and task.is_durable):
@@ -163,6 +164,15 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         _fail_at_crash_limit(state, job, now, out)
         return None
     return job
+
+
+def _warn_if_id_is_reused(delivery: Delivery, head: Head, out: StepOutput) -> None:
+    if delivery.reuses_revoked_id:
+        text = (
+            f"Task {head.task}[{head.id}] is discarded, because it was sent under an id that had been revoked. "
+            "Such an id stays revoked for a day; give a new call another task_id."
+        )
+        out.effects.append(LogMessage("warning", "revoked_id_reused", text, {"id": head.id, "task": head.task}))
 
 
 def _first_message_state(state: EngineState, job: InFlightJob) -> MessageState:

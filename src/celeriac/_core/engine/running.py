@@ -75,6 +75,7 @@ from celeriac._core.engine.state import (
 )
 from celeriac._core.engine.unfit import on_unfit
 from celeriac._core.engine.waits import stop_waiting
+from celeriac._core.model.cancel_scope import scope_of
 from celeriac._core.model.failures import UNSENT_REASON
 from celeriac._core.model.message import Bury, Release
 from celeriac._core.model.policy import TaskPolicy
@@ -298,26 +299,46 @@ def _end(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> No
 def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: StepOutput) -> None:
     """Revoke cancelled jobs that have not started, and terminate running ones if requested."""
     ids = set(event.ids)
-    signal = event.signal if event.terminate else ""
     for queue in state.backlogs:
-        for job in [job for job in queue if job.head.id in ids and not job.is_failure_path]:
+        for job in [job for job in queue if not job.is_failure_path and _note_if_revoked(job, ids)]:
             queue.remove(job)
             revoke(state, out, now, job)
     for job in state.confirming.values():
-        if job.head.id in ids:
-            job.cancel = signal
+        if _note_if_revoked(job, ids):
+            job.cancel = _signal_for(job, event)
     for child in state.children.values():
-        _cancel_in_child(state, child, ids, signal, now, out)
+        jobs = [job for job in child.in_flight.values() if _note_if_revoked(job, ids)]
+        _cancel_in_child(state, child, jobs, event, now, out)
+
+
+def _note_if_revoked(job: InFlightJob, ids: set[str]) -> bool:
+    """Return whether a job has one of these ids or runs in the name of one. Note the latter in its delivery."""
+    delivery = job.arrival.delivery
+    owners = ids.intersection(scope_of(delivery.message).owners)
+    if owners:
+        delivery = replace(delivery, revoked_owners=tuple(sorted(owners.union(delivery.revoked_owners))))
+        job.arrival = replace(job.arrival, delivery=delivery)
+    return bool(owners) or job.head.id in ids
+
+
+def _signal_for(job: InFlightJob, event: TasksCancelled) -> str:
+    """Return the signal that terminates a revoked job if it runs, or an empty string if it may finish."""
+    delivery = job.arrival.delivery
+    scope = scope_of(delivery.message)
+    is_interrupted = any(owner in delivery.revoked_owners for owner in scope.owners[: scope.interrupting_count])
+    # A durable member of an interruptible call is only revoked, so that it cleans up.
+    return event.signal if event.terminate or (is_interrupted and not job.task.is_durable) else ""
 
 
 def _cancel_in_child(
-    state: EngineState, child: ChildState, ids: set[str], signal: str, now: Now, out: StepOutput
+    state: EngineState, child: ChildState, jobs: list[InFlightJob], event: TasksCancelled, now: Now, out: StepOutput
 ) -> None:
-    """Recall a child's cancelled jobs that were not seen to start, and terminate the others if there is a `signal`."""
+    """Recall those of a child's cancelled jobs that were not seen to start, and terminate the others if requested."""
     jobs_to_recall: list[InFlightJob] = []
-    for job in child.in_flight.values():
-        if job.head.id not in ids or job.is_failure_path or job.message_state == "lost" or job.phase == "confirming":
+    for job in jobs:
+        if job.is_failure_path or job.message_state == "lost" or job.phase == "confirming":
             continue
+        signal = _signal_for(job, event)
         if job.started_at is None:
             job.cancel = signal
             if job.phase == "pending":

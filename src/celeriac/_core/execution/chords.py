@@ -3,6 +3,10 @@
 Counting is one atomic step in the result store. The resulting messages and records are committed with the run's
 outcome. A run that is repeated between the two steps is counted only once, and continues from there. A prefork child
 leaves most of the counting to its node (`DeferredParts`).
+
+If one header task is revoked, the body fails. If the whole workflow is, the body is revoked too. The task that completes
+the chord cannot tell these apart by itself, because it may have started before the revocation. So the entry of a
+discarded task names the revoked calls in whose name the body would run (`revocation_of_body`).
 """
 
 from __future__ import annotations
@@ -23,7 +27,14 @@ from celeriac._core.model.canvas import NODES, FollowingSteps, Node
 from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.derived_ids import DerivedIds
 from celeriac._core.model.dumped import PassedResult, dumped_as
-from celeriac._core.model.errors import BackendError, BackendUnavailable, ChordError, EncodeError, SchemaTooNew
+from celeriac._core.model.errors import (
+    BackendError,
+    BackendUnavailable,
+    ChordError,
+    EncodeError,
+    SchemaTooNew,
+    TaskRevokedError,
+)
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import Clock, Serializer
 from celeriac._core.model.run import ChordCounter, ResultPolicy, Runnable
@@ -54,6 +65,8 @@ have a later ETA. A chord that has succeeded is always removed.
 """
 _UNAVAILABLE_S_MAX = 300.0
 """How long a finished run waits for the result store before its message is requeued and run again."""
+
+_BODY_REVOKED = "revoked with its workflow"
 
 UnpackEntry = Callable[[HeaderEntry], Any]
 UNPACK_HOOKS: list[Callable[[], UnpackEntry | None]] = []
@@ -162,8 +175,12 @@ class ChordWorkflow(Protocol):
         """Return ids for steps that have none."""
         ...
 
-    def messages_of(self, actions: Iterable[StartAction]) -> list[Message]:
-        """Encode the messages of the start actions. Raises CeleriacError."""
+    def step_messages(self, actions: Iterable[StartAction]) -> list[Message]:
+        """Encode the messages that start the next step. Raises CeleriacError."""
+        ...
+
+    def body_revoked(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
+        """Yield the records and messages that follow from the revocation of a chord body."""
         ...
 
     def body_failed(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
@@ -235,6 +252,30 @@ def skipped_positions(signatures: Iterable[Any], reply_to: str) -> Iterator[Chor
                     yield chord_position(task_id, group_id, options.get("group_index"), chord, reply_to)
 
 
+class _BodyRevoked(Exception):
+    """A chord's body is revoked. The arguments are the ids of the revoked calls in whose name it would run."""
+
+
+def revocation_of_body(revoked_owners: Iterable[str], skipped: Iterable[Any]) -> TaskRevokedError | None:
+    """Return the error with which a header task tells that the body is revoked too, or None if it is not.
+
+    Args:
+        revoked_owners: The revoked calls in whose name the header task would have run.
+        skipped: The signatures of the steps up to the end of that task. An owner among them is a replaced task within
+            the header, so the body does not run in its name.
+    """
+    skipped_ids = {task_id for signature in skipped for task_id, _ in iter_task_ids(signature)}
+    owners = sorted(set(revoked_owners) - skipped_ids)
+    return TaskRevokedError(_BODY_REVOKED, *owners) if owners else None
+
+
+def _raise_if_body_is_revoked(entries: Iterable[HeaderEntry]) -> None:
+    errors = [entry.value for entry in entries if entry.state != states.SUCCESS]
+    revocations = [error.args for error in errors if isinstance(error, TaskRevokedError)]
+    if owners := {owner for args in revocations if args[:1] == (_BODY_REVOKED,) for owner in args[1:]}:
+        raise _BodyRevoked(*owners)
+
+
 def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Iterator[Record | Message]:
     """Count the header outcomes, and yield the follow-up records and messages of each chord that they complete.
 
@@ -252,6 +293,8 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
             continue
         seen.add((position.group_id, position.task_id))
         completed = None
+        revoked_owners: tuple[str, ...] = ()
+        error: BaseException
         try:
             completed = _count(workflow, end)
             if completed is None:
@@ -262,17 +305,24 @@ def join_chords(workflow: ChordWorkflow, ends: Iterable[HeaderOutcome]) -> Itera
             actions = body_starts(body.node, results, new_id, position.reply_to, body.rest or None)
         except BackendUnavailable:
             raise
+        except _BodyRevoked as revocation:
+            revoked_owners = revocation.args
+            error = TaskRevokedError("revoked")
         except Exception as exc:  # noqa: BLE001 - reported as the failure of the body
-            error: BaseException = exc if isinstance(exc, ChordError) else ChordError(f"Join error: {exc!r}")
+            error = exc if isinstance(exc, ChordError) else ChordError(f"Join error: {exc!r}")
         else:
             try:
-                messages = workflow.messages_of(actions)
+                messages = workflow.step_messages(actions)
             except Exception as exc:  # noqa: BLE001 - as above
                 error = ChordError(f"Callback error: {exc!r}")
             else:
                 yield from messages
                 continue
-        yield from workflow.body_failed(position, error)
+        if revoked_owners:
+            yield from workflow.body_revoked(position, error)
+            error = revocation_of_body(revoked_owners, map(plain, position.following)) or error
+        else:
+            yield from workflow.body_failed(position, error)
         # The body may itself be in the header of an outer chord, which would otherwise wait forever.
         outer = skipped_positions(map(plain, position.following), position.reply_to)
         keep_s = 0.0 if completed is None else completed.keep_s
@@ -366,6 +416,7 @@ def _decode_results(workflow: ChordWorkflow, group_id: str, completed: Completed
         may_have_marks = may_have_marks or UNSET_BYTES in encoded
         task_id, state, value = decode_part(encoded, formats)
         entries.append(HeaderEntry(task_id, state, kept.get(task_id, value)))
+    _raise_if_body_is_revoked(entries)
     unpack = _unpacker(workflow.env)
     if unpack is not None:
         entries = [HeaderEntry(entry.task_id, states.SUCCESS, unpack(entry)) for entry in entries]

@@ -25,6 +25,7 @@ from celeriac._core.execution.chords import (
     join_chords,
     resolve_next_step,
     retry_backend_call,
+    revocation_of_body,
     skipped_positions,
 )
 from celeriac._core.execution.coroutines import CoroutineRunner
@@ -32,6 +33,7 @@ from celeriac._core.execution.failures import failure_record
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
 from celeriac._core.model.call import RequestFields
+from celeriac._core.model.cancel_scope import scope_of_next_step
 from celeriac._core.model.canvas import FollowingSteps, Leaf, Node
 from celeriac._core.model.chords import UNLOCK_TASK, ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.context import Context, Run, enter_run, leave_run
@@ -101,6 +103,8 @@ class Workflow(Struct, eq=False):
     """Whether the end of this run has called or sent error callbacks: its own, or those of a chord's body."""
     own_id_secret: str = ""
     """Replaces the secret of a state store that is down. A repeated run then gives its callbacks other ids."""
+    revoked_owners: Sequence[str] = ()
+    """See `Delivery.revoked_owners`."""
 
     def preload_id_secret(self) -> None:
         """Read the secret for the ids of callbacks before the body, so that an outage only delays the task.
@@ -130,12 +134,14 @@ class Workflow(Struct, eq=False):
         if type(step) is Leaf and step.options.get("task_id") and "reply_to" in step.options:
             # The usual step of a chain: one task that already has its id.
             args = step.args if step.immutable else (value, *step.args)
-            self.messages = tuple(self._encoded(SendCall(step, links.rest or ()), args))
+            self.messages = tuple(
+                self._encoded(SendCall(step, links.rest or ()), args, scope_of_next_step(self.fields))
+            )
             self.children = [((step.options["task_id"], None), None)]
         else:
             ids = self.derived_ids(self.fields.id, states.SUCCESS)
             followed = after_success(links, value, ids)
-            self.messages = tuple(self.messages_of(followed.starts))
+            self.messages = (*self._messages_of(followed.callbacks), *self.step_messages(followed.next_step))
             self.children = [*map(_tuple_of, followed.children)]
         for child in self.children:
             run.task.add_trail(child)
@@ -248,9 +254,17 @@ class Workflow(Struct, eq=False):
             return (end,)
         if error is None or outcome.state == states.RETRY or self.run.ended_by is not None:  # the last as in `end`
             return ()
-        state = states.REVOKED if outcome.state == states.REVOKED else states.FAILURE
-        skipped = skipped_positions(map(plain, self.fields.chain or ()), self.fields.reply_to)
-        keep_s = self._keep_s(outcome.state, error)
+        return self._failed_ends(outcome.state, error)
+
+    def _failed_ends(self, run_state: str, error: BaseException) -> Sequence[HeaderOutcome]:
+        """Return the outcomes of this task, which has not succeeded, and of the header tasks that are skipped for that."""
+        env = self.env
+        own = self.position
+        remaining = [*map(plain, self.fields.chain or ())]
+        state = states.REVOKED if run_state == states.REVOKED else states.FAILURE
+        skipped = skipped_positions(remaining, self.fields.reply_to)
+        keep_s = self._keep_s(run_state, error)
+        error = revocation_of_body(set(self.revoked_owners) - {self.fields.id}, remaining) or error
         # Only the first entry names this task, because Redis would count equal entries as one.
         ends = [
             header_outcome(env, position, states.FAILURE, error, "" if at or own else self.fields.id, keep_s)
@@ -317,6 +331,12 @@ class Workflow(Struct, eq=False):
         yield from self._errors_for_callers(remaining, error)
         yield from self._body_errbacks(position.following, error, reported)
 
+    def body_revoked(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
+        """Yield the records of a revoked chord body and its successors. That is no failure, so no error callback runs."""
+        remaining = [*map(plain, position.following)]
+        yield from self._ended(remaining, states.REVOKED, error, traceback=None)
+        yield from self._errors_for_callers(remaining, error)
+
     def _body_errbacks(
         self, following: FollowingSteps, error: BaseException, traceback: str | None
     ) -> Iterator[Message]:
@@ -330,7 +350,11 @@ class Workflow(Struct, eq=False):
             context = Context(id=task_id, task=leaf.task, args=list(leaf.args), kwargs=dict(leaf.kwargs))
             yield from self._failed(leaf.errlinks, task_id, context, error, traceback)
 
-    def messages_of(self, actions: Iterable[StartAction]) -> list[Message]:
+    def step_messages(self, actions: Iterable[StartAction]) -> list[Message]:
+        """Encode the messages that start the next step of this task's workflow. Raises as `succeed`."""
+        return self._messages_of(actions, scope_of_next_step(self.fields))
+
+    def _messages_of(self, actions: Iterable[StartAction], cancel_scope: str | None = None) -> list[Message]:
         """Encode the messages of the start actions, and collect new chords for `count_in_chord` to register.
 
         Raises CeleriacError or NotImplementedError.
@@ -344,7 +368,7 @@ class Workflow(Struct, eq=False):
                 if not self._counter().has_chord_store():
                     raise NotImplementedError(E_CANNOT_JOIN)
                 headers.append(header_of(start, self.env.serializer, self.env.results.expires_s))
-            elif encoded := self._encoded(start, start.leaf.args):
+            elif encoded := self._encoded(start, start.leaf.args, cancel_scope):
                 messages += encoded
             elif headers:  # an override has passed the call on by itself, so it may finish before this run does
                 retry_backend_call(partial(self._counter().register_chords, headers))
@@ -352,10 +376,10 @@ class Workflow(Struct, eq=False):
         self.headers += headers
         return messages
 
-    def _encoded(self, send: SendCall, args: Sequence[Any]) -> Sequence[Message]:
+    def _encoded(self, send: SendCall, args: Sequence[Any], cancel_scope: str | None) -> Sequence[Message]:
         leaf = send.leaf
         try:
-            return self.run.task._celeriac.follow_ups(leaf.task, args, leaf.kwargs, options_of(send))
+            return self.run.task._celeriac.follow_ups(leaf.task, args, leaf.kwargs, options_of(send, cancel_scope))
         except Exception as exc:
             cls = EncodeError if isinstance(exc, EncodeError) else CeleriacError
             raise cls(f"the next task {leaf.task} cannot be sent: {format_exception(exc)}") from exc
@@ -423,7 +447,7 @@ class Workflow(Struct, eq=False):
             return
         for start in actions:
             try:
-                messages = self.messages_of([start])
+                messages = self._messages_of([start])
             except Exception as exc:  # noqa: BLE001 - as above; the others are sent
                 name = start.leaf.task if isinstance(start, SendCall) else "a chord"
                 log_tasks.errback_failed(self.fields, name, exc)

@@ -85,6 +85,8 @@ class Call(Struct, frozen=True, gc=False, kw_only=True):
     """See `Message.routing`."""
     confirm_publish: bool | None = None
     """See `Message.confirm_publish`."""
+    cancel_scope: str | None = None
+    """Which revocations apply to the call; see `celeriac._core.model.cancel_scope`."""
 
 
 class RequestLabels(Struct, frozen=True, gc=False):
@@ -151,6 +153,8 @@ class RequestFields(Struct, frozen=True, gc=False):
     """The lane that the broker has delivered the message from."""
     routing: Routing | None = None
     """The exchange and the routing key that the sender used, or None if it named only the queue."""
+    cancel_scope: str | None = None
+    """See `Call.cancel_scope`."""
 
     @property
     def is_linked(self) -> bool:

@@ -115,6 +115,7 @@ class Context:
     loglevel: int | None
     logfile: str | None
     replaced_task_nesting: int
+    cancel_scope: str | None
     stamped_headers: Sequence[str] | None
     stamps: Mapping[str, Any] | None
     shadow: str | None

@@ -151,7 +151,7 @@ class Delivery(Struct, frozen=True, gc=False):
     redelivered: bool = False
     """Whether the message was delivered before, even if only to be put aside. Tasks see `history_of` instead."""
     cancelled: bool = False
-    """Whether the task was cancelled and must not run."""
+    """Whether the task was cancelled and must not run. A broker sets it through `with_revocations`."""
     needs_start_record: bool = False
     """Whether the message may have crashed a worker, and the broker would not notice another crash.
 
@@ -164,6 +164,10 @@ class Delivery(Struct, frozen=True, gc=False):
     """The POSIX time at which the message was stored, if the broker knows it."""
     head: Head | None = None
     """What `decode_head` returns for the message, if the broker has had to read the headers anyway."""
+    revoked_owners: tuple[str, ...] = ()
+    """The revoked calls in whose name the task would run (see `celeriac._core.model.cancel_scope`)."""
+    reuses_revoked_id: bool = False
+    """Whether the task is cancelled although its call was made after the revocation."""
 
 
 def history_of(delivery: Delivery) -> int:

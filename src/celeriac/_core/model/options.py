@@ -60,6 +60,7 @@ _ROWS = (
     Option("group_index", CALL, "count", field="group_index", is_header=True),
     Option("retries", ENGINE, "count", field="retries", is_header=True, empty=0),
     Option("replaced_task_nesting", CALL, "count", field="replaced_task_nesting", is_header=True, empty=0),
+    Option("cancel_scope", ENGINE, "text", field="cancel_scope", is_header=True),
     Option("link", CALL, "signatures", field="callbacks"),
     Option("link_error", CALL, "signatures", field="errbacks"),
     Option("chain", CALL, "signatures", field="chain"),

@@ -20,6 +20,7 @@ from typing import Any, Literal
 
 from msgspec import Struct
 
+from celeriac._core.model.chords import UNLOCK_TASK
 from celeriac._core.model.hidden import HiddenArguments
 
 GREEN_POOLS = ("gevent", "eventlet")
@@ -231,7 +232,7 @@ class TaskPolicy(Struct, frozen=True, gc=False):
     @property
     def ends_in_child(self) -> bool:
         """Whether a child must record even a state that the node has decided, because a feature has to learn of it."""
-        return self.is_durable or self.is_atomic or self.unique is not None
+        return self.is_durable or self.is_atomic or self.unique is not None or self.name == UNLOCK_TASK
 
     @property
     def key_arguments(self) -> tuple[KeyArgument, ...]:

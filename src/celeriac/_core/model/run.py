@@ -316,12 +316,15 @@ class RunnableInternals(ChordCounter, Protocol):
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...
 
-    def revoke_journals(self, task_ids: Sequence[str], running: Mapping[str, str], *, terminate: bool) -> set[str]:
+    def revoke_journals(
+        self, task_ids: Sequence[str], running: Mapping[str, str], owners: Sequence[str], *, terminate: bool
+    ) -> set[str]:
         """Record a revocation in the journals of the app's durable tasks, and wake those that wait.
 
         Args:
             task_ids: Any tasks. Those without a journal are left out.
             running: The names of durable tasks that have started, by id. They may not have written a journal yet.
+            owners: Any calls. The suspended tasks that run in their name are revoked.
             terminate: Whether they must not clean up.
 
         Returns:

@@ -57,8 +57,6 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "idempotency:": Owner.BROKER,
     "identity:": Owner.STORE,  # the markers of a broker in this store
     "limit:": Owner.STORE,  # a limit protects a resource, whichever broker its callers have
-    "map-items:": Owner.ID,
-    "map-revoked:": Owner.ID,
     "migrate:": Owner.STORE,
     "operations:": Owner.BROKER,  # retries of its failures
     "page:": Owner.ID,  # of a journal

@@ -240,7 +240,7 @@ def delivery_mode_of(value: int | str | None) -> int:
     return _MODES.get(value, 2) if isinstance(value, str) else value or 2
 
 
-_KNOWN = CALL_OPTIONS | {"retries"}
+_KNOWN = CALL_OPTIONS | {"retries", "cancel_scope"}
 _CARRIED = _PROPERTIES | {"argsrepr", "kwargsrepr"}
 """Celery also puts the texts that mask secret arguments in the properties."""
 

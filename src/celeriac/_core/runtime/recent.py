@@ -1,4 +1,4 @@
-"""A set that keeps only its most recently added members."""
+"""Collections that keep only their most recently added members."""
 
 from __future__ import annotations
 
@@ -32,3 +32,23 @@ class RecentSet(Generic[_T]):
 
     def __len__(self) -> int:
         return len(self._members)
+
+
+class RecentTimes:
+    """The times at which the latest `size_max` names were noted."""
+
+    def __init__(self, size_max: int) -> None:
+        self._size_max = size_max
+        self._times: OrderedDict[str, float] = OrderedDict()
+
+    def update(self, names: Iterable[str], at: float) -> None:
+        """Note names as the newest, and drop the oldest beyond the limit."""
+        for name in names:
+            self._times[name] = at
+            self._times.move_to_end(name)
+        while len(self._times) > self._size_max:
+            self._times.popitem(last=False)
+
+    def among(self, names: Iterable[str]) -> dict[str, float]:
+        """Return the times of those of `names` that are known."""
+        return {name: at for name in names if (at := self._times.get(name)) is not None}

@@ -44,6 +44,8 @@ class HeaderFields(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     origin: str | None = None
     ignore_result: bool | None = None
     replaced_task_nesting: int | None = 0
+    cancel_scope: str | UnsetType | None = UNSET
+    """Celeriac's own. It is among these because every step of a workflow has it, and custom headers are slower."""
     stamped_headers: Sequence[str] | None = None
     stamps: Mapping[str, Any] | None = None
     compression: str | UnsetType | None = UNSET

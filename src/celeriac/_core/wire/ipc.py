@@ -72,6 +72,8 @@ class JobFrame(Struct, frozen=True, gc=False, array_like=True, omit_defaults=Tru
     That is allowed if the task has no time limit, rate limit or concurrency limit. The node decides it, because only
     the node knows the limits that remote control has set.
     """
+    revoked_owners: tuple[str, ...] = ()
+    """See `Delivery.revoked_owners`."""
 
 
 class JobsFrame(Struct, frozen=True, gc=False, array_like=True, tag="jobs"):

@@ -51,6 +51,8 @@ def encode_call(call: Call, serializer: Serializer | None = None) -> Message:
     body = serializer.dumps(body_of(call))
     # A header "task" would make it a message of protocol 2.
     headers = {name: value for name, value in call.headers.items() if name not in _NOT_HEADERS}
+    if call.cancel_scope:
+        headers["cancel_scope"] = call.cancel_scope
     if call.compression:
         body, headers["compression"] = compress(body, call.compression)
     return Message(
@@ -180,7 +182,8 @@ def _read(
     """Decode the body and return its typed fields and its raw mapping."""
     if message.content_type == ENCRYPTED:
         raise DecodeError("an encrypted message has no header 'task'")
-    compression = compression_of(decode_mapping("headers", message.headers))
+    headers = decode_mapping("headers", message.headers)
+    compression = compression_of(headers)
     body = load_body(
         message.body, message.content_type, message.content_encoding, compression, accept, decompressed_max
     )
@@ -191,6 +194,7 @@ def _read(
         named["group"] = body["taskset"]
     if compression:
         named["compression"] = compression
+    named["cancel_scope"] = headers.get("cancel_scope")
     fields = parse_headers_lenient(named)
     if not fields.id and not message.id:
         raise DecodeError("message has no id: 'id' is missing in the body and so is the correlation id")

@@ -203,6 +203,7 @@ def _header_fields(call: Call, compression: str | None) -> HeaderFields:
         call.origin,
         call.ignore_result,
         call.replaced_task_nesting,
+        call.cancel_scope or UNSET,
         call.stamped_headers,
         call.stamps,
         UNSET if compression is None else compression,
@@ -215,6 +216,8 @@ def headers_of(call: Call, compression: str | None = None) -> dict[str, Any]:
     headers["timelimit"] = list(headers["timelimit"])
     if compression is None:
         del headers["compression"]
+    if not call.cancel_scope:
+        del headers["cancel_scope"]
     headers.update((name, value) for name, value in call.headers.items() if name not in _RESERVED_HEADERS)
     return headers
 
@@ -556,6 +559,7 @@ def _request(
         2,
         message.lane,
         message.routing,
+        fields.cancel_scope or None,
     )
 
 

@@ -37,6 +37,7 @@ All keys are in the state store. The feature has no SQL table of its own.
 | ``durable-call:CALL:MEMBER`` | The `MemberOutcome` of one member of a call. | 120 days. |
 | ``durable-call:DIGEST:offer`` | The `CallOffer` of a call that stays in its run. | 30 days. |
 | ``j``, start time, digest | The id and name of a task, as a sorted key. | From its first suspension to its end. |
+| ``k``, digest, the key above | The same, under each call in whose name it runs. | The same. |
 
 A journal is changed only with `compare_and_set`. Its entries move to a page when they exceed 4 KB, or when there are
 about eight, and the page is written before the journal that names it. After a success, the journal and its pages are
@@ -66,7 +67,7 @@ The journal:
 - `journals/events.py` puts an event into the mailbox of a task.
 - `journals/call_outcomes.py` stores the outcomes of the members of a call, and wakes the task after the last one.
 - `journals/offers.py` sends the member of a call that stays in its run.
-- `journals/index.py` keeps the list of unfinished tasks, for operators.
+- `journals/index.py` keeps the list of unfinished tasks, for operators and for the revocation of a workflow.
 - `journals/messages.py` finds out what a message in a queue means for its task, such as a timer that is obsolete.
 - `journals/views.py` turns a journal into the progress that commands and the console show.
 
@@ -87,6 +88,7 @@ The durable calls:
 - `waits.py` implements the waits for a time and for an event.
 - `children.py` implements `durable.call`, which sends its members, waits for them and retries them.
 - `child_workflows.py` builds the messages of each member, with a last step that reports the outcome.
+- `stopping.py` finds out whether the members of a cancelled call have stopped.
 - `branches.py` assigns keys to the calls of concurrent threads and asyncio tasks, and replays their order.
 - `drivers.py` lets functions and coroutines share one implementation of each call.
 - `options.py` has `durable.Step`, with the retry options and the limits of one step.

@@ -21,6 +21,7 @@ from celeriac._client.protocols import TaskLike
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
 from celeriac._core.model.call import RequestFields
+from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.context import Run, get_current_run
 from celeriac._core.model.durable import (
     COPY_PROPERTY,
@@ -217,6 +218,7 @@ def _claimant_of(fields: RequestFields, job: DurableJob) -> Claimant:
         is_redelivered=job.is_redelivered or job.final_state is not None,
         workflow=_workflow_of(fields),
         has_caller=any(map(_is_notification, fields.errbacks or ())),
+        revoked_with=tuple(owner for owner in decode_scope(fields.cancel_scope).owners if owner != fields.id),
     )
 
 

@@ -73,7 +73,7 @@ def needs_chord(member: Node) -> bool:
 
 
 def add_member(
-    children: Children, task: TaskLike, fields: RequestFields, node: Node, caller: Caller
+    children: Children, task: TaskLike, fields: RequestFields, node: Node, caller: Caller, cancel_scope: str | None
 ) -> tuple[str, ...]:
     """Encode a workflow, followed by the task that notifies the caller, and return the ids of its tasks.
 
@@ -90,7 +90,7 @@ def add_member(
         app._celeriac.result_consumer.require_chords()
     for send in sends:
         children.messages.extend(
-            task._celeriac.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send))
+            task._celeriac.follow_ups(send.leaf.task, send.leaf.args, send.leaf.kwargs, options_of(send, cancel_scope))
         )
     children.headers.extend(headers)
     return tuple(_task_ids(frozen))

@@ -2,6 +2,9 @@
 
 The *children* in this feature are the tasks that a durable task has called, and not the processes of a worker. They are
 usually sent with the suspension of their caller, which is woken when each member of the call has stored its outcome.
+
+The members run in the name of their caller, so its revocation keeps them from starting. The call raises `Cancelled`
+only when those that had started have stopped, because the caller's clean-up has to undo their work too.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from celeriac._client.protocols import AppLike
 from celeriac._client.retry_policy import PublishRetries
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model.call import RequestFields
+from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.canvas import Group, Node, tasks_of
 from celeriac._core.model.durable import Caller
 from celeriac._core.model.errors import CeleriacError, ChordError, DecodeError, JournalMismatch
@@ -39,6 +43,7 @@ from celeriac._features.durable.journals.store import UnstoredJournal
 from celeriac._features.durable.options import retries_of, warn_of_unused_retries
 from celeriac._features.durable.rules import OpenStep, RecordedStep, SentCall
 from celeriac._features.durable.run import DurableRun, Suspension, refuse
+from celeriac._features.durable.stopping import have_stopped, poll_delay_s
 from celeriac._features.durable.waits import WaitCall, When
 from celeriac.canvas.sending import apply_node
 from celeriac.result import allow_join_result
@@ -91,10 +96,13 @@ class WorkflowCall(WaitCall):
             member: self._error_in(outcome) for member, outcome in enumerate(outcomes) if outcome and outcome.is_error
         }
         pending_members = [member for member, outcome in enumerate(outcomes) if outcome is None]
-        if not pending_members and not errors:  # even after a revocation, so that the body knows what it has to undo
+        if progress.stopping_since is not None:
+            await self._cancel_once_stopped(sent_call, pending_members, progress.stopping_since)
+        elif not pending_members and not errors:  # even after a revocation, so that the body knows what it has to undo
             await self._record_values(sent_call, outcomes, errors)
         elif is_cancelled:
-            await self._give_up(sent_call, pending_members, "cancelled")
+            await self._revoke(sent_call, pending_members)
+            self._keep_open(stopping_since=self.run.now(), is_reopened=False, retry_at=None)
         elif progress.is_reopened and errors:
             await self._send(errors)
         elif pending_members or progress.retry_at is not None:
@@ -107,7 +115,9 @@ class WorkflowCall(WaitCall):
     ) -> None:
         now = self.run.now()
         if rules.is_due(progress.until_at, now) and not self.run.is_eager:
-            await self._give_up(sent_call, pending_members, "timeout")
+            await self._revoke(sent_call, pending_members)  # first, so that a crash cannot leave them running
+            await self._record("timeout")
+            await self._delete_outcomes(sent_call)
         elif pending_members:
             self._keep_open(is_reopened=False, retry_at=None)
             await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at))
@@ -255,10 +265,19 @@ class WorkflowCall(WaitCall):
         """Add a member's messages to `children` and return its task ids. In eager mode, run the member instead."""
         node = self._members[caller.member]
         if not self.run.is_eager:
-            return workflows.add_member(children, self.run.task, self.run.fields, node, caller)
+            return workflows.add_member(children, self.run.task, self.run.fields, node, caller, self._cancel_scope())
         outcome = await self._driver.do_io(partial(self._apply, node, caller))
         self._eager_outcomes()[caller.call_id, caller.member] = outcome
         return (f"number {caller.member + 1}",)
+
+    def _cancel_scope(self) -> str | None:
+        """Return the header through which the task's revocation reaches the members, or None if they are clean-up."""
+        if self._is_cleanup or self.run.cancelled_calls:
+            return None
+        fields = self.run.fields
+        scope = decode_scope(fields.cancel_scope).within(fields.id)
+        interrupting_count = len(scope.owners) if self._options.get("interruptible") else 0
+        return replace(scope, interrupting_count=interrupting_count).encode()
 
     def _eager_outcomes(self) -> dict[tuple[str, int], Any]:
         stored = self._writer.stored
@@ -302,12 +321,18 @@ class WorkflowCall(WaitCall):
     def _error_in(self, outcome: MemberOutcome) -> Exception:
         return caught_error_from(self._writer.decode(self.key, outcome.payload))
 
-    async def _give_up(self, sent_call: SentCall, pending_members: Sequence[int], outcome: rules.StepOutcome) -> None:
-        """Revoke the unfinished members before recording the outcome, so that a crash cannot leave them running."""
-        task_ids = [task_id for member in pending_members for task_id in sent_call.task_ids[member]]
-        revoke = partial(revoke_children, self._app, self.run.fields, task_ids)
+    async def _revoke(self, sent_call: SentCall, members: Sequence[int]) -> None:
+        revoke = partial(revoke_children, self._app, self.run.fields, _task_ids_of(sent_call, members))
         await self._driver.do_io(partial(self._writer.use_store, revoke))
-        await self._record(outcome)
+
+    async def _cancel_once_stopped(self, sent_call: SentCall, members: Sequence[int], stopping_since: float) -> None:
+        """Record the cancellation if these revoked members have stopped, and otherwise suspend the task."""
+        check = partial(have_stopped, self._app, self.run.fields, _task_ids_of(sent_call, members))
+        if not await self._driver.do_io(partial(self._writer.use_store, check)):
+            now = self.run.now()
+            until_at = now + poll_delay_s(now - stopping_since)
+            await self.run.suspend(self._driver, Suspension("call", self.key, until_at))
+        await self._record("cancelled")
         await self._delete_outcomes(sent_call)
 
     async def _record_values(
@@ -340,6 +365,10 @@ class WorkflowCall(WaitCall):
             if member not in failures:
                 values[member] = workflows.result_as_annotated(self._app, node, values[member])
         return values
+
+
+def _task_ids_of(sent_call: SentCall, members: Iterable[int]) -> list[str]:
+    return [task_id for member in members for task_id in sent_call.task_ids[member]]
 
 
 def _is_stop(error: Exception) -> bool:

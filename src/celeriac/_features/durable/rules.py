@@ -128,6 +128,8 @@ class OpenStep(Struct, frozen=True, omit_defaults=True):
     """See `RecordedStep`. A refund that has failed, as with a timeout, may have had its effect."""
     checksum: int = 0
     """That of the attempt whose error has ended a run; see `RecordedStep`."""
+    stopping_since: float | None = None
+    """When a cancelled call began to wait for its members to stop."""
 
 
 class Event(Struct, frozen=True, gc=False, array_like=True):
@@ -173,6 +175,8 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     """`Claimant.sent` of the call that has started or last resumed the task."""
     workflow: str = ""
     """`Claimant.workflow` of that call."""
+    revoked_with: tuple[str, ...] = ()
+    """`Claimant.revoked_with` of the latest run."""
     owner: str | None = None
     """The copy id of the message that may run: empty for the sender's, and None before the first run."""
     token: str = ""
@@ -251,6 +255,8 @@ class Claimant(Struct, frozen=True, kw_only=True):
     """Identifies the steps that follow, or empty if there are none."""
     has_caller: bool = False
     """Whether it belongs to the `call` of another durable task."""
+    revoked_with: tuple[str, ...] = ()
+    """The ids of the other calls in whose name it runs (see `celeriac._core.model.cancel_scope`)."""
 
 
 class Admission(Enum):
@@ -361,6 +367,7 @@ def claimed(journal: Journal, message: Claimant, token: str, now: float) -> Jour
         claimed_at=now,
         sent=message.sent if is_call else journal.sent,
         workflow=message.workflow if is_call else journal.workflow,
+        revoked_with=message.revoked_with,
         owner=message.copy,
         token=token,
         wait=None,

@@ -29,6 +29,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from celeriac._core.model.cancel_scope import with_revocations
 from celeriac._core.model.entities import Entities
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.facts import BrokerFacts
@@ -376,10 +377,10 @@ class AmqpBroker(Broker):
         return self.consume_connection.round_trip_s
 
     def _deliveries(self, held: Sequence[UnackedDelivery]) -> list[Delivery]:
-        cancelled: frozenset[str] = frozenset()
+        revoked_at: dict[str, float] = {}
         if self.state.has_store:
             try:
-                cancelled = self.state.known_cancelled([one.message.id for one in held])
+                revoked_at = self.state.known_cancelled([one.message for one in held])
             except BaseException:
                 with self._table.lock:
                     for one in reversed(held):
@@ -389,13 +390,14 @@ class AmqpBroker(Broker):
         # Keywords, and the constructor of a named tuple, take several times as long.
         new_tuple = tuple.__new__
         stored_at = None
-        return [
+        is_cancelled = False
+        deliveries = [
             Delivery(
                 one.message,
                 new_tuple(Receipt, (one.key, one.attempt)),
                 one.crashes,
                 one.redelivered,
-                one.message.id in cancelled if cancelled else False,
+                is_cancelled,
                 one.is_suspect,
                 one.history,
                 stored_at,
@@ -403,6 +405,7 @@ class AmqpBroker(Broker):
             )
             for one in held
         ]
+        return [with_revocations(delivery, revoked_at) for delivery in deliveries] if revoked_at else deliveries
 
     def _await_copies(self, held: Sequence[UnackedDelivery]) -> None:
         with self.consume_connection.reading_here(), suppress(*STORE_ERRORS):

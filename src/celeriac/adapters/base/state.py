@@ -8,10 +8,11 @@ from __future__ import annotations
 import re
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from typing import NamedTuple
 
+from celeriac._core.model.cancel_scope import revocable_ids, scope_of
 from celeriac._core.model.errors import (
     BackendMisconfigured,
     BackendRejected,
@@ -20,9 +21,11 @@ from celeriac._core.model.errors import (
     BrokerRejected,
     BrokerUnavailable,
 )
+from celeriac._core.model.ids import is_derived
+from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore, Broker, OptionalState, StateBackend
 from celeriac._core.model.ports.markers import ForeignState
-from celeriac._core.runtime.recent import RecentSet
+from celeriac._core.runtime.recent import RecentTimes
 from celeriac.adapters.base.circuit_breaker import CircuitBreaker
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreRejected, StoreUnavailable
 from celeriac.adapters.base.identity import BrokerIdentity
@@ -45,14 +48,25 @@ _AMQP_NOTICE = (
 )
 
 
-class StateSnapshot(NamedTuple):
-    """The cancelled task ids and paused queues found by one lookup."""
+class _Cancellation(NamedTuple):
+    """The stored value of a cancellation."""
 
-    cancelled: frozenset[str]
-    paused: frozenset[str]
+    revoked_at: float
+    keep_s: float
+    """How long to keep it after the last message of its call, or 0 once that time has begun."""
+
+    def encode(self) -> bytes:
+        return b"%r %r" % self
+
+    @classmethod
+    def decode(cls, value: bytes) -> _Cancellation:
+        try:
+            revoked_at, keep_s = map(float, value.split())
+        except ValueError:  # written by another program
+            return cls(time.time(), 0.0)
+        return cls(revoked_at, keep_s)
 
 
-_NOTHING = StateSnapshot(frozenset(), frozenset())
 _LASTING_KINDS = {"cancelled": "revocations", "paused": "pauses", "failures": "failures"}
 """The kinds of keys that an operator would miss, with the words for them."""
 _LASTING_KEY = re.compile(rf"\w+:(?P<identity>.+?):(?P<kind>{'|'.join(_LASTING_KINDS)}):")
@@ -187,7 +201,7 @@ class BrokerState(OptionalState):
         self._store = store
         self._paused: dict[str, tuple[float, bool]] = {}
         """Per queue, the monotonic expiry of the cached pause state, and that state."""
-        self._revoked_ids = RecentSet[str](_REVOKED_MAX)
+        self._revoked_ids = RecentTimes(_REVOKED_MAX)
         self._unstored_ids: set[str] = set()
         """Cancellations that an outage has kept from the store."""
 
@@ -224,23 +238,37 @@ class BrokerState(OptionalState):
 
     def note_revoked(self, ids: Sequence[str]) -> None:
         """See `OptionalState.note_revoked`."""
-        self._revoked_ids.update(ids)
+        self._revoked_ids.update(ids, time.time())
 
-    def known_cancelled(self, ids: Sequence[str]) -> frozenset[str]:
-        """Return the cancelled ids among `ids`. During an outage, those are the broadcast ones.
+    def known_cancelled(self, messages: Sequence[Message]) -> dict[str, float]:
+        """Return the times of the cancellations that delivered messages name, by id. During an outage, the broadcast ones.
 
         Raises StoreUnavailable if the outage is not tolerated.
         """
+        ids = revocable_ids(*messages)
         try:
             if self._unstored_ids and not self.is_down:
                 unstored_ids = list(self._unstored_ids)
                 self.cancel(unstored_ids, _SEEN_KEEP_S)
                 self._unstored_ids.difference_update(unstored_ids)
-            return self.seen(ids).cancelled
+            values = self._read("cancelled", ids)
+            if values:
+                self._begin_expiry(values, {message.id for message in messages if _is_last_with_id(message)})
         except StoreUnavailable:
             if not self.confirm_outage():
                 raise
-        return frozenset(task_id for task_id in ids if task_id in self._revoked_ids)
+            return self._revoked_ids.among(ids)
+        return {task_id: _Cancellation.decode(value).revoked_at for task_id, value in values.items()}
+
+    def _begin_expiry(self, values: dict[str, bytes], ended_ids: Container[str]) -> None:
+        """Shorten the lifetime of the cancellations whose calls have ended. Each is shortened once, and never renewed."""
+        assert self._store is not None
+        for task_id, value in values.items():
+            revoked_at, keep_s = _Cancellation.decode(value)
+            if keep_s and task_id in ended_ids:
+                name = self._store.key("cancelled", task_id)
+                with self._store.session() as kv:
+                    kv.compare_and_set(name, value, _Cancellation(revoked_at, 0.0).encode(), keep_s)
 
     def known_paused(self, queues: Sequence[str]) -> frozenset[str]:
         """Return the queues not to take from. During an outage, those were last read as paused, or never read.
@@ -257,34 +285,25 @@ class BrokerState(OptionalState):
 
     # ---------------------------------------------------------------- lookups
 
-    def seen(self, ids: Sequence[str], queues: Sequence[str] = ()) -> StateSnapshot:
-        """Look up which tasks are cancelled and which queues are paused, in one round trip (none without a store).
-
-        Raises StoreUnavailable; the state is then unknown, and no task of the batch may run yet.
-        """
+    def _read(self, kind: str, names: Sequence[str]) -> dict[str, bytes]:
+        """Return the values of those items that exist, in one round trip (none without a store). Raises StoreUnavailable."""
         store = self._store
-        if store is None or not (ids or queues):
-            return _NOTHING
-        names = [store.key("cancelled", each) for each in ids]
+        if store is None or not names:
+            return {}
+        prefix = store.key(kind, "")
         with store.session() as kv:
-            values = kv.get_many([*names, *(store.key("paused", queue) for queue in queues)])
-            found = [index for index, value in enumerate(values[: len(ids)]) if value is not None]
-            for index in found:
-                _shorten_ttl(kv, names[index], values[index])
-        flags = values[len(ids) :]
-        self._note_paused(queues, flags)
-        return StateSnapshot(
-            frozenset(ids[index] for index in found),
-            frozenset(queue for queue, flag in zip(queues, flags, strict=True) if flag is not None),
-        )
+            values = kv.get_many([prefix + name for name in names])
+        return {name: value for name, value in zip(names, values, strict=True) if value is not None}
 
     def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
         """Return the cancelled ids among `ids`. Raises StoreUnavailable."""
-        return self.seen(ids).cancelled
+        return frozenset(self._read("cancelled", ids))
 
     def paused(self, queues: Sequence[str]) -> frozenset[str]:
         """Return the paused queues among `queues`. Raises StoreUnavailable."""
-        return self.seen((), queues).paused
+        flags = self._read("paused", queues)
+        self._note_paused(queues, [flags.get(queue) for queue in queues])
+        return frozenset(flags)
 
     def is_paused(self, queue: str) -> bool:
         """Return whether a queue is paused, from a cache up to a second old, or older while the store is unavailable.
@@ -320,7 +339,7 @@ class BrokerState(OptionalState):
     # ---------------------------------------------------------------- changes
 
     def cancel(self, ids: Sequence[str], keep_s: float) -> None:
-        """Mark tasks as cancelled for a year, or for `keep_s` seconds (at least a day) after their delivery.
+        """Mark tasks as cancelled for a year, or for `keep_s` seconds (at least a day) after their last message.
 
         Does nothing without a store. After StoreUnavailable, some of the tasks may be marked. A worker that tolerates
         the outage marks them all at its first claim afterwards.
@@ -329,7 +348,7 @@ class BrokerState(OptionalState):
         if store is None:
             return
         names = [store.key("cancelled", each) for each in ids]
-        value = repr(float(keep_s)).encode("ascii")
+        value = _Cancellation(time.time(), max(keep_s, _SEEN_KEEP_S)).encode()
         try:
             with store.session() as kv:
                 for name in names:
@@ -360,10 +379,10 @@ class BrokerState(OptionalState):
         self._note_paused((queue,), (b"1" if paused else None,))
 
 
-def _shorten_ttl(kv: AtomicKvStore, name: str, value: bytes | None) -> None:
-    """Shorten the retention of a cancellation once its message has been delivered."""
-    try:
-        keep_s = float(value or b"")
-    except ValueError:  # written by another program
-        return
-    kv.compare_and_set(name, value, value, max(keep_s, _SEEN_KEEP_S))
+def _is_last_with_id(message: Message) -> bool:
+    """Return whether no work is left under a message's id once it is discarded.
+
+    The message with the id of a workflow or a replaced task comes after all the others. But if a sender has chosen the
+    id, and has therefore added the time, the message may belong to another call than the one that still has work.
+    """
+    return is_derived(message.id) or scope_of(message).sent_at is None

@@ -189,7 +189,7 @@ class RedisAdmin(BrokerAdmin):
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled and requeue their parked letters."""
         for some in batched(ids, _IDS_MAX):
-            self._shared.eval(script("cancel"), [self._keys.cancelled], [keep_s, *some])
+            self._shared.eval(script("cancel"), [self._keys.cancelled, self._keys.cancelled_at], [keep_s, *some])
             self._dead_letters.remove("cancelled", some)
 
     def list_cancelled(self, limit: int) -> list[str]:

@@ -1,4 +1,4 @@
-"""Expiry of cancellations on Redis. A cancellation is kept as long as its message may still exist.
+"""Expiry of cancellations on Redis. A cancellation is kept as long as a message has its id or runs in its name.
 
 Messages do not record their age, and other programs move them too. So when a cancellation expires, every key that holds
 messages is scanned in chunks, and the cancellations of the messages found are renewed. Those that expired before the
@@ -93,6 +93,7 @@ class CancellationExpirer:
         locations += [_Location("list", key) for name in names for key in keys.lists_of(name)]
         locations += [_Location("hash", keys.lanes(name).ready) for name in names]
         locations.append(_Location("hash", keys.unacked))
+        locations.append(_Location("hash", f"{keys.own_prefix}dead-letters"))  # they may be revived
         return _Scan(began_at, locations)
 
     def _scan_batch(self, scan: _Scan, location: _Location) -> int:
@@ -110,7 +111,7 @@ class CancellationExpirer:
 
     def _remove(self, before: float) -> None:
         keys = self._keys
-        names = [keys.cancelled, f"{keys.own_prefix}dead-letters:ids"]
+        names = [keys.cancelled, f"{keys.own_prefix}dead-letters:ids", keys.cancelled_at]
         while (
             self._shared.eval(script("expire_cancellations"), names, [f"{before:.6f}", KEEP_S, _REMOVE_MAX])
             >= _REMOVE_MAX

@@ -32,9 +32,9 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from msgspec import Raw
-from msgspec.structs import replace
 
 from celeriac._core.model.attempts import after
+from celeriac._core.model.cancel_scope import with_revocations
 from celeriac._core.model.message import (
     Ack,
     Bury,
@@ -557,7 +557,7 @@ class RedisClaims:
         scored_at = time.monotonic()
         place = round(answer.now * 1e6)
         key = answer.key_before
-        cancelled = {key + position for position in answer.cancelled} if answer.cancelled else ()
+        revoked_at = {task_id.decode(errors="replace"): float(at) for task_id, at in answer.cancelled}
         deliveries: list[Delivery] = []
         for at in range(0, len(answer.runs), 3):
             step, queue_position, count = answer.runs[at : at + 3]
@@ -575,7 +575,7 @@ class RedisClaims:
                     self._publisher.note_due(queue, eta_at)
                     continue
                 owner.held[key] = claim
-                deliveries.append(replace(delivery, cancelled=True) if key in cancelled else delivery)
+                deliveries.append(with_revocations(delivery, revoked_at) if revoked_at else delivery)
         owner.last_key = max(owner.last_key, key)
         return deliveries
 

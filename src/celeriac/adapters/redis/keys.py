@@ -28,6 +28,7 @@ broker.
 - ``idle:<queue>`` and related keys: the consumers to wake for lanes, described in ``idle_consumers.lua``.
 - ``paused`` (set): paused queues.
 - ``cancelled`` (zset): task id -> server time at which the cancellation expires.
+- ``cancelled-at`` (hash): task id -> server time at which it was cancelled.
 - ``dead-letters`` and related keys: dead and parked letters, described in ``dead_letters.lua``.
 - ``lanes:<queue>`` and related keys: the messages that wait in lanes, described in ``lanes.lua``.
 - ``skip:<owner>`` (hash, expiring): the lanes that an owner skips, described in ``skipped_lanes.lua``.
@@ -106,6 +107,7 @@ class RedisKeys:
         self.polled_lists = own_prefix + "polled-lists"
         self.paused = own_prefix + "paused"
         self.cancelled = own_prefix + "cancelled"
+        self.cancelled_at = own_prefix + "cancelled-at"
         self.wakeup_channel = own_prefix + "wakeup"
         """The channel that carries the name of a list in `polled_lists` when a message is pushed to that list."""
         self.janitor = own_prefix + "janitor"

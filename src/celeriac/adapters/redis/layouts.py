@@ -38,7 +38,7 @@ _CREDIT_MAX = 16 * _LEARNING_COST
 """Learning a layout is slow, so it has to be earned: slowly by any message, and faster by those that fit a layout."""
 _READ_HEADERS = ("id", "root_id", "parent_id", "group", "group_index", "argsrepr", "kwargsrepr")
 _READ_PROPERTIES = ("correlation_id", "reply_to", "delivery_tag")
-_FIXED_HEADERS = STANDARD_HEADERS - {*_READ_HEADERS, "origin"}
+_FIXED_HEADERS = STANDARD_HEADERS - {*_READ_HEADERS, "origin", "cancel_scope"}
 _ABSENT = slice(0)
 
 _encode = msgspec.json.Encoder().encode

@@ -226,7 +226,8 @@ class StepReply(NamedTuple):
     runs: Sequence[int]
     """Flat triples of priority step, queue position and count, giving the origin of the envelopes."""
     envelopes: Sequence[bytes]
-    cancelled: Sequence[int]
+    cancelled: Sequence[Sequence[bytes]]
+    """The id and the time of each cancellation that one of the envelopes names."""
     unsure: Sequence[Any]
     """Flat pairs of record index and the compressed value at its key. If there are any, nothing was settled."""
     due: Sequence[Any]

@@ -23,6 +23,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from celeriac._core.model.attempts import Cause, after
+from celeriac._core.model.cancel_scope import with_revocations
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.message import (
@@ -390,7 +391,7 @@ class SimpleBroker(QueueHooks):
         due = self._due(queues, limit)
         if not due:
             return []
-        cancelled = self.state.known_cancelled([claim.envelope.message.id for claim in due])
+        revoked_at = self.state.known_cancelled([claim.envelope.message for claim in due])
         redelivered = [claim for claim in due if claim.received.deliveries > 1]
         if redelivered and self._store is not None and not self.state.is_down:
             with self._store.session() as kv:
@@ -410,10 +411,9 @@ class SimpleBroker(QueueHooks):
                     receipt=claim.receipt,
                     crashes=envelope.crashes,
                     redelivered=envelope.attempts > 1,
-                    cancelled=envelope.message.id in cancelled,
                     history=envelope.history,
                 )
-                deliveries.append(delivery)
+                deliveries.append(with_revocations(delivery, revoked_at))
         return deliveries
 
     def _with_lost_deliveries(self, claim: HeldMessage) -> Envelope:

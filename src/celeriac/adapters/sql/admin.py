@@ -48,8 +48,12 @@ _UNPARK = _REQUEUE.where(_IS_PARKED, m.task_id == sa.any_(_IDS)).returning(m.que
 _KEEP_S = sa.bindparam("for_s", type_=cancellation.c.keep_s.type)
 _CANCEL = (
     postgresql.insert(cancellation)
-    .from_select(["task_id", "keep_s", "expires_at"], sa.select(sa.func.unnest(_IDS), _KEEP_S, NOW + _KEEP_S))
-    .on_conflict_do_update(index_elements=["task_id"], set_={"keep_s": _KEEP_S, "expires_at": NOW + _KEEP_S})
+    .from_select(
+        ["task_id", "revoked_at", "keep_s", "expires_at"], sa.select(sa.func.unnest(_IDS), NOW, _KEEP_S, NOW + _KEEP_S)
+    )
+    .on_conflict_do_update(
+        index_elements=["task_id"], set_={"revoked_at": NOW, "keep_s": _KEEP_S, "expires_at": NOW + _KEEP_S}
+    )
 )
 _LISTED = sa.select(m.data, m.due_at, m.attempt, m.crashes, m.precedence, m.id)
 _VIEWS: dict[MessageState, list[Any]] = {
@@ -203,7 +207,7 @@ def _pause(conn: sa.Connection, queue: str, paused: bool) -> None:
 
 def _cancel(conn: sa.Connection, ids: Sequence[str], keep_s: float) -> None:
     for task_id in sorted(set(ids)):
-        put(conn, cancellation.c.task_id, task_id, keep_s=keep_s, expires_at=NOW + float(keep_s))
+        put(conn, cancellation.c.task_id, task_id, revoked_at=NOW, keep_s=keep_s, expires_at=NOW + float(keep_s))
     for some in batched(ids, BATCH_ROWS):
         _requeue(conn, _IS_PARKED & m.task_id.in_(some))
 

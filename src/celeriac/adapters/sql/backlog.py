@@ -11,10 +11,19 @@ from typing import Any
 import sqlalchemy as sa
 
 from celeriac._core.model.message import WaitingState
-from celeriac._core.model.ports.backlog import SEEK_RANGE, Backlog, Change, QueueMeasure, ScannedMessage, ScanStep
+from celeriac._core.model.ports.backlog import (
+    DELAYED_SEARCH_MAX,
+    SEEK_RANGE,
+    Backlog,
+    Change,
+    QueueMeasure,
+    ScannedMessage,
+    ScanStep,
+)
 from celeriac._core.runtime.batches import batched
-from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread
+from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread, text_in_all
 from celeriac.adapters.sql.by_key import delete_rows, lock_rows
+from celeriac.adapters.sql.cancellations import decode_owners
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
@@ -67,12 +76,12 @@ class SqlBacklog(Backlog):
         return self._db.read(_seek, queue, state, task_id, timeout=BULK)
 
     def seek_delayed(self, ids: Sequence[str]) -> Sequence[tuple[str, str]]:
-        """Return the places of the delayed messages of these tasks, from the index of ids."""
+        """Return the places of the delayed messages of these tasks, and of their work among those that are due next."""
         return self._db.read(_seek_delayed, ids)
 
     def queues_held_up_by(self, ids: Sequence[str]) -> Sequence[str]:
         """Return the queues in which one of these tasks is a delayed message of an ordered lane."""
-        rows = self._db.read(locate, ids)
+        rows = self._db.read(_locate_with_work, ids, _LANE_HOLDERS)
         return sorted({row.queue for row in rows if row.state == DELAYED and row.precedence == ORDERED_PRECEDENCE})
 
     def sample(self, queue: str, state: WaitingState, size: int, total: int) -> Sequence[ScannedMessage]:
@@ -164,6 +173,19 @@ def locate(conn: sa.Connection, ids: Sequence[str]) -> list[Any]:
     return [row for some in batched(ids, BATCH_ROWS) for row in conn.execute(query.where(m.task_id.in_(some)))]
 
 
+_PLACES = sa.select(m.runs_for, m.queue, m.state, m.precedence, m.id).limit(DELAYED_SEARCH_MAX)
+_DUE_NEXT = _PLACES.where(in_state(DELAYED), m.due_at > NOW).order_by(m.due_at).subquery()
+_LANE_HOLDERS = _PLACES.where(m.held_lane.is_not(None)).order_by(m.held_lane).subquery()
+
+
+def _locate_with_work(conn: sa.Connection, ids: Sequence[str], candidates: Any) -> list[Any]:
+    """Do as `locate`, and add those of the `candidates` that run in the name of these tasks. They have no index."""
+    wanted = set(ids)
+    has_text = candidates.c.runs_for.contains(text_in_all(ids).decode())
+    rows = conn.execute(sa.select(candidates).where(has_text)).all()
+    return [*locate(conn, ids), *(row for row in rows if not wanted.isdisjoint(decode_owners([row.runs_for])))]
+
+
 def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) -> str | None:
     """Return the cursor before a task's row."""
     for row in conn.execute(_ROWS.where(m.task_id == task_id.replace("\0", ""))):
@@ -175,7 +197,9 @@ def _seek(conn: sa.Connection, queue: str, state: WaitingState, task_id: str) ->
 def _seek_delayed(conn: sa.Connection, ids: Sequence[str]) -> list[tuple[str, str]]:
     """Return the queues and cursors before the delayed rows of these tasks. Neighbouring rows share a cursor."""
     starts = {
-        (row.queue, row.precedence, row.id - row.id % SEEK_RANGE) for row in locate(conn, ids) if row.state == DELAYED
+        (row.queue, row.precedence, row.id - row.id % SEEK_RANGE)
+        for row in _locate_with_work(conn, ids, _DUE_NEXT)
+        if row.state == DELAYED
     }
     return [(queue, encode_cursor(DELAYED, precedence, max(0, key - 1))) for queue, precedence, key in sorted(starts)]
 

@@ -205,6 +205,10 @@ def name_type(length: int = 255) -> TypeEngine[str]:
     return _on_mysql(sa.String(length), exact)
 
 
+NAMES = _on_mysql(sa.Text(), mysql.MEDIUMTEXT(charset="utf8mb4", collation="utf8mb4_bin"))
+"""The type of a text with any number of names or ids."""
+
+
 class _Now(FunctionElement[float]):
     type = SECONDS
     inherit_cache = True

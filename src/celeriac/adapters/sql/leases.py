@@ -15,7 +15,6 @@ import sqlalchemy as sa
 
 from celeriac._core.model.attempts import Cause
 from celeriac._core.model.message import Receipt, Release
-from celeriac._core.runtime.batches import batched
 from celeriac.adapters.sql import atomic, failures
 from celeriac.adapters.sql.by_key import delete_some
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
@@ -119,17 +118,6 @@ class RecoveryLog:
                 "tasks of a lost worker are locked by an open transaction; they are taken over when the database ends it",
                 extra={"action": "lost_claims_locked"},
             )
-
-
-def expire_cancellations(conn: sa.Connection) -> None:
-    """Delete the cancellations that have ended, except that one whose message still exists is renewed."""
-    has_message = sa.exists().where(m.task_id == cancellation.c.task_id)
-    renewal = cancellation.update().values(expires_at=NOW + cancellation.c.keep_s)
-    # Read first, because in an UPDATE, MySQL's subquery would wait for a message that is not committed.
-    needed_ids = conn.scalars(sa.select(cancellation.c.task_id).where(_CANCELLATION_ENDED, has_message)).all()
-    for ids in batched(needed_ids, BATCH_ROWS):
-        conn.execute(renewal.where(cancellation.c.task_id.in_(ids)))
-    delete_some(conn, cancellation.c.task_id, _CANCELLATION_ENDED, ~has_message)
 
 
 def delete_expired(conn: sa.Connection, dead_expires_s: float | None) -> int:

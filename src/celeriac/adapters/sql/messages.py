@@ -17,6 +17,7 @@ import msgspec
 import sqlalchemy as sa
 
 from celeriac._core.model.attempts import after
+from celeriac._core.model.cancel_scope import with_revocations
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.model.message import (
     LANE_CHARS_MAX,
@@ -37,6 +38,7 @@ from celeriac.adapters.base.priorities import LEVELS, validate_message
 from celeriac.adapters.sql import failures
 from celeriac.adapters.sql.bounds import ScanBounds
 from celeriac.adapters.sql.by_key import delete_rows, lock_rows
+from celeriac.adapters.sql.cancellations import claim_columns, encode_owners, revocation_times
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL, SECONDS
 from celeriac.adapters.sql.lanes import LaneClaims
@@ -53,7 +55,6 @@ from celeriac.adapters.sql.schema import (
     READY,
     RETRY,
     UNORDERED,
-    cancellation,
     decode_stored,
     message,
     paused_queue,
@@ -64,7 +65,7 @@ CHANNEL = "celeriac"
 """The channel of all notifications of brokers. A payload is one of the following, a queue's or a topic's."""
 NEW_DELAY = "delay"
 """The payload that announces a delayed message, so that consumers look up when the next one is due."""
-ROW_COLUMNS = ("state", "queue", "precedence", "due_at", "task_id", "task", "data")
+ROW_COLUMNS = ("state", "queue", "precedence", "due_at", "task_id", "task", "runs_for", "data")
 NO_LANE: Row = dict.fromkeys(("lane", "lane_rank", "held_lane"))
 """The further columns that only the row of a message with a lane has."""
 _NAME_CHARS_MAX = 255
@@ -116,6 +117,7 @@ def _row_of(new: Message, now: float) -> Row:
         "due_at": None,
         "task_id": new.id,
         "task": new.task,
+        "runs_for": encode_owners(new),
         "data": data,
     }
     if new.lane:
@@ -213,9 +215,11 @@ _HELD = sa.select(m.id, m.attempt, m.queue, m.precedence, m.lane, m.crashes, m.h
 _DELIVERY_ORDER = attrgetter("precedence", "id")
 
 
-def _deliveries_of(rows: Iterable[Any]) -> list[Delivery]:
+def _deliveries_of(conn: sa.Connection, rows: Sequence[Any]) -> list[Delivery]:
     """Return the deliveries for the rows of a claim."""
-    return [_delivery_of(row) for row in rows]
+    deliveries = [_delivery_of(row) for row in rows]
+    revoked_at = revocation_times(conn, rows)
+    return [with_revocations(delivery, revoked_at) for delivery in deliveries] if revoked_at else deliveries
 
 
 def _delivery_of(row: Any) -> Delivery:
@@ -225,7 +229,6 @@ def _delivery_of(row: Any) -> Delivery:
         receipt=Receipt(row.id, row.attempt),
         crashes=row.crashes,
         redelivered=row.attempt > 1,
-        cancelled=bool(row.is_cancelled),
         history=row.history,
         stored_at=stored_at,
     )
@@ -263,8 +266,7 @@ class Messages:
         self.bounds = ScanBounds(db)
         self._insert = BulkInsert(db.family, message, ROW_COLUMNS)
         self._insert_in_lanes = BulkInsert(db.family, message, (*ROW_COLUMNS, *NO_LANE))
-        is_cancelled = sa.exists().where(cancellation.c.task_id == m.task_id).correlate(message)
-        delivered = (m.precedence, m.id, m.attempt, m.crashes, m.history, is_cancelled.label("is_cancelled"), m.data)
+        delivered = (m.precedence, m.id, m.attempt, m.crashes, m.history, *claim_columns(db.family), m.data)
         limit = sa.bindparam("limit", type_=sa.Integer)
         source: sa.BindParameter[str] = sa.bindparam("source")
         plain = _next_ready(source, READY).limit(limit).with_for_update(skip_locked=True)
@@ -333,11 +335,11 @@ class Messages:
         if values["source"] in self.lanes.queues:
             rows = self.lanes.claim(conn, values, is_last=is_last)
             if rows is not None:
-                return _deliveries_of(rows)
+                return _deliveries_of(conn, rows)
         deliveries = self.claim_plain(conn, values)
         if deliveries is not None:
             return deliveries
-        return _deliveries_of(self.lanes.claim(conn, values, is_last=is_last) or ())
+        return _deliveries_of(conn, self.lanes.claim(conn, values, is_last=is_last) or ())
 
     def claim_plain(self, conn: sa.Connection, values: Row, is_last: bool = False) -> list[Delivery] | None:
         """Claim from one queue, or return None if it has lanes. `values` are those of `claim_parameters`.
@@ -349,7 +351,7 @@ class Messages:
             spans = self.bounds.spans_of((queue,)) or {}
             statement = self._bounded_claim if spans else self._unbounded_claim
             run = fetch_and_commit if is_last else fetch
-            return self._claimed(queue, run(conn, statement, values | spans))
+            return self._claimed(conn, queue, run(conn, statement, values | spans))
         found = conn.execute(self._next, values).all()
         if not found:
             return []
@@ -358,9 +360,9 @@ class Messages:
             return None
         ids = [row.id for row in found]
         conn.execute(self._mark, {"ids": ids, "owner_id": values["owner_id"], "lease_s": values["lease_s"]})
-        return _deliveries_of(sorted(conn.execute(self._delivered, {"ids": ids}), key=_DELIVERY_ORDER))
+        return _deliveries_of(conn, sorted(conn.execute(self._delivered, {"ids": ids}), key=_DELIVERY_ORDER))
 
-    def _claimed(self, queue: str, rows: Sequence[Any]) -> list[Delivery] | None:
+    def _claimed(self, conn: sa.Connection, queue: str, rows: Sequence[Any]) -> list[Delivery] | None:
         """Return the deliveries of PostgreSQL's claim, or None if it claimed nothing because the queue has lanes."""
         first = rows[0]
         if first.in_lane is not None:
@@ -368,7 +370,7 @@ class Messages:
             return None
         if first.id is None:
             return []
-        return _deliveries_of(sorted(rows, key=_DELIVERY_ORDER))
+        return _deliveries_of(conn, sorted(rows, key=_DELIVERY_ORDER))
 
     def acknowledge(self, conn: sa.Connection, owner: str, receipts: Sequence[Receipt]) -> None:
         """Delete claimed messages. If a receipt is stale, the transaction fails with `StoreRejected`."""

@@ -26,6 +26,7 @@ from celeriac.adapters.sql.dialects import (
     BYTES,
     KEY,
     MYSQL,
+    NAMES,
     NOW,
     POSTGRESQL,
     SECONDS,
@@ -142,6 +143,7 @@ message = sa.Table(
     *(sa.Column(name, sa.Integer, nullable=False, server_default="0") for name in ("attempt", "crashes", "history")),
     sa.Column("task_id", name_type(), nullable=False),
     sa.Column("task", name_type(), nullable=False),
+    sa.Column("runs_for", NAMES),  # the calls in whose name it runs; see `cancellations`
     sa.Column("reason", BYTES),
     sa.Column("data", BYTES, nullable=False),
     sa.Column("lane", _LANE),
@@ -226,6 +228,7 @@ cancellation = sa.Table(
     "celeriac_cancellation",
     METADATA,
     sa.Column("task_id", name_type(), primary_key=True),
+    sa.Column("revoked_at", SECONDS, nullable=False),
     sa.Column("keep_s", SECONDS, nullable=False),
     sa.Column("expires_at", SECONDS, nullable=False),
     sa.Index("celeriac_cancellation_expiry", "expires_at"),

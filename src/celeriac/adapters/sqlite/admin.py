@@ -265,10 +265,11 @@ def _drop(conn: ClockedConnection, ids: Iterable[str], until_at: float | None) -
 
 def _cancel(conn: ClockedConnection, ids: Sequence[str], keep_s: float) -> list[str]:
     """Flag tasks as cancelled and requeue their parked messages. Return the queue of each requeued message."""
-    until_at = conn.clock.wall() + keep_s
+    now = conn.clock.wall()
     conn.executemany(
-        "insert or replace into cancellation(id, until_at, keep_s, last_key) select ?, ?, ?, ifnull(max(key), 0) from message",
-        [(task_id, until_at, keep_s) for task_id in ids],
+        "insert or replace into cancellation(id, until_at, keep_s, revoked_at, last_key) "
+        "select ?, ?, ?, ?, ifnull(max(key), 0) from message",
+        [(task_id, now + keep_s, keep_s, now) for task_id in ids],
     )
     if not _has_parked(conn):
         return []

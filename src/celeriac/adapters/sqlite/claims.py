@@ -29,6 +29,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from celeriac._core.model.cancel_scope import revocable_ids, with_revocations
 from celeriac._core.model.message import Claim, Delivery, Receipt
 from celeriac.adapters.base.priorities import QueueOrder
 from celeriac.adapters.sqlite import lanes
@@ -85,8 +86,8 @@ class ClaimedRows(NamedTuple):
     rows: list[TakenRow]
     more: list[str]
     """Queues that still have ready messages after the limit was reached."""
-    cancelled: frozenset[int]
-    """Keys of messages whose tasks were cancelled."""
+    cancelled: Mapping[int, Mapping[str, float]]
+    """For the key of each message that a cancellation covers, the times of those cancellations by id."""
     retries: frozenset[int]
     """The keys of retries in ordered lanes that are being delivered for the first time.
 
@@ -94,7 +95,7 @@ class ClaimedRows(NamedTuple):
     """
 
 
-NOTHING_CLAIMED = ClaimedRows(rows=[], more=[], cancelled=_NO_KEYS, retries=_NO_KEYS)
+NOTHING_CLAIMED = ClaimedRows(rows=[], more=[], cancelled={}, retries=_NO_KEYS)
 
 
 def queue_status(conn: ClockedConnection, node: int, queues: Sequence[str]) -> dict[str, QueueStatus]:
@@ -169,7 +170,7 @@ def claim(
             if conn.execute("select 1 from ready where queue=? limit 1", (status.id,)).fetchone():
                 more.append(name)
             break
-    cancelled = _cancelled(conn, taken) if has_cancellations else _NO_KEYS
+    cancelled = _cancelled(conn, taken) if has_cancellations else {}
     retries = _retries(conn, taken) if owner.turns.is_used else _NO_KEYS
     return ClaimedRows(taken, more, cancelled, retries)
 
@@ -296,15 +297,15 @@ def _retries(conn: ClockedConnection, taken: Iterable[TakenRow]) -> frozenset[in
     )
 
 
-def _cancelled(conn: ClockedConnection, taken: Iterable[TakenRow]) -> frozenset[int]:
-    query = "select 1 from cancellation where id=? and (last_key>=? or until_at*1e6>?)"
-    keys: set[int] = set()
+def _cancelled(conn: ClockedConnection, taken: Iterable[TakenRow]) -> dict[int, dict[str, float]]:
+    query = "select revoked_at from cancellation where id=? and (last_key>=? or until_at*1e6>?)"
+    times: dict[int, dict[str, float]] = {}
     for row in taken:
         with suppress(*UNREADABLE):
-            task_id = decode_message(row.data).id
-            if conn.execute(query, (task_id, row.key, row.key)).fetchone():
-                keys.add(row.key)
-    return frozenset(keys)
+            for task_id in revocable_ids(decode_message(row.data)):
+                for (revoked_at,) in conn.execute(query, (task_id, row.key, row.key)):
+                    times.setdefault(row.key, {})[task_id] = revoked_at
+    return times
 
 
 def _promote(conn: ClockedConnection, queue: int, limit: int) -> None:
@@ -339,9 +340,10 @@ def decode_deliveries(claimed: ClaimedRows) -> tuple[list[Delivery], list[Damage
             receipt,
             crashes=row.crashes,
             redelivered=row.earlier_attempts > 0 and row.key not in claimed.retries,
-            cancelled=row.key in claimed.cancelled,
             history=row.history,
             stored_at=row.key / 1e6,
         )
+        if row.key in claimed.cancelled:
+            delivery = with_revocations(delivery, claimed.cancelled[row.key])
         deliveries.append(delivery)
     return deliveries, damaged

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 
 from celeriac._core.model.attempts import Cause, after
+from celeriac._core.model.cancel_scope import revocable_ids
 from celeriac._core.model.failures import GROUPS_MAX
 from celeriac._core.model.message import Ack, Bury, Message, Receipt, Verdict
 from celeriac._core.model.ports.transfer import StoredMessage
@@ -358,7 +359,10 @@ def delete_dead(conn: ClockedConnection, keys: Collection[int]) -> None:
 
 
 def start_cancellation_expiry(conn: ClockedConnection, keys: Iterable[int | str]) -> None:
-    """Start the expiry period of any cancellation that covers these messages, which are about to be deleted."""
+    """Start the expiry period of the cancellations of these messages, which are about to be deleted.
+
+    A task that was running may have a retry or a next step. A message that came after a cancellation does not renew it.
+    """
     if not any_cancellation(conn):
         return
     now = conn.clock.wall()
@@ -366,8 +370,7 @@ def start_cancellation_expiry(conn: ClockedConnection, keys: Iterable[int | str]
         row = conn.execute("select data from message where key=?", (key,)).fetchone()
         if row is not None:
             with suppress(*UNREADABLE):
-                task_id = decode_message(row[0]).id
-                conn.execute(
-                    "update cancellation set until_at=?+keep_s where id=? and (last_key>=? or until_at*1e6>?)",
-                    (now, task_id, key, key),
+                conn.executemany(
+                    "update cancellation set until_at=?+keep_s where id=? and last_key>=?",
+                    [(now, task_id, key) for task_id in revocable_ids(decode_message(row[0]))],
                 )

@@ -39,7 +39,7 @@ create table node(id integer primary key autoincrement, boot_id text not null, l
 
 -- A cancellation covers the keys up to `last_key`, and all messages that are published before `until_at`.
 create table cancellation(id text primary key, until_at real not null, keep_s real not null,
-                          last_key int not null) without rowid;
+                          last_key int not null, revoked_at real not null) without rowid;
 
 -- Dead letters, parked messages and failures. The triggers keep the counts per group and per queue.
 create table dead(key integer primary key, attempt int not null, crashes int not null, queue int not null,

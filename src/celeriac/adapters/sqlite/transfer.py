@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from celeriac._core.model.cancel_scope import revocable_ids
 from celeriac._core.model.message import Bury, Priority, Record
 from celeriac._core.model.ports.transfer import (
     BackendTransfer,
@@ -144,9 +145,9 @@ class SqliteTransfer(BrokerTransfer, BackendTransfer):
             return bool(conn.execute(query, kv.clocks(conn) | {"key": key, "id": task_id}).fetchone()[0])
 
         for key, data in self._rows("key, data", "message", f"key<={last_key.format('')}", ["key"]):
-            task_id = decode_or_placeholder(key, data).id
-            if self._handle.connection().read(is_covered, key, task_id):
-                yield task_id, 0.0
+            for task_id in revocable_ids(decode_or_placeholder(key, data)):
+                if self._handle.connection().read(is_covered, key, task_id):
+                    yield task_id, 0.0
 
     def level_of(self, priority: Priority) -> int:
         """Return the level of a priority."""

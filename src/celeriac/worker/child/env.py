@@ -131,6 +131,7 @@ class ExecutionSlot:
         "log",
         "may_stay",
         "on_loop",
+        "revoked_owners",
         "run",
         "run_coroutine",
         "waiting",
@@ -155,6 +156,8 @@ class ExecutionSlot:
         """Whether the current job's outcome also needs a text summary, for task events."""
         self.is_cancelled = False
         """See `JobFrame.is_cancelled`."""
+        self.revoked_owners: tuple[str, ...] = ()
+        """See `Delivery.revoked_owners`."""
         self.may_stay = False
         """See `JobFrame.may_stay`."""
         self.is_store_down = False

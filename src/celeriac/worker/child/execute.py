@@ -82,6 +82,7 @@ from celeriac._core.model import states
 from celeriac._core.model.attempts import Cause, attempt_of, cause_of
 from celeriac._core.model.blobs import BLOB
 from celeriac._core.model.call import RequestFields
+from celeriac._core.model.chords import UNLOCK_TASK
 from celeriac._core.model.context import (
     LINKS,
     TASK_SCOPED,
@@ -109,6 +110,7 @@ from celeriac._core.model.shield import Guard
 from celeriac._core.model.task_exit import reported_error
 from celeriac._core.pools.hosts import SeriesPerformer
 from celeriac._core.pools.meters import ThreadMeter
+from celeriac._core.rules.workflow.chords import body_as_chain
 from celeriac._core.wire.exceptions import format_exception, shown_error
 from celeriac._core.wire.ipc import JobFrame
 from celeriac._core.wire.protocol2 import LazyRequest, decode_head, decode_lazily, decode_request
@@ -384,6 +386,7 @@ class JobSlot(ExecutionSlot):
         self.job = job
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
+        self.revoked_owners = job.revoked_owners
         self.may_stay = job.may_stay
         self.is_store_down = job.is_store_down
         self.log.seq = job.seq
@@ -503,6 +506,7 @@ class JobSlot(ExecutionSlot):
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
         self.wants_summary = job.wants_summary
         self.is_cancelled = job.is_cancelled
+        self.revoked_owners = job.revoked_owners
         self.may_stay = job.may_stay
         self.is_store_down = job.is_store_down
         self.log.seq = job.seq
@@ -577,6 +581,8 @@ def _begin(
         return _postpone(tasks, message, env, error, final_state)
     except DecodeError as error:
         return _unreadable(tasks, message, env, error, final_state)
+    if fields.task == UNLOCK_TASK and slot.revoked_owners:
+        fields = _as_step_before_body(fields)
     task = tasks.get(fields.task)
     if task is not None:
         builder = _new_builder(task, fields, slot, history)
@@ -585,7 +591,15 @@ def _begin(
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     if hides_all(fields):
         env = env.encrypting()
-    return _fail_unknown(tasks, message, env, fields, final_state)
+    return _fail_unknown(tasks, message, env, fields, final_state, slot.revoked_owners)
+
+
+def _as_step_before_body(fields: RequestFields) -> RequestFields:
+    """Link the task that polls a chord to the body, which is among its arguments, so that both are revoked together."""
+    with suppress(AttributeError, TypeError, ValueError):  # it has no body that could run
+        _, body = fields.args
+        return replace(fields, chain=body_as_chain(body))
+    return fields
 
 
 def _new_builder(task: Runnable, fields: RequestFields, slot: ExecutionSlot, history: int) -> OutcomeBuilder:
@@ -641,6 +655,8 @@ def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _Ad
         if refused is not None:
             return refused
     if final_state is not None:
+        if builder.workflow is not None:
+            builder.workflow.revoked_owners = delivery.slot.revoked_owners
         return _run_failure_path(builder, guards, final_state)
     _report_start(builder, delivery.history)
     for guard in guards:
@@ -807,7 +823,12 @@ def _outcome_of(final: FinalState) -> Outcome:
 
 
 def _fail_unknown(
-    tasks: Mapping[str, Runnable], message: Message, env: ProcessEnv, fields: RequestFields, final: FinalState
+    tasks: Mapping[str, Runnable],
+    message: Message,
+    env: ProcessEnv,
+    fields: RequestFields,
+    final: FinalState,
+    revoked_owners: Sequence[str],
 ) -> JobResult:
     """Build the record and workflow outcome of an unregistered task, using any other task of the app to send."""
     records = _bare_records(message, env, exception_of(final), final.state)
@@ -819,6 +840,7 @@ def _fail_unknown(
         workflow = read_workflow(env, tasks, run, fields)
     except (DecodeError, BackendError, NotImplementedError):
         workflow = fallback_workflow(env, tasks, run, fields)
+    workflow.revoked_owners = revoked_owners
     outcome = _outcome_of(final)
     try:
         workflow.end(outcome)

@@ -18,6 +18,7 @@ from celeriac._core.control.commands import BadArguments
 from celeriac._core.control.revocation import (
     REVOKED_MAX,
     can_revoke_waiting,
+    ids_working_for,
     make_revoked_due,
     unclaimed_unfinished_ids,
 )
@@ -27,6 +28,7 @@ from celeriac._core.execution.failures import final_record
 from celeriac._core.limits.definitions import rate_interval_s
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.logs.setup import level_of
+from celeriac._core.model.cancel_scope import revocable_ids
 from celeriac._core.model.entities import Exchange, Queue
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.inspection import decode_log
@@ -44,7 +46,7 @@ from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.config import WorkerApp, WorkerConfig, hidden_in_worker
-from celeriac.worker.control.revoked import RevokedStamps, SetQueues, stamps_of
+from celeriac.worker.control.revoked import RevokedStamps, SetQueues, durable_among, stamps_of
 from celeriac.worker.control.snapshot import (
     SHOWN_MAX,
     HeldTask,
@@ -142,6 +144,7 @@ class CommandHandlers:
             "stats": self._stats,
             "active_queues": lambda _, __: [queue_record(self._entity(name)) for name in self.queues],
             "query_task": self._query,
+            "working_for": self._working_for,
             "stack": self._stack,
             "report": lambda _, __: {"ok": worker_app.bugreport()},
             "conf": self._conf,
@@ -210,6 +213,10 @@ class CommandHandlers:
                 if entry["request"]["id"] in missing:
                     found[entry["request"]["id"]] = ["scheduled", entry["request"]]
         return found
+
+    def _working_for(self, arguments: Arguments, snapshot: NodeSnapshot) -> list[str]:
+        messages = [held.delivery.message for held in (*snapshot.running, *snapshot.waiting)]
+        return sorted(ids_working_for(arguments["task_id"], messages))
 
     def _child_of(self, held: HeldTask) -> InspectedChild | None:
         return None if held.child is None else self._inspected(held.child)
@@ -298,12 +305,12 @@ class CommandHandlers:
                 self._cancel_in_store(ids, begun, snapshot)
             finally:  # this node obeys also while the store is down
                 self._post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
-            self._revoke_items(arguments, snapshot)
         self._note_revoked(ids)
         if not arguments["terminate"]:
             return {"ok": f"tasks {set(ids)} flagged as revoked"}
         wanted = set(ids)
-        here = [held.head.id for held in snapshot.running if held.head.id in wanted]
+        running_ids = revocable_ids(*(held.delivery.message for held in snapshot.running))
+        here = [task_id for task_id in dict.fromkeys(running_ids) if task_id in wanted]
         return {"ok": f"terminate: {', '.join(here) or 'tasks unknown'}"}
 
     def _terminate_and_keep(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
@@ -510,27 +517,20 @@ class CommandHandlers:
             self._state_file.add([task_id for task_id in ids if task_id not in self._revoked])
         self._revoked.update(ids)
 
-    def _revoke_items(self, arguments: Arguments, snapshot: NodeSnapshot) -> None:
-        """Extend a revocation to the calls that have replaced a map. Celery's clients do not know them."""
-        try:
-            item_ids = self._worker_app._celeriac.revoke_maps(arguments["task_id"])
-        except CeleriacError as error:
-            log_server_error("revocation_not_stored", f"could not look for the items of revoked maps: {error}")
-            return
-        if item_ids:
-            self._revoke({**arguments, "task_id": item_ids}, snapshot)
-
     def _revoke_durable(
-        self, untold: Sequence[str], revoked: Collection[str], terminate: bool, snapshot: NodeSnapshot
+        self, untold: Sequence[str], revoked: set[str], terminate: bool, snapshot: NodeSnapshot
     ) -> set[str]:
-        """Tell the journals of the `untold` tasks, and of the `revoked` ones that run here. Return those that have begun."""
-        durable = {name: task for name, task in self._tasks.items() if task._celeriac.policy.is_durable}
-        heads = (held.head for held in snapshot.running)
-        running = {head.id: head.task for head in heads if head.id in revoked and head.task in durable}
-        if not durable or not (untold or running):
+        """Tell the journals that the sender of a revocation may have missed. Return the `untold` tasks that have begun.
+
+        The sender finds a task that runs in the name of a revoked one only after its first suspension. So this node
+        tells those that it is running, and looks again for those that it has suspended in the meantime.
+        """
+        durable = next((task for task in self._tasks.values() if task._celeriac.policy.is_durable), None)
+        if durable is None:
             return set()
+        running = durable_among((held.delivery.message for held in snapshot.running), revoked, self._tasks)
         try:
-            return next(iter(durable.values()))._celeriac.revoke_journals(untold, running, terminate=terminate)
+            return durable._celeriac.revoke_journals(untold, running, list(revoked), terminate=terminate)
         except CeleriacError as error:
             log_server_error("journals_not_revoked", f"could not tell durable tasks of their revocation: {error}")
             return set()

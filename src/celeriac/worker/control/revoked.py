@@ -5,18 +5,23 @@ Both last only as long as the node. Revocations that must outlive it are kept in
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import time
+from collections.abc import Iterable, Mapping
+from collections.abc import Set as AbstractSet
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac._core.control.revocation import REVOKED_MAX
 from celeriac._core.engine.events import TasksCancelled
 from celeriac._core.engine.state import EngineState
+from celeriac._core.model.cancel_scope import revocable_ids, with_revocations
 from celeriac._core.model.errors import CeleriacError
-from celeriac._core.model.message import Message
+from celeriac._core.model.message import Delivery, Message
 from celeriac._core.model.ports import OptionalState
-from celeriac._core.runtime.recent import RecentSet
+from celeriac._core.model.run import Runnable
+from celeriac._core.runtime.recent import RecentSet, RecentTimes
 from celeriac._core.wire.protocol2 import decode_stamps
 
 STAMPS_MAX = 10_000
@@ -68,7 +73,7 @@ class RevokedTasks:
         self._store = store
         self._stamps = RevokedStamps()
         self._keeps_ids = keeps_ids
-        self._ids = RecentSet[str](REVOKED_MAX)
+        self._ids = RecentTimes(REVOKED_MAX)
         self.any = False
         """Whether any revocation is remembered here."""
 
@@ -81,16 +86,30 @@ class RevokedTasks:
             return cancelled_in(state, event)
         if self._keeps_ids:
             self.any = True
-            self._ids.update(event.ids)
+            self._ids.update(event.ids, time.time())
         elif self._store is not None:
             self._store.note_revoked(event.ids)
         return event
 
-    def covers(self, message: Message) -> bool:
-        """Return whether the message is revoked."""
-        if message.id in self._ids:
-            return True
-        return bool(self._stamps.values) and self._stamps.cover(stamps_of(message))
+    def apply_to(self, delivery: Delivery) -> Delivery:
+        """Return the delivery, as cancelled if one of these revocations applies to it."""
+        if times := self._ids.among(revocable_ids(delivery.message)):
+            delivery = with_revocations(delivery, times)
+        if self._stamps.values and self._stamps.cover(stamps_of(delivery.message)):
+            delivery = replace(delivery, cancelled=True)
+        return delivery
+
+
+def durable_among(
+    messages: Iterable[Message], revoked: AbstractSet[str], tasks: Mapping[str, Runnable]
+) -> dict[str, str]:
+    """Return the names of the durable tasks that have one of the `revoked` ids or run in the name of one, by their ids."""
+    durable_names = {name for name, task in tasks.items() if task._celeriac.policy.is_durable}
+    return {
+        message.id: message.task
+        for message in messages
+        if message.task in durable_names and not revoked.isdisjoint(revocable_ids(message))
+    }
 
 
 def stamps_of(message: Message) -> Mapping[str, Any]:

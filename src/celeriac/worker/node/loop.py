@@ -528,8 +528,8 @@ class Node:
         except Exception as exc:  # noqa: BLE001 - no malformed message may end the node
             log_tasks.message_unreadable(delivery.message.id, delivery.message.task, exc)
             return ev.Arrival(delivery, None, str(exc))
-        if self._revoked.any and self._revoked.covers(delivery.message):
-            delivery = replace(delivery, cancelled=True)  # the engine need not know why
+        if self._revoked.any:
+            delivery = self._revoked.apply_to(delivery)
         return ev.Arrival(delivery, head)
 
     # Effects.
@@ -579,6 +579,7 @@ class Node:
             wants_summary=self._observers.needs_summary,
             group=head.group if may_defer_count and head.linked else None,
             is_cancelled=delivery.cancelled,
+            revoked_owners=delivery.revoked_owners,
             is_store_down=self._consumer.is_store_down,
             may_stay=job.task.is_durable and job.task.limits is None and not any(limits_of(self._state, job)),
         )

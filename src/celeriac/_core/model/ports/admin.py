@@ -126,11 +126,14 @@ class BrokerAdmin(ABC):
     def cancel(self, ids: Sequence[str], keep_s: float = 86400.0) -> None:
         """Mark tasks as cancelled, so that their later deliveries have ``cancelled=True``.
 
+        The store also notes the time. When the broker delivers a message, it looks up its `revocable_ids`, which include
+        those of the calls in whose name it runs, and passes the times that it finds to `with_revocations`.
+
         Parked messages of these tasks become ready again, so that a worker can record them as revoked.
 
         Args:
             ids: The task ids.
-            keep_s: Seconds to keep the mark after the message has left the store, or from now if there is no message.
+            keep_s: The least number of seconds to keep the mark. It also stays while a stored message names it.
         """
 
     def list_cancelled(self, limit: int) -> Iterable[str]:

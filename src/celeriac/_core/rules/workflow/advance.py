@@ -36,7 +36,9 @@ class Links(Struct, frozen=True):
 class SuccessActions(Struct, frozen=True):
     """The actions that follow a task's success."""
 
-    starts: tuple[StartAction, ...] = ()
+    callbacks: tuple[StartAction, ...] = ()
+    next_step: tuple[StartAction, ...] = ()
+    """Unlike the callbacks, it runs in the name of the task's workflow, and is revoked with it."""
     children: tuple[Handle, ...] = ()
     """Results to record as children of the task."""
 
@@ -64,9 +66,11 @@ def after_success(links: Links, value: Any, new_id: NewId) -> SuccessActions:
             begin(node)
     if len(together) > 1:
         begin(Group(tuple(together)))
+    callbacks = tuple(actions)
+    actions.clear()
     for step in links.next_step:
         begin(step, links.rest if links.rest is not None else ())
-    return SuccessActions(tuple(actions), tuple(children))
+    return SuccessActions(callbacks, tuple(actions), tuple(children))
 
 
 def errback_starts(errbacks: Sequence[Node], failed_id: str, reply_to: str, new_id: NewId) -> tuple[StartAction, ...]:

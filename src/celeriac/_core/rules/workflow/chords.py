@@ -85,3 +85,10 @@ def first_tasks(body: Node) -> Iterator[Leaf]:
     else:
         for part in parts_of(body)[: 1 if isinstance(body, Chain) else None]:
             yield from first_tasks(part)
+
+
+def body_as_chain(body: Mapping[str, Any]) -> list[Any]:
+    """Return the signature of a chord's body and the steps after it as the rest of a chain, in reverse order."""
+    options = dict(body.get("options") or {})
+    later_steps = options.pop("chain", None) or ()
+    return [*later_steps, {**body, "options": options}]

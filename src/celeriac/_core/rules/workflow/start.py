@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.canvas import Chain, Chord, FollowingSteps, Group, Leaf, Node, apply_partial, is_empty
 from celeriac._core.model.chords import SIZE_UNKNOWN
+from celeriac._core.model.durable import NOTIFY_TASK
 from celeriac._core.rules.workflow.build import (
     chain_of,
     delay_of,
@@ -151,6 +152,13 @@ def _is_part(node: Node) -> bool:
     if isinstance(node, Chord):
         return _is_part(node.body)
     return isinstance(node, Leaf) and "chord" in node.options and "group_id" in node.options
+
+
+def result_id(node: Node) -> str:
+    """Return the id of the result of a frozen node that is not empty: that of its last task or group."""
+    while isinstance(node, (Chain, Chord)):
+        node = node.body if isinstance(node, Chord) else node.steps[-1]
+    return str(node.options["task_id"])
 
 
 def handle_of(node: Node, parent: Handle | None = None) -> Handle | None:
@@ -300,10 +308,12 @@ def _body_with_successors(body: Node, rest: FollowingSteps | None) -> Node:
     return replace(head, options=options)
 
 
-def options_of(send: SendCall) -> dict[str, Any]:
-    """Return all call options for a `SendCall`, including its links and its chain."""
+def options_of(send: SendCall, cancel_scope: str | None = None) -> dict[str, Any]:
+    """Return all call options for a `SendCall`, including its links, its chain and the cancel scope of its workflow."""
     leaf = send.leaf
     options = {**leaf.options}
+    if cancel_scope and leaf.task != NOTIFY_TASK:  # a revoked task still has to learn that its member has ended
+        options.setdefault("cancel_scope", cancel_scope)
     if leaf.links:
         options["link"] = leaf.links
     if leaf.errlinks:

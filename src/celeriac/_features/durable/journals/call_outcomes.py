@@ -132,7 +132,12 @@ def recover_call(stored: StoredJournal, key: str) -> None:
     A notification may have been lost, and a revoked task that is deleted from its queue never sends one.
     """
     app = stored.app
-    sent_call = stored.journal.open_steps[key].sent
+    progress = stored.journal.open_steps[key]
+    if (
+        progress.stopping_since is not None
+    ):  # the last step of a member shows as REVOKED while an earlier one still runs
+        return
+    sent_call = progress.sent
     assert sent_call is not None
     for member, outcome in enumerate(read_outcomes(app, sent_call)):
         if outcome is None and _has_revoked_task(app, sent_call.task_ids[member]):

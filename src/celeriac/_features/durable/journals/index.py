@@ -4,26 +4,34 @@ A key-value store cannot list its journals, so the tasks are also entered in the
 their start time. A task is added before each suspension is written, and removed after it has ended. The index may
 therefore have entries of tasks that have ended, which a listing removes, but it never misses a suspended task. A task
 that never waits causes no write here, and is not listed.
+
+A task that runs in the name of other calls, such as a step of a workflow, has a further entry under each of them. A
+revocation of such a call finds the task there and wakes it, because its timer may not be due for hours.
 """
 
 from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Sequence
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
 
 from celeriac._client.protocols import AppLike
-from celeriac._core.model.errors import BackendError
+from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
 from celeriac._core.model.ports import SortedStore
-from celeriac._features.durable.journals.store import StoredJournal, journals_of
+from celeriac._features.durable.journals.store import StoredJournal, journals_of, revoke_journal
+from celeriac._features.durable.rules import Revocation
 
 INDEX_PREFIX = b"j"
 """The task history uses other first bytes."""
 _INDEX_END = b"k"
+OWNED_PREFIX = b"k"
+"""Begins the key of a task under a call in whose name it runs."""
+_KEYS_PER_SCAN = 500
 
 
 class IndexEntry(NamedTuple):
@@ -38,7 +46,8 @@ def add_to_index(stored: StoredJournal) -> None:
     """Add a task to the index, if the state store has sorted keys. Idempotent. Raises BackendUnavailable."""
     index = _index(stored)
     if index is not None:
-        index.write_sorted({index_key(stored): msgspec.msgpack.encode((stored.task_id, stored.journal.task))})
+        value = msgspec.msgpack.encode((stored.task_id, stored.journal.task))
+        index.write_sorted(dict.fromkeys(_keys_of(stored), value))
 
 
 def remove_from_index(stored: StoredJournal) -> None:
@@ -47,7 +56,7 @@ def remove_from_index(stored: StoredJournal) -> None:
         with suppress(BackendError):  # listings skip stale entries
             index = _index(stored)
             if index is not None:
-                index.write_sorted({}, delete=[index_key(stored)])
+                index.write_sorted({}, delete=_keys_of(stored))
 
 
 def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> list[IndexEntry]:
@@ -91,6 +100,58 @@ def unfinished_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[byt
     journals = journals_of(app, [*{entry.task_id for entry in entries}])
     journals_by_key = {index_key(stored): stored for stored in journals if stored.journal.is_unfinished}
     return {key: stored for key, stored in journals_by_key.items() if key in keys}
+
+
+def revoke_owned_tasks(app: AppLike, owners: Sequence[str], *, terminate: bool) -> None:
+    """Revoke and wake the tasks of `owned_journals`. Raises BackendUnavailable or BrokerUnavailable."""
+    revocation: Revocation = "terminate" if terminate else "cancel"
+    for stored in owned_journals(app, owners):
+        if stored.journal.revocation not in (revocation, "terminate"):  # every worker looks, and one wakeup is enough
+            revoke_journal(stored, revocation)
+
+
+def owned_journals(app: AppLike, owners: Sequence[str]) -> Iterator[StoredJournal]:
+    """Yield the unfinished tasks that run in the name of these calls and were ever suspended. Raises BackendUnavailable."""
+    try:
+        index = app._celeriac.state_store.backend("a durable task").sorted
+    except BackendUnavailable:
+        raise
+    except ImproperlyConfigured:  # no task is durable
+        return
+    if index is None:
+        return
+    wanted = set(owners)
+    for keys in _scan_prefixes(index, sorted(map(_owner_prefix, wanted))):
+        names = (msgspec.msgpack.decode(value, type=tuple[str, str]) for value in index.read_sorted(keys) if value)
+        for stored in journals_of(app, sorted({task_id for task_id, _ in names})):
+            if stored.journal.is_unfinished and not wanted.isdisjoint(stored.journal.revoked_with):
+                yield stored
+
+
+def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[list[bytes]]:
+    """Yield batches of the keys with some sorted prefixes of equal length. One request can rule out many prefixes."""
+    if not prefixes:
+        return
+    wanted = set(prefixes)
+    size = len(prefixes[0])
+    start = prefixes[0]
+    while True:
+        keys = index.scan_sorted((start, prefixes[-1] + _INDEX_END), _KEYS_PER_SCAN)
+        if found := [key for key in keys if key[:size] in wanted]:
+            yield found
+        if len(keys) < _KEYS_PER_SCAN:
+            return
+        next_prefix = prefixes[bisect_left(prefixes, keys[-1][:size])]
+        start = max(keys[-1] + b"\0", next_prefix)
+
+
+def _keys_of(stored: StoredJournal) -> list[bytes]:
+    key = index_key(stored)
+    return [key, *(_owner_prefix(owner) + key for owner in stored.journal.revoked_with)]
+
+
+def _owner_prefix(owner: str) -> bytes:
+    return OWNED_PREFIX + hashlib.blake2b(owner.encode(errors="replace"), digest_size=12).digest()
 
 
 def _required_index(app: AppLike) -> SortedStore:

@@ -70,7 +70,7 @@ _FIELDS = ("id", "task", "shadow", "eta", "expires", "root_id", "parent_id", "gr
 _COUNTS = {DELIVERY_COUNT, "x-acquired-count"}
 _VALUE_TAGS = {
     **dict.fromkeys(STANDARD_HEADERS | _COUNTS, b""),
-    **dict.fromkeys((*_FIELDS, "origin"), b"S"),
+    **dict.fromkeys((*_FIELDS, "origin", "cancel_scope"), b"S"),
     "group_index": _SIGNED_INTEGERS,
     "stamps": b"F",
 }

@@ -1,5 +1,5 @@
 -- Remove expired cancellations, but renew those of dead letters, which may still be revived.
--- KEYS: the cancellations; the dead letters by task id.
+-- KEYS: the cancellations; the dead letters by task id; the times of the cancellations.
 -- ARGV: the expiry cutoff time; the renewal in seconds; the maximum number to process.
 -- Returns the number of expired cancellations processed.
 --@include clock
@@ -16,6 +16,7 @@ for _, id in ipairs(expired) do
     redis.call('ZADD', cancellations, until_at, id)
   else
     redis.call('ZREM', cancellations, id)
+    redis.call('HDEL', KEYS[3], id)
   end
 end
 return #expired

@@ -3,6 +3,7 @@
 -- ARGV: "hash", "due" or "list"; the cursor; the chunk size; the expiry cutoff time; the renewal in seconds.
 -- Returns the next cursor ("0" at the end) and the number of messages seen.
 --@include clock
+--@include owners
 local kind = ARGV[1]
 local from = ARGV[2]
 local count = tonumber(ARGV[3])
@@ -32,6 +33,9 @@ local function ask(id)
   end
 end
 for _, raw in ipairs(raws) do
+  for _, id in ipairs(owners_of(raw)) do
+    ask(id)
+  end
   for id in string.gmatch(raw, '"id": ?"([^"]*)"') do
     ask(id)
   end

@@ -53,7 +53,7 @@ local key_before = 0 -- the claim key that precedes that of the first envelope
 local stale = {} -- the positions of the tags that were no longer held
 local runs = {} -- {step, position in queues, count, ...} flat: the lists that the envelopes came from
 local envelopes = {}
-local cancelled = {} -- positions in `envelopes`
+local cancelled = {} -- {id, time as text} for each cancellation that one of the envelopes names
 local unsure = {} -- {index of a record, stored value, ...} flat: if there are any, nothing was settled or claimed
 local due = {} -- {position in queues, time as text, ...} flat: when the owner should claim again
 

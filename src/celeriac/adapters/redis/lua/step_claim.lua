@@ -4,7 +4,6 @@
 local FRESH_PLAIN = '{"celeriac": [1, null, 0, 0, 0], "b' -- the beginning of a new message without a lane
 local PLACEHOLDER_START = '{"celeriac_placeholder": ' -- as in placeholder.lua
 local MANY_CLAIMS = 48
-local KEEP_CANCELLED_S = 86400
 -- The maximum number of messages examined per step, even if none is due, because a script blocks the server. A
 -- connection that blocks on a list with messages left wakes immediately.
 local EXAMINED_MAX = 2000
@@ -82,14 +81,20 @@ local function room()
   return math.min(CHUNK, limit - #envelopes, 1 + 15 * examined, fit)
 end
 
--- Return whether a message's task is cancelled, and renew a cancellation that is about to expire.
-local function is_cancelled(raw)
-  local id = id_of(raw)
-  local until_at = redis.call('ZSCORE', OWN .. 'cancelled', id)
-  if until_at and tonumber(until_at) < now + KEEP_CANCELLED_S / 24 then
-    redis.call('ZADD', OWN .. 'cancelled', string.format('%.6f', now + KEEP_CANCELLED_S), id)
+--@include owners
+
+local looked_up = {} -- id -> true; the members of a group have the same owners
+
+-- Add the cancellations of a message's id and of its owners to the reply.
+local function find_cancellations(raw)
+  local ids = owners_of(raw)
+  ids[#ids + 1] = id_of(raw)
+  for _, id in ipairs(ids) do
+    if not looked_up[id] and redis.call('ZSCORE', OWN .. 'cancelled', id) then
+      cancelled[#cancelled + 1] = {id, redis.call('HGET', OWN .. 'cancelled-at', id) or string.format('%.6f', now)}
+    end
+    looked_up[id] = true
   end
-  return until_at
 end
 
 -- Return whether a message from a list has to wait in a lane: it was restored to the list after the visibility timeout,
@@ -132,8 +137,8 @@ local function claim(position, step, raws, entries)
         held[#held + 1] = entry
         held[#held + 1] = 'claimed ' .. tag
       end
-      if any_cancelled and is_cancelled(raw) then
-        cancelled[#cancelled + 1] = count
+      if any_cancelled then
+        find_cancellations(raw)
       end
     end
   end

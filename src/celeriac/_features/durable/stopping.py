@@ -1,0 +1,90 @@
+"""Finding out whether the revoked members of a call have stopped, so that their caller may clean up.
+
+A member reports its end, but only when a worker has taken its message. If that message waits for a retry, is in a
+paused queue or was purged, the report comes late or never. Such a member cannot start any more, because it is revoked,
+so the caller does not wait for its report. It waits while a worker holds one of the member's messages, and while a
+durable task among them has not ended its own clean-up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import chain
+
+from celeriac._client.control import make_control_channel
+from celeriac._client.protocols import AppLike
+from celeriac._core.control.client import request_replies
+from celeriac._core.control.messages import Request
+from celeriac._core.control.revocation import ids_working_for
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.cancel_scope import decode_scope
+from celeriac._core.model.durable import TIMER_S_MAX
+from celeriac._core.model.message import CountLimits
+from celeriac._core.model.ports import Broker
+from celeriac._core.model.ports.admin import CLAIMED_MAX
+from celeriac._features.durable.journals.index import owned_journals
+from celeriac._features.durable.journals.store import journals_of, wake_if_due
+
+_REPLY_WAIT_S = 2.0
+"""A worker that has not answered by then counts as lost. Only a broker that can count the workers ends the wait sooner."""
+_POLL_S_MIN = 1.0
+_POLL_S_MAX = 3600.0
+_POLL_SHARE = 0.1
+
+
+def poll_delay_s(waited_s: float) -> float:
+    """Return when to look again. The caller is woken earlier if all members report their ends."""
+    return min(max(_POLL_S_MIN, _POLL_SHARE * waited_s), _POLL_S_MAX)
+
+
+def have_stopped(app: AppLike, caller: RequestFields, task_ids: Sequence[str]) -> bool:
+    """Return whether some revoked tasks, and all that runs in their name, can have no further effect.
+
+    Args:
+        app: The app.
+        caller: The message of the durable task that has called them.
+        task_ids: Their ids.
+
+    Raises:
+        BackendUnavailable: The state store cannot be reached.
+        BrokerUnavailable: The broker cannot be reached.
+    """
+    # Tasks of different names may share an id, and the caller must not wait for itself.
+    ids = set(task_ids) - {caller.id, *decode_scope(caller.cancel_scope).owners}
+    if not ids:
+        return True
+    broker = app._celeriac.producer.broker()
+    if not ids.isdisjoint(_claimed_ids(broker, caller.id)) or not ids.isdisjoint(_held_ids(app, broker, caller.id)):
+        return False
+    return not _any_is_cleaning_up(app, sorted(ids))  # last, because a task that a worker held may have begun since
+
+
+def _claimed_ids(broker: Broker, owner: str) -> set[str]:
+    admin = broker.admin
+    if admin is None or not broker.facts.admin_sees_all:
+        return set()
+    queues = [depth.queue for depth in admin.depth_up_to((), CountLimits(claimed=1)) if depth.claimed]
+    views = (view for queue in queues for view in admin.peek(queue, CLAIMED_MAX, "claimed"))
+    return ids_working_for(owner, (view.message for view in views))
+
+
+def _held_ids(app: AppLike, broker: Broker, owner: str) -> set[str]:
+    """Ask the workers. Not every broker shows its claims, and a task that is acknowledged before it runs has none."""
+    if broker.bus is None or not app.conf["worker_enable_remote_control"]:
+        return set()
+    request = Request("working_for", {"task_id": owner})
+    replies = request_replies(make_control_channel(app, broker.bus), request, _REPLY_WAIT_S).replies
+    return {str(task_id) for reply in replies if isinstance(reply.answer, list) for task_id in reply.answer}
+
+
+def _any_is_cleaning_up(app: AppLike, task_ids: Sequence[str]) -> bool:
+    """Return whether a durable task among these is unfinished. Call it only if no worker holds any of them."""
+    now = app._celeriac.times.wall()
+    for stored in chain(journals_of(app, task_ids), owned_journals(app, task_ids)):
+        journal = stored.journal
+        # The message of a lost run returns, unless it has been purged. No other message can continue that run.
+        is_abandoned = journal.is_running and now - journal.claimed_at > TIMER_S_MAX
+        if journal.is_unfinished and not is_abandoned:
+            wake_if_due(stored)  # its wakeup may have been purged
+            return True
+    return False
