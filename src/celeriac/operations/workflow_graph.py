@@ -9,10 +9,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from celeriac._core.model.internal_tasks import ACCUMULATE_TASK, UNLISTED_TASKS
 from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message
-from celeriac._core.model.states import FAILURE, PENDING, SUCCESS
+from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, SUCCESS
 from celeriac._core.monitoring.history import TaskRun, WorkflowStep
-from celeriac._core.monitoring.history.workflows import FAILED_STATES, STEPS_MAX
+from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 from celeriac.operations.workers import WorkerOperations
@@ -61,12 +62,12 @@ class WorkflowNode(Struct, frozen=True):
 
 
 class FailedStep(Struct, frozen=True):
-    """A task of a workflow whose latest run has failed or was revoked."""
+    """A task of a workflow whose latest run has failed or expired."""
 
     id: str
     name: str
     state: str
-    """FAILURE or REVOKED."""
+    """FAILURE, or REVOKED if it has expired."""
     error: str
     failed_at: float
     """POSIX seconds."""
@@ -149,6 +150,7 @@ def build_graph(
         uncommitted: Those of them that have failed although their messages are still claimed.
     """
     tasks = _Collector(connections, workers).collect(task_id, seeds)
+    _remove_internal(tasks, task_id)
     for step in uncommitted:
         if step.id in tasks and tasks[step.id].failure is None:
             tasks[step.id].failure = step
@@ -175,6 +177,17 @@ def build_graph(
         failed=sorted(failed, key=lambda step: step.failed_at)[:STEPS_MAX],
         has_history=connections.has_history(),
     )
+
+
+def _remove_internal(tasks: dict[str, _Task], kept_id: str) -> None:
+    """Remove the internal tasks. What followed one of them then follows what came before it."""
+    internal = {task.id: task for task in tasks.values() if task.name in UNLISTED_TASKS and task.id != kept_id}
+    for task_id in internal:
+        del tasks[task_id]
+    for task in tasks.values():
+        if task.parent_id in internal:
+            task.parent_id = internal[task.parent_id].parent_id
+        task.after = {each for key in task.after for each in (internal[key].after if key in internal else {key})}
 
 
 def _read_stored_states(connections: Connections, tasks: Sequence[_Task]) -> None:
@@ -246,7 +259,7 @@ class _Collector:
         self._add_steps(run.steps)
         task.state = run.state
         task.runtime_s = run.runtime_s
-        task.failure = _run_step(run) if run.state in FAILED_STATES else None
+        task.failure = _run_step(run) if is_failure(run.state, run.outcome) else None
 
     def _add_message(self, found: _FoundMessage) -> None:
         head = found.head
@@ -272,7 +285,7 @@ class _Collector:
         letters = {**known, **self._connections.letters([task.id for task in failed[:_TASKS_MAX]], may_scan=True)}
         for number, task in enumerate(failed):
             letter = letters.get(task.id)
-            if task.state not in {*FAILED_STATES, "DEAD"}:  # it was retried, and is waiting or running
+            if task.state not in {*PROPAGATE_STATES, "DEAD"}:  # it was retried, and is waiting or running
                 task.failure = None
             elif letter is not None and not letter.parked:
                 task.failure = replace(task.failure, can_retry=True) if task.failure else letter_step(letter)
@@ -312,7 +325,8 @@ class _Collector:
         self, task_id: str, name: str, *, root_id: str | None, parent_id: str | None, group_id: str | None
     ) -> _Task:
         task = self._task(task_id)
-        task.name = name
+        if name != ACCUMULATE_TASK:  # it has the id of a replaced task, and the node is that task's
+            task.name = name
         task.parent_id = parent_id
         task.group_id = group_id
         if parent_id:
@@ -325,7 +339,8 @@ class _Collector:
     def _add_steps(self, steps: Iterable[WorkflowStep]) -> None:
         for step in steps:
             later = self._task(step.id)
-            later.name = later.name or step.name
+            if step.name != ACCUMULATE_TASK:
+                later.name = later.name or step.name
             later.after.update(step.after)
 
 

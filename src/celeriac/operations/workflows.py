@@ -9,20 +9,22 @@ from typing import get_args
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.derived_ids import ids_before, is_derived
+from celeriac._core.model.derived_ids import ids_before, is_derived, position_of
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, InvalidArgument, NotFound
+from celeriac._core.model.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.message import Message, Record
-from celeriac._core.model.states import FAILURE, PENDING, RECEIVED, REVOKED, SUCCESS
+from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, RECEIVED, REVOKED, SUCCESS
 from celeriac._core.monitoring.history import WorkflowStep
 from celeriac._core.monitoring.history.steps import place_of
 from celeriac._core.monitoring.history.workflows import (
-    FAILED_STATES,
+    EXPIRED_ERROR,
     StepEvent,
     WorkflowPlace,
     WorkflowRecord,
     WorkflowState,
 )
 from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.saferepr import saferepr
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed_steps import FailedMessage, find_failed_messages
 from celeriac.operations.messages import head_of, request_of
@@ -30,7 +32,7 @@ from celeriac.operations.workers import WorkerOperations
 from celeriac.operations.workflow_graph import FailedStep, WorkflowGraph, build_graph, count_states
 from celeriac.result.diagnosis import Reason, data_formats, steps_after
 
-_UNRECORDED = "this task or an earlier one has failed or was revoked, but no worker has recorded that"
+_UNRECORDED = "this task or an earlier one has failed, but no worker has recorded that"
 _LISTED_MAX = 1000
 _LISTED_STEPS_MAX = 3
 _RESULTS_PER_READ = 200
@@ -156,7 +158,7 @@ class WorkflowOperations:
         graph = build_graph(self._connections, self._workers, task_id, seeds=seeds, uncommitted=uncommitted)
         if record is None or record.end_id != task_id:
             return graph
-        graph = replace(graph, name=record.end_name or graph.name)
+        graph = replace(graph, name=_shown(record.end_name) or graph.name)
         if graph.is_group or task_id not in record.group_ids:
             return graph
         return replace(self.graph(record.last_id), name=graph.name, is_group=True)  # none of its members was sent
@@ -170,7 +172,7 @@ class WorkflowOperations:
         is_known_group = record is not None and task_id in record.group_ids
         step, name = self._failed_before(task_id, record)
         if record is not None and record.end_id == task_id:
-            name = record.end_name or name
+            name = _shown(record.end_name) or name
         if step is not None:
             return _explain_by_step(reason, step, name, is_group=is_known_group)
         if reason.kind == "finished" or not self._may_be_in_workflow(task_id, record):
@@ -217,7 +219,7 @@ class WorkflowOperations:
             if links.group_id == task_id:
                 return step, name or step.name
             if follows_all or name is not None:
-                return step, name or None
+                return step, _shown(name or "") or None
         return None, None
 
     def _follows_all_steps(self, task_id: str, record: WorkflowRecord) -> bool:
@@ -261,19 +263,20 @@ class WorkflowOperations:
     def _failed_steps(
         self, task_id: str, record: WorkflowRecord | None, in_broker: Mapping[str, FailedMessage]
     ) -> Sequence[FailedStep]:
-        """Return failed steps that may be in the workflow of a task, oldest first.
+        """Return the failed and the cancelled steps that may be in the workflow of a task, oldest first.
 
         Neither source has all: workers write the history in batches, and the broker does not keep every failure.
         """
         steps = {step_id: each.step for step_id, each in in_broker.items()}
         record = record or self._record_of_later_step(task_id)
         if record is not None:
-            steps |= {event.id: _step(event, can_retry=False) for event in record.failed if not event.is_concluded}
+            stopped = (event for event in record.steps.values() if event.state in PROPAGATE_STATES)
+            steps |= {event.id: _step(event, can_retry=False) for event in stopped if not event.is_concluded}
         return sorted(steps.values(), key=lambda step: step.failed_at)
 
     def _record_of_later_step(self, task_id: str) -> WorkflowRecord | None:
         """Return the record for a task with a random id in the middle of a failed workflow, which has none itself."""
-        failed_runs = (run for run in self._connections.related_runs({task_id}) if run.state in FAILED_STATES)
+        failed_runs = (run for run in self._connections.related_runs({task_id}) if run.state in PROPAGATE_STATES)
         end_ids = {run.steps[-1].id for run in failed_runs if run.steps} - {task_id}
         return next(filter(None, map(self._record, end_ids)), None)
 
@@ -290,8 +293,10 @@ class WorkflowOperations:
                 continue
             if result.state == SUCCESS:
                 event = self._concluded_success(record, task_id)
+            elif result.state == REVOKED:
+                event = self._concluded_revocation(record, result)
             else:
-                event = _concluded_failure(record, task_id, result.state)
+                event = _concluded_end(record, task_id, result.state, _UNRECORDED)
             if event is not None:
                 record.add(event)
                 events.append(event)
@@ -307,13 +312,26 @@ class WorkflowOperations:
         # Not at the current time, so that a later failure of a task with the same id still counts.
         return StepEvent(at=record.updated_at, id=task_id, name="", state=SUCCESS, place=place)
 
+    def _concluded_revocation(self, record: WorkflowRecord, result: Record) -> StepEvent | None:
+        """Return the event for a stored revocation or expiry, if it ends the workflow."""
+        if record.end_id in record.group_ids:
+            is_last = position_of(result.id) + 1 == position_of(record.end_id)
+            is_over = is_last and self._is_group_done(record)
+            return _concluded_end(record, record.end_id, REVOKED, error="") if is_over else None
+        return _concluded_end(record, result.id, REVOKED, EXPIRED_ERROR if self._has_expired(result) else "")
+
+    def _has_expired(self, result: Record) -> bool:
+        with suppress(CeleriacError):  # a pickled result is not read
+            return result.state == REVOKED and saferepr(self._connections.decode(result).result) == EXPIRED_ERROR
+        return False
+
     def _is_group_done(self, record: WorkflowRecord) -> bool:
-        """Return whether all tasks up to the final group of a workflow have a successful result."""
+        """Return whether all tasks up to the final group of a workflow have succeeded or were cancelled."""
         earlier = ids_before(record.end_id, record.seed, _EARLIER_IDS_MAX + 1)
         ids = [each for each in earlier if each not in record.group_ids]
         if not 0 < len(ids) <= _EARLIER_IDS_MAX:
             return False
-        return all(result is not None and result.state == SUCCESS for result in self._results(ids))
+        return all(result is not None and result.state in {SUCCESS, REVOKED} and not self._has_expired(result) for result in self._results(ids))
 
 
 def record_retries(connections: Connections, messages: Iterable[Message], at: float) -> None:
@@ -336,7 +354,7 @@ def _explain_by_step(reason: Reason, step: FailedStep, name: str | None, *, is_g
     if reason.kind == "finished":
         return Explanation(Reason("finished", f"{reason.text}, because {cause}", failed_id=step.id), name)
     reason = Reason("step_failed", f"it cannot succeed by waiting, because {cause}", failed_id=step.id)
-    return Explanation(reason, name, state=FAILURE if is_group else None, is_group=is_group)
+    return Explanation(reason, name, state=step.state if is_group else None, is_group=is_group)
 
 
 def _explain_group(graph: WorkflowGraph, paused: Sequence[str]) -> Explanation:
@@ -347,24 +365,29 @@ def _explain_group(graph: WorkflowGraph, paused: Sequence[str]) -> Explanation:
     return Explanation(reason, graph.name, state=state, is_group=True)
 
 
-def _concluded_failure(record: WorkflowRecord, task_id: str, state: str) -> StepEvent | None:
-    """Return the event for a stored state that shows the failure of a workflow whose record is still open."""
-    if state not in FAILED_STATES or task_id != record.end_id or record.state != "open":
+def _concluded_end(record: WorkflowRecord, task_id: str, state: str, error: str) -> StepEvent | None:
+    """Return the event for a stored state that shows that an open workflow has failed or was cancelled."""
+    if state not in PROPAGATE_STATES or task_id != record.end_id or record.state != "open":
         return None
     if any(event.state in {PENDING, RECEIVED} for event in record.steps.values()):
         return None  # a step that was retried may have left its old failure in the later ones
     place = WorkflowPlace(task_id)
-    return StepEvent(at=record.updated_at, id=task_id, name="", state=state, place=place, error=_UNRECORDED)
+    return StepEvent(at=record.updated_at, id=task_id, name="", state=state, place=place, error=error)
 
 
 def _awaited_ids(record: WorkflowRecord) -> list[str]:
     """Return the tasks whose success would change the state of a workflow."""
-    ids = [event.id for event in record.steps.values() if event.state != SUCCESS][:_DECODED_MAX]
+    ids = [event.id for event in record.steps.values() if event.state != SUCCESS and not event.is_cancelled][:_DECODED_MAX]
     if not record.is_ended and record.end_id in record.group_ids:
         ids += ids_before(record.end_id, record.seed, 1)
     elif not record.is_ended and record.end_id:
         ids.append(record.end_id)
     return list(dict.fromkeys(ids))
+
+
+def _shown(name: str) -> str:
+    """Return the name of a task, or an empty string for an internal one."""
+    return "" if name in UNLISTED_TASKS else name
 
 
 def _step(event: StepEvent, *, can_retry: bool) -> FailedStep:
@@ -377,7 +400,7 @@ def _summary(record: WorkflowRecord, kept: set[str]) -> WorkflowSummary:
     failed = record.failed
     return WorkflowSummary(
         id=record.end_id or record.last_id,
-        name=" → ".join(dict.fromkeys(filter(None, (record.first_name, record.end_name)))),
+        name=" → ".join(dict.fromkeys(filter(_shown, (record.first_name, record.end_name)))),
         state="failed" if failed else "open",
         started_at=record.started_at,
         updated_at=record.updated_at,

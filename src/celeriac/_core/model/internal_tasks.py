@@ -13,7 +13,9 @@ from celeriac._core.model.durable import NOTIFY_TASK
 from celeriac._core.model.message import LANE_CHARS_MAX, Message, Priority
 
 ACCUMULATE_TASK = "celery.accumulate"
-INTERNAL_TASKS = frozenset({NOTIFY_TASK, UNLOCK_TASK, ACCUMULATE_TASK, "celery.map", "celery.starmap"})
+UNLISTED_TASKS = frozenset({NOTIFY_TASK, UNLOCK_TASK, ACCUMULATE_TASK})
+"""The tasks that only pass results on. The user has not called them, so lists and graphs leave them out."""
+INTERNAL_TASKS = frozenset({*UNLISTED_TASKS, "celery.map", "celery.starmap"})
 """The tasks on which `SERVED_HEADER` has an effect."""
 SERVED_HEADER = "celeriac_serves"
 """Holds a `ServedTask`. Call options could not: a Celery worker that sends the message knows no names of priorities."""

@@ -32,7 +32,7 @@ from celeriac._core.model.states import FAILURE, RECEIVED, SUCCESS
 from celeriac._core.monitoring.history.runs import CAUSE_TEXTS, INTERRUPTED, TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.search import as_history_store
 from celeriac._core.monitoring.history.steps import KnownPlaces, following_steps, place_of
-from celeriac._core.monitoring.history.workflows import StepEvent, WorkflowPlace
+from celeriac._core.monitoring.history.workflows import EXPIRED_ERROR, StepEvent, WorkflowPlace
 from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac._core.monitoring.queue_age import wait_of
 from celeriac._core.runtime.throttle import LogOnce
@@ -139,6 +139,8 @@ class HistoryRecorder(NodeObserver):
             return
         if state == FAILURE and summary.text is None and isinstance(done.verdict, Bury):
             summary = OutcomeSummary(done.verdict.reason, log=summary.log)
+        elif summary.discard_reason == "expired":  # a child decides that for a durable task
+            summary = replace(summary, text=EXPIRED_ERROR)
         self._record(
             job.head, delivery, state, summary, runtime_s=done.runtime_s, sent=done.follow_ups, usage=done.usage
         )

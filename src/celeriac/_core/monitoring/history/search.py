@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.ports import SortedStore, StateBackend
 from celeriac._core.monitoring.history.layout import (
     ACTIVITY_KEPT_S,
@@ -80,6 +81,8 @@ class TaskHistory:
 
     def search(self, *, limit: int = 50, **conditions: Any) -> RunPage:
         """Return the newest runs that match.
+
+        The runs of an internal task, such as ``celery.notify``, are returned only if `name` asks for them.
 
         Args:
             limit: The number of runs on a page. Runs that ended at the same moment are never split over two pages.
@@ -193,6 +196,8 @@ def _read_segments(store: SortedStore, keys: Sequence[bytes]) -> Iterator[list[T
 
 def _matching(runs: list[TaskRun], wanted: RunFilter, words: Search) -> list[TaskRun]:
     """Return the runs of one segment that match."""
+    if runs and runs[0].name in UNLISTED_TASKS and not wanted.name:
+        return []
     for name in ("name", "state", "queue", "worker", "release") if runs else ():
         if getattr(wanted, name) not in {None, "", getattr(runs[0], name)}:
             return []

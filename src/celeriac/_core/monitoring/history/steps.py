@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from celeriac._core.model.call import RequestFields
 from celeriac._core.model.canvas import Chain, Chord, Group, Leaf, Node, is_empty, parts_of
 from celeriac._core.model.derived_ids import SEED_PROPERTY, block_of, in_same_block, is_derived, position_of
-from celeriac._core.model.durable import Caller, caller_of
+from celeriac._core.model.durable import NOTIFY_TASK, Caller, caller_of
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.message import Head, Message
 from celeriac._core.monitoring.history.runs import WorkflowStep
@@ -60,11 +60,15 @@ def _walk_from(request: RequestFields) -> _Walk:
 def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] = ()) -> WorkflowPlace | None:
     """Return the place of a task in its workflow, or None if it is in none.
 
+    What a durable task has sent with `durable.call` is in none. It is a part of that task, which handles its failures.
+
     Args:
         head: The head of the task's message.
         request: The decoded message, or None if it cannot be decoded. Then only sequential ids identify the workflow.
         sent: The messages that its run has sent.
     """
+    if head.task == NOTIFY_TASK:
+        return None
     if request is not None:
         with suppress(DecodeError, TypeError, LookupError):  # its signatures are malformed
             place = _place_in(request)
@@ -72,7 +76,7 @@ def place_of(head: Head, request: RequestFields | None, sent: Sequence[Message] 
             return replace(place, seed=seed) if place is not None and seed else place
     if not is_derived(head.id):
         return None
-    has_next = any(in_same_block(each.id, head.id) for each in sent)
+    has_next = any(in_same_block(each.id, head.id) for each in sent if each.task != NOTIFY_TASK)
     return WorkflowPlace("", role="step" if has_next else "last", group_ids=(head.group,) if head.group else ())
 
 
@@ -108,6 +112,8 @@ def _place_in(request: RequestFields) -> WorkflowPlace | None:
     groups: tuple[str, ...] = (request.group,) if request.group else ()
     if following is not None:
         end = _end_of(following)
+        if end.name == NOTIFY_TASK:
+            return None
         if end.is_group:
             groups = (*groups, end.id)
         return WorkflowPlace(

@@ -21,14 +21,15 @@ from msgspec import Struct
 
 from celeriac._core.model.derived_ids import block_of, is_derived, is_from_seed, position_of
 from celeriac._core.model.ports import AtomicKvStore, SortedStore
-from celeriac._core.model.states import FAILURE, IGNORED, REVOKED, SUCCESS
+from celeriac._core.model.states import FAILURE, IGNORED, PROPAGATE_STATES, REVOKED, SUCCESS
 from celeriac._core.monitoring.history.layout import key_at
 
 WorkflowState = Literal["open", "failed"]
 
-FAILED_STATES = frozenset({FAILURE, REVOKED})
+EXPIRED_ERROR = "TaskRevokedError('expired')"
+"""The error that the history has for a task that has expired."""
 STEPS_MAX = 100
-"""The number of failed or repeated steps that a record remembers."""
+"""The number of failed, cancelled or repeated steps that a record remembers."""
 _ENDED_STATES = frozenset({SUCCESS, IGNORED})
 _EVENTS = b"we"
 _LOCK_KEY = "history:merging"
@@ -41,6 +42,11 @@ _CLOSED_KEPT_S = 600.0
 """How long a finished workflow is remembered if some of its events are missing, so that they do not open it again."""
 _GROUPS_MAX = 1000
 _KEY_BYTES_MAX = 200
+
+
+def is_failure(state: str, error: str | None) -> bool:
+    """Return whether a step has failed. A cancellation is no failure. An expiry is one, because nobody has asked for it."""
+    return state == FAILURE or (state == REVOKED and error == EXPIRED_ERROR)
 
 
 class WorkflowPlace(Struct, frozen=True, gc=False, array_like=True):
@@ -79,6 +85,16 @@ class StepEvent(Struct, frozen=True, gc=False, array_like=True):
         """Whether the event comes from a stored result instead of a worker."""
         return not self.name
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the task has failed or expired."""
+        return is_failure(self.state, self.error)
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether the task was revoked or terminated."""
+        return self.state == REVOKED and not self.has_failed
+
 
 class WorkflowRecord(Struct, array_like=True):
     """The sum of the events of one workflow. It is stored as an array, so new fields go last and need a default."""
@@ -100,23 +116,26 @@ class WorkflowRecord(Struct, array_like=True):
     is_sequential: bool = True
     """Whether all ids are from the sequence of `end_id`."""
     steps: dict[str, StepEvent] = {}
-    """The latest event of each step that has failed or was repeated."""
+    """The latest event of each step that has failed, was cancelled or was repeated."""
     seed: str = ""
     """Gives the ids before `end_id`, so it must never be shown. Empty if it is not known."""
 
     @property
     def failed(self) -> list[StepEvent]:
-        """The steps whose latest run has failed or was revoked, oldest first."""
-        return sorted((each for each in self.steps.values() if each.state in FAILED_STATES), key=lambda each: each.at)
+        """The steps whose latest run has failed or expired, oldest first."""
+        return sorted((each for each in self.steps.values() if each.has_failed), key=lambda each: each.at)
 
     @property
     def state(self) -> str:
         """``open``, ``failed`` or ``closed``."""
         if not self.steps:
             return "closed" if self.is_ended else "open"
-        states = {each.state for each in self.steps.values()}
-        if not FAILED_STATES.isdisjoint(states):
+        if self.failed:
             return "failed"
+        # The end is never reached without a cancelled step. Only the members of a final group are independent.
+        if any(each.is_cancelled and each.place.role != "member" for each in self.steps.values()):
+            return "closed"
+        states = {each.state for each in self.steps.values() if not each.is_cancelled}
         return "closed" if self.is_ended and states <= _ENDED_STATES else "open"
 
     @property
@@ -133,7 +152,7 @@ class WorkflowRecord(Struct, array_like=True):
         self._add_place(event)
         if event.state == SUCCESS:
             self.succeeded += 1
-        if event.state in _ENDED_STATES:
+        if event.state in _ENDED_STATES or event.is_cancelled:
             self._add_end(event.place)
         self._add_step(event)
 
@@ -173,7 +192,7 @@ class WorkflowRecord(Struct, array_like=True):
                 self.is_ended = True
 
     def _add_step(self, event: StepEvent) -> None:
-        """Update `steps`. A failure that was concluded from the last task's result stands in for an unknown step."""
+        """Update `steps`. An end that was concluded from the last task's result stands in for an unknown step."""
         if event.state != SUCCESS:
             if event.is_concluded and self.failed:
                 return
@@ -185,14 +204,14 @@ class WorkflowRecord(Struct, array_like=True):
         self.steps[event.id] = event
         if len(self.steps) > STEPS_MAX:
             # The oldest failures are kept longest.
-            dropped = min(self.steps.values(), key=lambda each: (each.state in FAILED_STATES, -each.at))
+            dropped = min(self.steps.values(), key=lambda each: (each.has_failed, each.is_cancelled, -each.at))
             del self.steps[dropped.id]
 
     def _supersedes(self, event: StepEvent) -> bool:
         """Return whether an event is now the one to remember for its step."""
         known = self.steps.get(event.id)
         if known is None:
-            return event.is_repeated or event.state in FAILED_STATES
+            return event.is_repeated or event.state in PROPAGATE_STATES
         return event.at >= known.at
 
 
