@@ -102,6 +102,8 @@ class _Task(Struct):
     name: str = ""
     state: str = ""
     runtime_s: float | None = None
+    ended_at: float = 0.0
+    """The end of the run that has given `state`."""
     parent_id: str | None = None
     group_id: str | None = None
     after: set[str] = field(default_factory=set[str])
@@ -257,6 +259,9 @@ class _Collector:
     def _add_run(self, run: TaskRun) -> None:
         task = self._add(run.id, run.name, root_id=run.root_id, parent_id=run.parent_id, group_id=run.group_id)
         self._add_steps(run.steps)
+        if run.ended_at < task.ended_at:  # a later round of the search may find only an earlier run
+            return
+        task.ended_at = run.ended_at
         task.state = run.state
         task.runtime_s = run.runtime_s
         task.failure = _run_step(run) if is_failure(run.state, run.outcome) else None
@@ -327,8 +332,8 @@ class _Collector:
         task = self._task(task_id)
         if name != ACCUMULATE_TASK:  # it has the id of a replaced task, and the node is that task's
             task.name = name
-        task.parent_id = parent_id
-        task.group_id = group_id
+            task.parent_id = parent_id
+            task.group_id = group_id
         if parent_id:
             self._task(parent_id)
         self._keys.update(filter(None, (root_id, parent_id, group_id)))
