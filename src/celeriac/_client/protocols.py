@@ -19,6 +19,7 @@ from celeriac._core.model.logical_clock import LogicalClock
 from celeriac._core.model.message import Message, PeekedMessage, Record
 from celeriac._core.model.policy import Batching
 from celeriac._core.model.ports import Backend, Broker, StateBackend
+from celeriac._core.model.progress import Progress
 from celeriac._core.model.result_handle import ResultHandle
 from celeriac._core.model.run import Runnable, RunnableInternals
 from celeriac._core.model.streams import StreamEvent
@@ -170,6 +171,10 @@ class ResultFeaturesLike(Protocol):
 
     def notify(self, app: AppLike, recipient: Recipient, name: str, value: Any, key: str | None) -> bool:
         """Send an event to a durable task, as `AsyncResult.notify` describes."""
+        ...
+
+    def member_progress(self, app: AppLike, task_id: str) -> Progress | None:
+        """Return how many members have ended of the group or chord that an unfinished task waits for, if there is one."""
         ...
 
     def describe_wait(self, app: AppLike, task_id: str) -> str:

@@ -8,12 +8,13 @@ Most programs use neither streams nor durable tasks, so their modules are import
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import partial
 from typing import Any
 
 from celeriac._client.protocols import AppLike, ResultFeaturesLike, StreamSource
 from celeriac._core.model.durable import Recipient
 from celeriac._core.model.message import Message
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.progress import Progress
 from celeriac._features.equal_calls.debounce import successor_of
 from celeriac._features.equal_calls.unique import forget_calls, update_state
 from celeriac._settings.adapters import result_formats
@@ -23,11 +24,16 @@ class ResultFeatures(ResultFeaturesLike):
     """The value of `app._celeriac.result_features`."""
 
     def forget(self, app: AppLike, task_ids: Sequence[str]) -> None:
-        """Free the keys of unique calls, and delete the streams."""
+        """Free the keys of unique calls, and delete the streams and the progress."""
+        from celeriac._features.output.members import forget_replacements
         from celeriac._features.output.pages import forget_streams
 
+        def forget_output(store: AtomicKvStore) -> None:
+            forget_streams(app, task_ids, store)
+            forget_replacements(task_ids, store)
+
         forget_calls(app, task_ids)
-        update_state(app, partial(forget_streams, app, task_ids), "the streams of the tasks stay until they expire")
+        update_state(app, forget_output, "the streams of the tasks stay until they expire")
 
     def open_stream(
         self, app: AppLike, task_id: str, eager_pages: list[bytes] | None, read_state: Callable[[], str], after: int
@@ -45,6 +51,12 @@ class ResultFeatures(ResultFeaturesLike):
         from celeriac._features.durable.journals.events import notify
 
         return notify(app, recipient, name, value, key=key)
+
+    def member_progress(self, app: AppLike, task_id: str) -> Progress | None:
+        """See `ResultFeaturesLike.member_progress`."""
+        from celeriac._features.output.members import member_progress
+
+        return member_progress(app, task_id)
 
     def describe_wait(self, app: AppLike, task_id: str) -> str:
         """See `ResultFeaturesLike.describe_wait`."""

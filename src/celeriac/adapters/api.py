@@ -74,6 +74,7 @@ from celeriac._core.model.ports.transfer import (
     StoredKey,
     StoredMessage,
 )
+from celeriac._core.model.progress import Progress
 from celeriac._core.model.requirements import BrokerUsage, Requirements, Resource
 from celeriac._core.model.server_clock import ServerClock
 from celeriac._core.model.urls import mask_url, parse_url
@@ -126,6 +127,7 @@ __all__ = [
     "OptionalState",
     "PeekedMessage",
     "Priority",
+    "Progress",
     "QueueMeasure",
     "Receipt",
     "Record",

@@ -749,6 +749,12 @@ class TaskInternals:
         """Record the header size of each chord, before its tasks are sent."""
         self.task.app._celeriac.result_consumer.chord_store().register_chords(headers)
 
+    def record_replacement(self, task_id: str, header: ChordHeader) -> None:
+        """See `RunnableInternals.record_replacement`."""
+        from celeriac._features.output.members import record_replacement  # imported lazily: rarely needed
+
+        record_replacement(self.task.app, task_id, header)
+
     def add_result(self, part: HeaderResult) -> CompletedHeader | None:
         """Record one finished header task. Return all header results if it completed the chord, else None."""
         return self.task.app._celeriac.result_consumer.chord_store().add_result(part)

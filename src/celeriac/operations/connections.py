@@ -33,6 +33,7 @@ from celeriac._core.wire.exception_classes import placeholder_class
 from celeriac._core.wire.records import ResultMeta, decode_record
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
+from celeriac._features.output.members import member_progress
 from celeriac._settings.adapters import make_backend, result_formats
 from celeriac._settings.serializers import accepted_content
 from celeriac.result.counters import make_counter
@@ -222,7 +223,13 @@ class Connections:
                 return replace(meta, result=shown if is_error else ENCRYPTED_TEXT)
         return self.decode(record)
 
-    def progress(self, record: Record | None) -> Progress | None:
+    def progress(self, task_id: str, record: Record | None) -> Progress | None:
+        """Return the progress that an unfinished task has reported, or else how many of its members have ended."""
+        if record is not None and record.state in READY_STATES:
+            return None
+        return self.reported_progress(record) or member_progress(self.app, task_id)
+
+    def reported_progress(self, record: Record | None) -> Progress | None:
         """Return the progress that an unfinished task has reported, if there is any and it can be read."""
         if record is None or record.state in READY_STATES:
             return None

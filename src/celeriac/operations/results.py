@@ -6,12 +6,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from celeriac._core.model import states
 from celeriac._core.model.errors import BackendRejected, DecodeError, InvalidArgument, SecurityError
 from celeriac._core.model.message import Record
 from celeriac._core.model.progress import Progress, progress_of
 from celeriac._core.wire.records import SAVED_GROUP
+from celeriac._features.output.members import member_progress
 from celeriac._features.output.pages import StoredPages
 from celeriac._features.output.reader import StreamReader
 from celeriac.operations.connections import Connections
@@ -41,6 +43,8 @@ class TaskStatus(Struct, frozen=True):
     """Why the value could not be decoded, if so."""
     content_type: str | None = None
     """The format of an unreadable value."""
+    members: Progress | None = None
+    """How many members have ended, if the task waits for a group or a chord and has reported no progress itself."""
 
     @property
     def ready(self) -> bool:
@@ -49,10 +53,10 @@ class TaskStatus(Struct, frozen=True):
 
     @property
     def progress(self) -> Progress | None:
-        """The finished tasks of a group, or what an unfinished task has reported."""
+        """The finished tasks of a group, what an unfinished task has reported, or else its `members`."""
         if self.group is not None:
             return Progress(self.group.completed + self.group.failed, self.group.total)
-        return None if self.ready else progress_of(self.value)
+        return None if self.ready else progress_of(self.value) or self.members
 
 
 class ResultOperations:
@@ -76,7 +80,10 @@ class ResultOperations:
                     return self._of_group(task_id, saved)
         except BackendRejected:
             raise InvalidArgument("task_id", "the result store does not accept this id") from None
-        return TaskStatus(task_id, states.PENDING) if record is None else self._of_task(task_id, record)
+        status = TaskStatus(task_id, states.PENDING) if record is None else self._of_task(task_id, record)
+        if status.ready or status.progress is not None:
+            return status
+        return replace(status, members=member_progress(self._connections.app, task_id))
 
     async def wait(self, task_id: str, timeout_s: float) -> TaskStatus:
         """Wait until a task has finished or `timeout_s` seconds have passed, and return its `status`."""

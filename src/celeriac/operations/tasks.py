@@ -37,6 +37,7 @@ from celeriac._core.model.errors import (
 from celeriac._core.model.hidden import HiddenArguments
 from celeriac._core.model.ids import created_at, is_cut_off, is_derived, one_or_many
 from celeriac._core.model.inspection import TaskStack
+from celeriac._core.model.internal_tasks import UNLISTED_TASKS
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import Broker, BrokerAdmin
 from celeriac._core.model.progress import Progress
@@ -254,7 +255,8 @@ class TaskOperations:
         if active is not None:
             reason = Reason("running", f"it is running on {active.worker}", reason.message)
         last_run = runs[-1] if runs else None
-        call = self._find_call(task_id, reason, record, known=last_run or active)
+        own_run = next((run for run in reversed(runs) if run.name not in UNLISTED_TASKS), last_run)
+        call = self._find_call(task_id, reason, record, known=own_run or active)
         if call is None:
             call = _Call(name=self._name_in_earlier_step(task_id, reason) or explained.name)
         return TaskDetails(
@@ -266,7 +268,7 @@ class TaskOperations:
             parent_id=call.parent_id,
             state=_live_state(reason) or recorded_state(record, last_run) or explained.state or PENDING,
             why=reason,
-            progress=self._connections.progress(record),
+            progress=self._connections.progress(task_id, record),
             result=None if record is None else self._result_text(record),
             attempts=[_attempt(number, run) for number, run in enumerate(runs, 1)],
             sent_at=None if reason.kind == "not_found" and not runs else created_at(task_id),

@@ -151,7 +151,7 @@ class WorkerOperations:
             tasks = sorted((_active_task(worker, each) for each in _dicts(answer)), key=lambda t: t.started_at or 0)
             if progress:
                 for index, record in enumerate(self._connections.records([t.id for t in tasks[:PROGRESS_READS_MAX]])):
-                    tasks[index] = replace(tasks[index], progress=self._connections.progress(record))
+                    tasks[index] = replace(tasks[index], progress=self._connections.reported_progress(record))
             found += tasks
         return found
 

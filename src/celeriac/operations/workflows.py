@@ -331,7 +331,10 @@ class WorkflowOperations:
         ids = [each for each in earlier if each not in record.group_ids]
         if not 0 < len(ids) <= _EARLIER_IDS_MAX:
             return False
-        return all(result is not None and result.state in {SUCCESS, REVOKED} and not self._has_expired(result) for result in self._results(ids))
+        return all(
+            result is not None and result.state in {SUCCESS, REVOKED} and not self._has_expired(result)
+            for result in self._results(ids)
+        )
 
 
 def record_retries(connections: Connections, messages: Iterable[Message], at: float) -> None:
@@ -377,7 +380,9 @@ def _concluded_end(record: WorkflowRecord, task_id: str, state: str, error: str)
 
 def _awaited_ids(record: WorkflowRecord) -> list[str]:
     """Return the tasks whose success would change the state of a workflow."""
-    ids = [event.id for event in record.steps.values() if event.state != SUCCESS and not event.is_cancelled][:_DECODED_MAX]
+    ids = [event.id for event in record.steps.values() if event.state != SUCCESS and not event.is_cancelled][
+        :_DECODED_MAX
+    ]
     if not record.is_ended and record.end_id in record.group_ids:
         ids += ids_before(record.end_id, record.seed, 1)
     elif not record.is_ended and record.end_id:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any, cast
 
 from celeriac._client.protocols import AppLike
+from celeriac._core.model.progress import Progress
 from celeriac._core.model.streams import StreamEvent
 from celeriac.result.async_result import AsyncResult
 from celeriac.result.base import ResultBase, register_rebuilder
@@ -23,6 +24,7 @@ __all__ = [
     "AsyncResult",
     "EagerResult",
     "GroupResult",
+    "Progress",
     "ResultBase",
     "ResultSet",
     "StreamEvent",

@@ -34,6 +34,7 @@ from celeriac._core.model import states
 from celeriac._core.model.context import peek_run
 from celeriac._core.model.durable import Recipient
 from celeriac._core.model.errors import ChordError, IncompleteStream, TimeoutError  # noqa: A004 - Celery's public name
+from celeriac._core.model.progress import Progress, progress_of
 from celeriac._core.model.streams import StreamEvent
 from celeriac._core.rules.options import require_text
 from celeriac._core.wire.headers import aware, parse_header_datetime
@@ -467,6 +468,20 @@ class AsyncResult(ResultBase, Generic[R_co]):
     def failed(self) -> bool:
         """Return True if the state of the task is FAILURE."""
         return self.state == states.FAILURE
+
+    def progress(self) -> Progress | None:
+        """Return how much of its work an unfinished task has done. Does not wait.
+
+        That is what the task has reported with `Task.progress`. If it has reported nothing, and has replaced itself with
+        a group or a chord or waits for one in `durable.call`, it is the number of members that have ended.
+
+        Returns:
+            The progress, or None if the task has finished or has no progress.
+        """
+        meta = self._meta()
+        if meta.status in states.READY_STATES:
+            return None
+        return progress_of(meta.result) or self.app._celeriac.result_features.member_progress(self.app, self.id)
 
     def exists(self) -> bool:
         """Return True if the result backend has a record for this id."""

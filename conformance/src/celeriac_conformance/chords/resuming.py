@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from celeriac._core.model.chords import ChordFailures, CompletedHeader, HeaderResult
 from celeriac._core.model.failures import FailureLimits
+from celeriac._core.model.progress import Progress
 from celeriac_conformance.chords.base import HOUR_S, ChordTestBase, entries_of
 from celeriac_conformance.chords.loops import header_result
 from celeriac_conformance.clients import sleep_for
@@ -59,6 +60,24 @@ class ChordResumingTests(ChordTestBase):
         assert self._succeed("b") is None
         self._withdraw("c")
         assert [self._succeed("c"), self._succeed("b")] == [CompletedHeader(entries_of("abc"), b"saved"), None]
+
+    def test_the_progress_counts_each_task_that_has_ended_until_the_chord_is_complete(self) -> None:
+        self._begin()
+        progress = self.store.progress
+        if not self.store.reports_progress:
+            assert progress("g") is None
+            return
+        self.register_chords("g", 2)
+        assert [progress("g"), progress("unknown")] == [Progress(0, 2), None]
+        self.store.add_header_task("g", "c", HOUR_S)
+        assert (self._succeed("a"), self._succeed("a"), self._fail("b")) == (None, None, None)
+        assert progress("g") == Progress(2, 3)
+        self._succeed("c")
+        assert progress("g") == Progress(3, 3)
+        self._withdraw("b")
+        assert progress("g") == Progress(2, 3)
+        self._succeed("b")
+        assert progress("g") is None
 
     def test_a_success_replaces_a_failure_that_was_not_withdrawn(self) -> None:
         self._begin()

@@ -38,6 +38,13 @@ class ChordHeader(Struct, frozen=True):
     """Whether it is to be counted in Celery's counter. `saved` is then never empty."""
 
 
+class StartedChord(Struct, frozen=True, gc=False, array_like=True):
+    """What a reader needs to show the progress of a registered chord, also after the store has dropped its count."""
+
+    group_id: str
+    size: int
+
+
 class HeaderResult(Struct, frozen=True, gc=False, array_like=True):
     """The result of one finished header task."""
 

@@ -316,6 +316,10 @@ class RunnableInternals(ChordCounter, Protocol):
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...
 
+    def record_replacement(self, task_id: str, header: ChordHeader) -> None:
+        """Store which registered chord has replaced a call, for its progress. Never raises a store's error."""
+        ...
+
     def revoke_journals(
         self, task_ids: Sequence[str], running: Mapping[str, str], owners: Sequence[str], *, terminate: bool
     ) -> set[str]:

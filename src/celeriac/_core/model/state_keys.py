@@ -57,6 +57,7 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "idempotency:": Owner.BROKER,
     "identity:": Owner.STORE,  # the markers of a broker in this store
     "limit:": Owner.STORE,  # a limit protects a resource, whichever broker its callers have
+    "members:": Owner.ID,
     "migrate:": Owner.STORE,
     "operations:": Owner.BROKER,  # retries of its failures
     "page:": Owner.ID,  # of a journal

@@ -31,7 +31,7 @@ from celeriac._core.model.canvas import (
     tasks_of,
     with_tasks,
 )
-from celeriac._core.model.chords import ChordHeader
+from celeriac._core.model.chords import ChordHeader, StartedChord
 from celeriac._core.model.derived_ids import DerivedIds
 from celeriac._core.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
 from celeriac._core.model.message import Message
@@ -49,6 +49,11 @@ class Children(Struct, frozen=True):
 
     messages: list[Message] = []
     headers: list[ChordHeader] = []
+
+    @property
+    def first_chord(self) -> StartedChord | None:
+        """The first of the chords, which is nested in no other."""
+        return next((StartedChord(header.group_id, header.size) for header in self.headers), None)
 
     def register_chords(self, app: AppLike) -> None:
         """Store the sizes of the chords. Idempotent."""

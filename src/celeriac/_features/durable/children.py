@@ -200,7 +200,7 @@ class WorkflowCall(WaitCall):
             if first_progress is None:
                 attempts[member] = attempts.get(member, 0) + 1
             task_ids[member] = await self._start(children, self._caller(sent_call, member, attempts.get(member, 0)))
-        sent_call = SentCall(sent_call.id, tuple(task_ids), attempts)
+        sent_call = SentCall(sent_call.id, tuple(task_ids), attempts, self._is_group, children.first_chord)
         progress = self._progress_with(until_at=progress.until_at, sent=sent_call, retry_at=None, is_reopened=False)
         if stay_s := self._stay_s(progress):
             if await self._relay(self._offer_of(progress, children), stay_s):

@@ -30,6 +30,7 @@ from typing import Literal, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._core.model.chords import StartedChord
 from celeriac._core.model.durable import TIMER_S_MAX
 from celeriac._core.model.message import Message
 from celeriac._core.model.states import IGNORED, REVOKED, SUCCESS
@@ -104,6 +105,9 @@ class SentCall(Struct, frozen=True, gc=False, array_like=True):
     """The tasks of each member's latest attempt."""
     attempts: dict[int, int] = {}
     """The latest attempt, from 0, of each member that was sent more than once."""
+    is_group: bool = False
+    chord: StartedChord | None = None
+    """The first chord that was sent. If the call is no group, its header gives the task's progress."""
 
 
 class OpenStep(Struct, frozen=True, omit_defaults=True):

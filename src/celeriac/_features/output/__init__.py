@@ -23,8 +23,9 @@ A stream is in the state store. That of an eager run stays in memory.
 |---|---|---|
 | ``stream:ID`` | A random name for the pages of this task. | See below. |
 | ``stream-page:NAME:NUMBER`` | One `Page`. The numbers start at 0 and have no holes. | The same. |
+| ``members:ID`` | The `StartedChord` that has replaced this task. | `result_expires`, but at least a day. |
 
-While the task is unfinished, both last for `result_expires` and a day, or for `result_expires` and 30 days if the task
+While the task is unfinished, the keys of its stream last for `result_expires` and a day, or for `result_expires` and 30 days if the task
 is durable, and are renewed from time to time. When it ends, they get the lifetime of its result. They do not expire if
 results do not. A stream takes no more values once it has reached `result_stream_bytes_max`.
 
@@ -42,6 +43,7 @@ Read `rules.py` first, and then `run.py`. The modules are imported at their firs
 - `run.py` holds the writers of one run, and works out which attempt a value belongs to.
 - `writers.py` has the buffers and the threads that write them.
 - `states.py` implements `Task.update_state`, and decides whether a state is written at once, buffered or skipped.
+- `members.py` derives the progress of a task that waits for a group or a chord.
 - `lifetimes.py` computes how long output is kept.
 
 Outside this folder
@@ -59,6 +61,8 @@ Outside this folder
   and `_features/durable/output_lifetimes.py` renews the output of a waiting task.
 - `worker/child/execute.py` and `worker/child/outcome.py` keep the start of a run from losing the custom state of a
   durable task.
+- `worker/child/outcome.py` records the chord that replaces a task, through `app/task_internals.py`.
+  `result/async_result.py`, `operations/results.py` and `operations/connections.py` read the progress of its members.
 - `_features/equal_calls/gate.py` copies a stream to the equal calls that share its task's outcome.
 - `operations/results.py` opens a reader for `web/streams.py`, which sends server-sent events, and for
   `console/endpoints/output.py`, whose text `console/static/pages/task.js` shows.

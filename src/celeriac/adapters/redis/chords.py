@@ -19,6 +19,7 @@ from celeriac._core.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHead
 from celeriac._core.model.failures import FailureLimits
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.ports.transfer import StoredChord
+from celeriac._core.model.progress import Progress
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
@@ -52,6 +53,7 @@ class RedisChordStore(ChordStore):
 
     counts_in_batches = True
     is_resumable = True
+    reports_progress = True
 
     def __init__(self, connection: BackendConnection, layout: RecordLayout) -> None:
         self._connection = connection
@@ -125,6 +127,12 @@ class RedisChordStore(ChordStore):
             ]
             refused += self._connection.shared.eval(script("chord_add_results"), keys, args)
         return [task_id.decode() for task_id in refused]
+
+    def progress(self, group_id: str) -> Progress | None:
+        """Return how many header tasks of an open or failed chord are counted."""
+        keys = self._keys(self._layout.group_key(group_id))
+        reply = self._connection.shared.eval(script("chord_progress"), keys, [])
+        return Progress(*reply) if reply else None
 
     def withdraw_failures(
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from celeriac._core.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.ports.transfer import StoredChord
+from celeriac._core.model.progress import Progress
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
@@ -81,6 +82,15 @@ _FAILURES = sa.select(chord_part.c.task_id).where(_OF_CHORD, chord_part.c.kind =
 _IS_HOLD = _OF_CHORD & (chord_part.c.kind == _HELD)
 _KEEP_S = _FAILURES.with_only_columns(sa.func.max(chord_part.c.keep_s))
 _KEPT_FAILURES = _FAILURES.where(chord_part.c.keep_s > 0)
+_HOLDS = sa.select(sa.func.count()).where(_IS_HOLD).scalar_subquery()
+# A hold counts as an added task, so the parts of an ordinary chord need not be searched for one.
+_SIZE = chord.c.expected + sa.case((chord.c.added > 0, chord.c.added - _HOLDS), else_=0)
+_PROGRESS = sa.select(chord.c.counted, _SIZE.label("size")).where(
+    chord.c.id == sa.bindparam("group_id"),
+    chord.c.expected.is_not(None),
+    chord.c.completed_by.is_(None),
+    chord.c.expires_at > NOW,
+)
 
 
 def _counting_statement() -> sa.Select[Any]:
@@ -131,6 +141,7 @@ class SqlChords(ChordStore):
 
     counts_in_batches = True
     is_resumable = True
+    reports_progress = True
 
     def __init__(self, db: Database, tables: ExpiringTables) -> None:
         self._db = db
@@ -169,6 +180,10 @@ class SqlChords(ChordStore):
     def _try_ordinary(self, parts: Sequence[HeaderResult], last_id: str | None) -> bool | None:
         return self._tables.write(_count_ordinary, parts, last_id) if self._db.family == POSTGRESQL else None
 
+    def progress(self, group_id: str) -> Progress | None:
+        """Return how many header tasks of an open or failed chord are counted."""
+        return self._db.read(_read_progress, group_id)
+
     def withdraw_failures(
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
     ) -> ChordFailures | None:
@@ -181,6 +196,11 @@ def register_chords(conn: sa.Connection, headers: Sequence[ChordHeader]) -> None
     for header in sorted(headers, key=lambda header: header.group_id):
         state = _lock(conn, header.group_id)
         _update(conn, header.group_id, state, header.expires_s, expected=header.size, saved=header.saved)
+
+
+def _read_progress(conn: sa.Connection, group_id: str) -> Progress | None:
+    row = conn.execute(_PROGRESS, {"group_id": group_id}).first()
+    return None if row is None else Progress(int(row.counted), int(row.size))
 
 
 def _is_registered(conn: sa.Connection, group_id: str) -> bool:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from celeriac._core.model.chords import KEEP_S_DEFAULT, ChordFailures, ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.ports.transfer import StoredChord
+from celeriac._core.model.progress import Progress
 from celeriac.adapters.base.chords import (
     COMPLETED_CHORD_TTL_S,
     DROPS_MAX,
@@ -100,6 +101,7 @@ class SqliteChords(ChordStore):
 
     counts_in_batches = True
     is_resumable = True
+    reports_progress = True
 
     def __init__(self, handle: StoreHandle) -> None:
         self._handle = handle
@@ -123,6 +125,10 @@ class SqliteChords(ChordStore):
         """Count header results of one chord. Return the ids of those that would complete it, without counting them."""
         return self._handle.connection().write(_add_results, parts)
 
+    def progress(self, group_id: str) -> Progress | None:
+        """Return how many header tasks of an open or failed chord are counted."""
+        return self._handle.connection().read(_read_progress, group_id)
+
     def withdraw_failures(
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
     ) -> ChordFailures | None:
@@ -145,6 +151,14 @@ class _Row(Struct):
 def _find(conn: ClockedConnection, chord_id: str, now: Clocks) -> _Row | None:
     columns = conn.execute(_FIND, {**now, "id": chord_id}).fetchone()
     return None if columns is None else _Row(*columns)
+
+
+def _read_progress(conn: ClockedConnection, group_id: str) -> Progress | None:
+    row = _find(conn, group_id, clocks(conn))
+    if row is None or not row.is_alive or row.size is None or row.completed_by is not None:
+        return None
+    is_held = _first_mark(conn, row, _HELD) is not None  # a hold adds one to the size
+    return Progress(row.counted, row.size - is_held)
 
 
 def _register_chords(conn: ClockedConnection, headers: Sequence[ChordHeader]) -> None:

@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.errors import TimeoutError as ResultTimeoutError
-from celeriac._core.model.progress import progress_of
+from celeriac._core.model.progress import Progress, progress_of
 from celeriac._core.model.states import PENDING, READY_STATES
 from celeriac.cli.admin import open_operations
 from celeriac.cli.command import CliCommand, ignored_option
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from celeriac.result import AsyncResult
 
 _CLEAR_LINE = "\r\x1b[K"
+_COUNT_INTERVAL_S = 1.0
 
 _EPILOG = """
 \b
@@ -68,6 +70,8 @@ def result(invocation: Invocation, /, **params: Any) -> int:
         click.echo(as_json(answer))
         return answer.exit_code
     print_result(answer, params["traceback"])
+    if answer.state not in READY_STATES and (members := _count_members(handle)):
+        click.echo(format_progress(members), err=True)
     _explain_dead_letter(app, answer)
     return answer.exit_code
 
@@ -83,6 +87,12 @@ def _require_stored_results(app: Celeriac) -> None:
         )
 
 
+def _count_members(handle: AsyncResult[Any]) -> Progress | None:
+    with suppress(BackendUnavailable):  # a wait for the result outlasts an outage
+        return handle.app._celeriac.operations.results.status(handle.id).members
+    return None
+
+
 def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) -> ResultSnapshot:
     """Print each state change, and return the result when the task finishes or `wait_s` has passed.
 
@@ -90,6 +100,9 @@ def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) ->
     """
     redraws = sys.stderr.isatty()
     has_bar = False
+    last_state = handle.state
+    last_members: Progress | None = None
+    count_at = 0.0
 
     def print_update(state: str, value: Any, traceback: str | None) -> None:
         nonlocal has_bar
@@ -109,13 +122,26 @@ def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) ->
         click.echo(clear + line, err=True, nl=not has_bar, color=redraws)
 
     def on_message(meta: dict[str, Any]) -> None:
-        print_update(meta["status"], meta["result"], meta.get("traceback"))
+        nonlocal last_state
+        last_state = meta["status"]
+        print_update(last_state, meta["result"], meta.get("traceback"))
 
-    if handle.state == PENDING:
+    def on_interval() -> None:
+        """Poll the number of members that have ended, because their ends change no state of the task."""
+        nonlocal last_members, count_at
+        if time.monotonic() < count_at:
+            return
+        members = _count_members(handle)
+        count_at = time.monotonic() + _COUNT_INTERVAL_S
+        if members is not None and members != last_members:
+            last_members = members
+            print_update(last_state, members.as_meta(), None)
+
+    if last_state == PENDING:
         print_update(PENDING, None, None)
     try:
         with suppress(ResultTimeoutError):
-            handle.get(timeout=wait_s, propagate=False, on_message=on_message)
+            handle.get(timeout=wait_s, propagate=False, on_message=on_message, on_interval=on_interval)
     finally:
         if has_bar:
             click.echo(err=True)

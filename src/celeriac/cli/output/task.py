@@ -14,6 +14,7 @@ from celeriac._core.logs.format import on_one_line
 from celeriac._core.model.iso import moment_at
 from celeriac._core.model.shell import quote
 from celeriac.cli.invocation import suggest_command
+from celeriac.cli.output.outcome import format_progress
 from celeriac.cli.output.tables import format_duration
 from celeriac.cli.output.text import counted
 
@@ -75,6 +76,7 @@ def task_lines(task: TaskDetails) -> Iterator[str]:
         ("Group of" if task.is_group else "Task", task.name),
         ("Id", task.id),
         ("State", f"{task.state}. {task.why.sentence}"),
+        ("Progress", task.progress and format_progress(task.progress)),
         ("Queue", task.queue),
         ("Arguments", " ".join(filter(None, (task.args, task.kwargs)))),
         ("Sent", _date_time(task.sent_at)),

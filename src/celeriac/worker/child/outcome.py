@@ -245,6 +245,8 @@ class OutcomeBuilder(Struct, eq=False):
                 retry_backend_call(
                     partial((self.env.counter or self.run.task._celeriac).register_chords, replaced.headers)
                 )
+                if self.env.counter is None:  # the first chord contains the others
+                    self.run.task._celeriac.record_replacement(self.fields.id, replaced.headers[0])
             except BackendUnavailable as error:
                 log_tasks.chord_update_failed(self.fields, error)
                 if self.policy.acks_late is not False:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
 from celeriac._core.model.chords import ChordFailures, ChordHeader, CompletedHeader, HeaderResult, SharedForm
+from celeriac._core.model.progress import Progress
 
 
 class ChordStore(ABC):
@@ -18,6 +19,8 @@ class ChordStore(ABC):
 
     counts_in_batches: ClassVar[bool] = False
     """Whether `add_results` records many header results in one request."""
+    reports_progress: ClassVar[bool] = False
+    """Whether `progress` is implemented."""
     is_resumable: ClassVar[bool] = False
     """Whether a failed header task can be counted again, after `withdraw_failures`.
 
@@ -98,6 +101,18 @@ class ChordStore(ABC):
             BackendUnavailable: Some results may have been recorded; retry.
         """
         return [part.task_id for part in parts]
+
+    def progress(self, group_id: str) -> Progress | None:
+        """Return how many header tasks of a chord are counted, including failures, and how many it has.
+
+        Returns:
+            None if the chord is not registered, has expired or has completed for good. Without `reports_progress`,
+                always None.
+
+        Raises:
+            BackendUnavailable: The store cannot be reached.
+        """
+        return None
 
     def withdraw_failures(
         self, group_id: str, tasks: Mapping[str, int | None], dry_run: bool = False
