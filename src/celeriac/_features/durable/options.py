@@ -19,6 +19,8 @@ _ERROR_OPTIONS = ("autoretry_for", "dont_autoretry_for")
 _DURATION_OPTIONS = ("default_retry_delay", "retry_backoff", "retry_backoff_max", "soft_time_limit")
 _OPTIONS_OF_RETRY = ("default_retry_delay", "max_retries")
 """The options that also apply to `Task.retry`."""
+_OPTIONS_WITHOUT_RETRY = ("soft_time_limit", "limits", "interruptible")
+"""The options that have an effect even if nothing is retried."""
 _TIMING_KEYS = ("countdown", "eta", "max_retries")
 
 
@@ -43,6 +45,9 @@ class Step:
         soft_time_limit: The seconds for one attempt of a step, or for one item of a loop.
         limits: Rates that each attempt of a step waits for, while the task is suspended. Their `by` and `cost` name
             parameters of the step's function. A loop or a call cannot have them.
+        interruptible: Whether a revocation stops the work while it runs, instead of letting it finish. It cancels the
+            coroutine of `astep` or `aloop`, and terminates the running members of a call. A step or a loop whose
+            function is not ``async`` cannot have it. It has no effect in clean-up or under `shielded`.
         **unknown: Always refused.
 
     Raises:
@@ -67,6 +72,7 @@ class Step:
         retry_kwargs: Mapping[str, Any] = _OF_TASK,
         soft_time_limit: float = _OF_TASK,
         limits: Sequence[Limit] = _OF_TASK,
+        interruptible: bool = False,
         **unknown: NoReturn,
     ) -> None:
         self.name = name
@@ -81,6 +87,7 @@ class Step:
             "retry_kwargs": retry_kwargs,
             "soft_time_limit": soft_time_limit,
             "limits": limits,
+            "interruptible": _OF_TASK if interruptible is False else interruptible,
         }
         try:
             if unknown:
@@ -111,6 +118,8 @@ def _checked(option: str, value: Any) -> Any:
         raise ValueError(f"max_retries={value!r} is neither a whole number from 0 up nor None")
     elif option == "retry_kwargs" and not isinstance(value, Mapping):
         raise TypeError(f"retry_kwargs={value!r} is not a dict")
+    elif option == "interruptible" and not isinstance(value, bool):
+        raise TypeError(f"interruptible={value!r} is neither True nor False")
     return value
 
 
@@ -192,7 +201,7 @@ def warn_of_unused_retries(task: Any, name: str, options: Mapping[str, Any], *, 
         return
     if may_call_retry:
         options = {option: value for option, value in options.items() if option not in _OPTIONS_OF_RETRY}
-    if unused_options := [option for option in options if option not in ("soft_time_limit", "limits")]:
+    if unused_options := [option for option in options if option not in _OPTIONS_WITHOUT_RETRY]:
         option = unused_options[0]
         text = f"task {task.name}, step {name!r}: {option} has no effect; name the errors to retry in autoretry_for"
         warnings.warn(text, NoEffectWarning, stacklevel=1)
