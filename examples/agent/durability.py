@@ -89,7 +89,8 @@ class StepBackend(JournalCallableOperationBackend):
         (params,) = cache_key
         name = step_name(name, params)
         if isinstance(operation_id, ModelRequestId):
-            step = durable.Step(name, limits=[self.budget])
+            # A revocation stops the model at once. A tool finishes, because it may be making a payment.
+            step = durable.Step(name, limits=[self.budget], interruptible=True)
             return await durable.astep(step, run_with_cost, body, tokens=estimate_tokens(params))
         return await durable.astep(name, body)
 

@@ -53,3 +53,11 @@ def decide(
     if not is_owner(request, task_id):
         raise HTTPException(403)
     app.AsyncResult(task_id).notify(f"approval:{call_id}", is_approved, key=call_id)
+
+
+@api.post("/questions/{task_id}/stop")
+def stop(request: Request, task_id: str) -> None:
+    """Stop the agent. The text that it has written so far stays."""
+    if not is_owner(request, task_id):
+        raise HTTPException(403)
+    app.AsyncResult(task_id).revoke()

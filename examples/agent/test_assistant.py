@@ -1,5 +1,6 @@
 """The agent in Celeriac's sandbox, with simulated crashes and time. Run `pytest` in this folder."""
 
+import asyncio
 from collections import Counter
 from pathlib import Path
 
@@ -96,6 +97,20 @@ def test_a_waiting_agent_can_be_cancelled(sandbox):
     result.revoke()
     sandbox.drain()
     assert (result.state, refunds()) == ("REVOKED", [])
+
+
+def test_a_writing_agent_stops_and_keeps_its_text(monkeypatch):
+    async def stream_until_stopped(_messages, _info):
+        yield "Let "
+        yield "me "
+        result.revoke()
+        await asyncio.sleep(60)
+        yield "check."
+
+    monkeypatch.setattr(offline.model, "stream_function", stream_until_stopped)
+    result = answer.delay(QUESTION)
+    text, _ = output_of(result)
+    assert (result.state, text) == ("REVOKED", "Let me ")
 
 
 def test_the_budget_is_charged_what_the_model_reports(request_times):

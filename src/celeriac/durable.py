@@ -105,6 +105,7 @@ def step(name: str | Step, function: Callable[P, R], /, *args: P.args, **kwargs:
     Raises:
         Cancelled: The task was revoked, so the function was not called.
         RuntimeError: The caller is not the body of a durable task, is on an event loop, or has opened a transaction.
+        TypeError: The step is ``interruptible``, which only a coroutine function can be.
         ValueError: The name is invalid or is used by a concurrent branch, or the task has too many steps.
     """
     text, options = _parts_of(name)
@@ -114,7 +115,11 @@ def step(name: str | Step, function: Callable[P, R], /, *args: P.args, **kwargs:
 
 @_must_be_awaited
 async def astep(name: str | Step, function: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> R:
-    """Await a coroutine function as a step. See `step`. Several steps may be awaited concurrently."""
+    """Await a coroutine function as a step. See `step`. Several steps may be awaited concurrently.
+
+    If its `Step` has ``interruptible=True``, a revocation cancels the coroutine within a second. The step then has no
+    value and does not run again, and this call raises `Cancelled` once the coroutine has ended.
+    """
     text, options = _parts_of(name)
     return cast("R", await StepCall(_current(text), ON_LOOP, text, options, function, args, kwargs).perform())
 
@@ -146,7 +151,7 @@ async def aloop(
     *args: P.args,
     **kwargs: P.kwargs,
 ) -> None:
-    """Run an asynchronous generator to its end. See `loop`."""
+    """Run an asynchronous generator to its end. See `loop`, and `astep` for how a revocation can interrupt an item."""
     text, options = _parts_of(name)
     await LoopCall(_current(text), ON_LOOP, text, options, function, args, kwargs).perform()
 

@@ -137,6 +137,17 @@ def test_the_text_is_complete_and_appears_once(chat, service, shop, page, distur
     look(page, f"agent-console-{disturb.__name__}")
 
 
+def test_the_stop_button_ends_the_answer_and_keeps_its_text(chat):
+    expect(chat.locator("#output")).to_contain_text("Order 7")
+    chat.get_by_role("button", name="Stop").click()
+    expect(chat.get_by_role("status")).to_have_text("Stopped")
+    chat.reload()
+    expect(chat.get_by_role("status")).to_have_text("Stopped")
+    expect(chat.get_by_role("button", name="Stop")).to_be_hidden()
+    expect(chat.locator("#output")).to_contain_text("Order 7")
+    expect(chat.locator("#output")).not_to_contain_text("your approval")
+
+
 def test_only_the_visitor_who_asked_can_read_and_decide(browser, chat, service):
     with browser.new_page() as stranger:
         assert stranger.request.post(f"{service.url}/questions", data={"question": "Hello"}).ok
@@ -144,5 +155,6 @@ def test_only_the_visitor_who_asked_can_read_and_decide(browser, chat, service):
         expect(stranger.get_by_role("status")).to_have_text("This answer is not available.")
         url = f"{service.url}/questions/{task_id_of(chat)}/decisions"
         assert stranger.request.post(url, data={"call_id": "refund-7", "is_approved": True}).status == 403
+        assert stranger.request.post(url.replace("/decisions", "/stop")).status == 403
     chat.get_by_role("button", name="Decline").click()
     expect(chat.locator("#output")).to_contain_text("The refund was declined.")

@@ -71,6 +71,33 @@ def agent():
     emit("end")
 
 
+async def write_until_stopped():
+    emit("partial")
+    try:
+        await asyncio.Event().wait()
+    finally:
+        await asyncio.sleep(0)
+        die_once("in-interrupted-step")
+        emit("closed")
+
+
+@app.task(durable=True)
+async def stoppable():
+    try:
+        await durable.astep(durable.Step("answer", interruptible=True), write_until_stopped)
+    except durable.Cancelled:
+        await durable.astep("undo", emit, "undone")
+        raise
+
+
+@app.task
+def silent_after_kill():
+    if not Path("in-task").exists():
+        emit("partial")
+        wait_for("silence")
+        die_once("in-task")
+
+
 @app.task(bind=True)
 async def report_under_lock(self):
     with closing(sqlite3.connect("celeriac.db", timeout=60)) as connection:

@@ -92,6 +92,7 @@ The durable calls:
 - `branches.py` assigns keys to the calls of concurrent threads and asyncio tasks, and replays their order.
 - `drivers.py` lets functions and coroutines share one implementation of each call.
 - `options.py` has `durable.Step`, with the retry options and the limits of one step.
+- `interruptions.py` cancels the coroutine of an interruptible step when the task is revoked.
 - `step_values.py` finds the codecs that give recorded values their annotated types.
 - `step_rates.py` makes a step wait for its rate limits.
 - `step_turns.py` decides, without I/O, when it is the turn of such a step.

@@ -361,15 +361,20 @@ class DurableCall(ABC):
             writer.ending = Revoked()
         if run.is_ending:
             await run.stop(self._driver)
-        branch = self._use.branch
         if journal.revocation and self._is_cleanup and not (run.cancelled_calls or run.has_deferred_cancellation):
             run.has_deferred_cancellation = True
             run.warn(
                 f"was revoked, but goes on with {self.key!r}, which is shielded or handles an error; it is cancelled at "
                 "its next other call, so a loop needs one. revoke(terminate=True) ends it at once"
             )
-        if not journal.revocation or self._is_cleanup:
+        return bool(journal.revocation) and self._is_cancellable()
+
+    def _is_cancellable(self) -> bool:
+        """Return whether a revocation applies to this call: it is no clean-up, and does not follow a `Cancelled`."""
+        if self._is_cleanup:
             return False
+        run = self.run
+        branch = self._use.branch
         noticed_calls = (use for use in run.cancelled_calls if not use.branch.has_dropped_cancellation())
         return not any(run.branches.surely_precedes(use, branch) for use in noticed_calls)
 

@@ -63,6 +63,7 @@ from celeriac._features.durable.child_workflows import Children
 from celeriac._features.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
 from celeriac._features.durable.drivers import ON_LOOP, Driver
 from celeriac._features.durable.errors import RecordedErrors
+from celeriac._features.durable.interruptions import RevocationWatcher
 from celeriac._features.durable.journals.index import add_to_index, remove_from_index
 from celeriac._features.durable.journals.store import JournalCopy, StoredJournal, UnstoredJournal
 from celeriac._features.durable.keys import ADVICE, IdempotencyKeys
@@ -138,6 +139,11 @@ class DurableRun:
         self.new_steps: list[tuple[str, float]] = []
         self.running_keys: set[str] = set()
         """The keys of the steps whose functions are running."""
+        self.interruptible_keys: set[str] = set()
+        """The keys of the steps that are in an attempt which a revocation would interrupt."""
+        self.revocation_watcher = RevocationWatcher(
+            run, stored, is_in_sandbox=not self.is_eager and self._is_in_sandbox()
+        )
         self.uncaught_calls: dict[str, Use] = {}
         """The calls whose errors are not yet known to have been caught, by key."""
         self.cancelled_calls: list[Use] = []
@@ -311,10 +317,14 @@ class DurableRun:
             self.branches.begin_body()
 
     async def _wait_for_steps(self, driver: Driver) -> None:
-        while self.running_keys and self.writer.may_write and self.run.interrupted_by is None:
-            await driver.sleep(_STEPS_POLL_S)
+        await self.wait_while(driver, lambda: self.running_keys)
 
     # Used by durable calls
+
+    async def wait_while(self, driver: Driver, is_busy: Callable[[], object]) -> None:
+        """Wait for other work of this run, unless the run has lost its journal or a time limit has interrupted it."""
+        while is_busy() and self.writer.may_write and self.run.interrupted_by is None:
+            await driver.sleep(_STEPS_POLL_S)
 
     def running_step(self) -> RunningStep | None:
         """See `DurableControl`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import time
 from abc import abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -19,9 +20,10 @@ from celeriac._core.model.exception_groups import soft_limit_in, ungrouped
 from celeriac._core.rules.prepare import start_time_of
 from celeriac._core.wire.codec.codec import Codec
 from celeriac._features.durable import rules
-from celeriac._features.durable.branches import running_step
+from celeriac._features.durable.branches import GRACE_S, running_step
 from celeriac._features.durable.calls import DurableCall
 from celeriac._features.durable.drivers import END, ON_LOOP, Driver
+from celeriac._features.durable.interruptions import Interrupted, is_declared_async
 from celeriac._features.durable.options import warn_of_unused_retries
 from celeriac._features.durable.repeats import identity_of
 from celeriac._features.durable.rules import Payload, RecordedStep
@@ -63,6 +65,9 @@ class _Work(DurableCall):
         self._kwargs = kwargs
         self._arguments = (args, kwargs)
         _require_function(name, function)
+        self._is_interruptible = bool(options.get("interruptible"))
+        if self._is_interruptible:
+            self._require_coroutine()
         self._codecs = codecs_of(function)
         self.attempt_count = 0
         self._limited_call: LimitedCall | None = None
@@ -70,6 +75,15 @@ class _Work(DurableCall):
         """The time and the details of the retry that the current attempt has asked for."""
         if options:
             warn_of_unused_retries(run.task, name, options, may_call_retry=inspect.ismethod(run.task.run))
+
+    def _require_coroutine(self) -> None:
+        # The items of `aloop` are always awaited, but `astep` also accepts a plain function.
+        if self._driver is not ON_LOOP or (self.kind == "step" and not is_declared_async(self._function)):
+            text = (
+                f"interruptible=True can only stop a coroutine; give durable.a{self.kind} an async def function and its "
+                "arguments, or move the work to a task and give the option to durable.call"
+            )
+            refuse(TypeError(self.describe(text)))
 
     def retry_terms(self, max_retries: int | None) -> RetryTerms:
         """See `RunningStep`."""
@@ -101,9 +115,9 @@ class _Work(DurableCall):
     async def _advance(self) -> None:
         run = self.run
         if await self._is_cancelled():
-            if self.attempt_count or not run.repeats_lost_steps:
+            if self._is_interruptible or self.attempt_count or not run.repeats_lost_steps:
                 await self._leave_limits()
-                await self._record("cancelled")
+                await self._record_cancellation()
                 return
             run.signals -= 1  # treat the revocation as unseen, so that it ends any wait for a retry
         retry_at = self._progress().retry_at
@@ -111,7 +125,20 @@ class _Work(DurableCall):
             await self._wait_for_retry(retry_at)
         if run.should_pause:
             await run.suspend(self._driver, Suspension())
-        await self._wait_for_limits()
+        is_watched = self._is_interruptible and not run.is_eager and self._is_cancellable()
+        try:
+            if is_watched:
+                run.interruptible_keys.add(self.key)
+            await self._wait_for_limits()
+            failure = await self._try_attempt()
+        finally:
+            run.interruptible_keys.discard(self.key)
+        if failure is not None:
+            await self._end_attempt(failure)
+
+    async def _try_attempt(self) -> BaseException | None:
+        """Make an attempt, and return the error of the function, if it has raised one."""
+        run = self.run
         run.running_keys.add(self.key)
         self.attempt_count += 1
         run.restore_states()
@@ -124,23 +151,52 @@ class _Work(DurableCall):
         except Exception as error:
             if run.run.ended_by is not None or self._outcome() is not None:  # the step itself did not fail
                 raise
-            failure = unwrap_interrupt(soft_limit_in(error) or error)
             run.sessions.steps_that_raised.add(self)
-        else:
-            return
+            return unwrap_interrupt(soft_limit_in(error) or error)
         finally:
             run.running_keys.discard(self.key)
-        await self._end_attempt(failure)
+        return None
 
     async def _end_attempt(self, error: BaseException) -> None:
         """Handle what the function has raised. The body gets only errors that are recorded, since a replay needs them."""
-        if self.requested_retry is not None:
+        if isinstance(error, Interrupted):
+            await self._end_interrupted_attempt(error)
+        elif self.requested_retry is not None:
             await self._retry_at(*self.requested_retry)
         elif isinstance(predicate := ungrouped(error), TaskPredicate):
             self.run.end_with(predicate)
             await self.run.stop(self._driver)
         else:
             await self._retry_or_record(error)
+
+    async def _end_interrupted_attempt(self, interruption: Interrupted) -> None:
+        if interruption.__cause__ is not None:
+            error_name = type(interruption.__cause__).__name__
+            self.run.warn(f"was revoked, and its step {self.key!r} has raised {error_name} while it was interrupted")
+        await self._driver.do_io(self._writer.refresh)
+        if self._writer.journal.revocation == "terminate":
+            await self._is_cancelled()  # stops the run
+        await self._record_cancellation()
+
+    async def _record_cancellation(self) -> None:
+        """Record that this call raises `Cancelled`, once the work that the clean-up must not overtake has ended."""
+        run = self.run
+        if self._is_interruptible:
+            await self._wait_for_other_steps()
+        await run.wait_while(self._driver, lambda: run.interruptible_keys)
+        await self._record("cancelled")
+
+    async def _wait_for_other_steps(self) -> None:
+        """Let the steps of other branches finish. A task group would cancel them as soon as this one raises."""
+        run = self.run
+        if run.branches.has_others or run.run.subtasks is not None:
+            # After a kill, those branches need time to get to the steps that they have to repeat.
+            deadline = time.monotonic() + GRACE_S
+            await run.wait_while(self._driver, lambda: run.repeats_lost_steps and time.monotonic() < deadline)
+        other_keys = run.running_keys.copy()
+        await run.wait_while(self._driver, lambda: other_keys & run.running_keys)
+        if run.is_ending:
+            await run.stop(self._driver)
 
     async def _wait_for_limits(self) -> None:
         """Take a turn of the step's limits for the next attempt, or suspend the run."""
@@ -173,16 +229,23 @@ class _Work(DurableCall):
         limit_s = self._options.get("soft_time_limit")
         run = self.run.run
         subtask_count = 0 if run.subtasks is None else run.subtasks.count
+        is_watched = self.key in self.run.interruptible_keys
+        earlier_thread_calls = self._abandoned_thread_calls()
         token = running_step.set(self)
         try:
-            with nullcontext() if limit_s is None else limit_step(run, limit_s):
+            with (
+                self.run.revocation_watcher.interruptible() if is_watched else nullcontext(),
+                nullcontext() if limit_s is None else limit_step(run, limit_s),
+            ):
                 value = await self._driver.perform(self.run.task, work)
             if self.requested_retry is not None:  # the function has caught it, or has given ``throw=False``
                 raise Retry
-        except Exception:
+        except Exception as error:
             # Its subtasks would run beside the next attempt, or beside the refund.
             if run.subtasks is not None and self._driver is ON_LOOP:
                 await run.subtasks.cancel_since(run, subtask_count)
+            if isinstance(error, Interrupted):
+                await self.run.wait_while(self._driver, lambda: self._abandoned_thread_calls() - earlier_thread_calls)
             raise
         finally:
             running_step.reset(token)
@@ -193,6 +256,10 @@ class _Work(DurableCall):
             )
             self._writer.fail(RuntimeError, self.key, text)
         return value
+
+    def _abandoned_thread_calls(self) -> set[object]:
+        """Return the run's calls on other threads that are still running, although their await was cancelled."""
+        return {call for call in tuple(self.run.run.thread_calls or ()) if call.is_abandoned}
 
     def _encode(self, value: Any, codec: Codec | None) -> Payload:
         return self._writer.encode(self.key, value, None if codec is None else codec.dump_if_fitting)

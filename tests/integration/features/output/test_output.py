@@ -112,3 +112,25 @@ def test_a_coroutine_stores_its_states_off_the_loop_in_order_and_before_its_outc
         assert values_of(result.stream(timeout=WAIT_S)) == ["sorry"]
         assert site.worker.stop() == 0
         assert result.state == "FAILURE"
+
+
+@pytest.mark.never_rerun
+@pytest.mark.parametrize(
+    "pool", ["prefork", *(pytest.param(pool, marks=pytest.mark.proof) for pool in ("asyncio", "threads", "gevent"))]
+)
+def test_a_revocation_interrupts_a_step_which_keeps_its_output_and_is_not_repeated_after_a_kill(tmp_path, pool):
+    def output_after_revocation():
+        result = site.send("stoppable")
+        events = result.stream(timeout=WAIT_S)
+        assert next(events).value == "partial"
+        result.revoke()
+        values = values_of(events)
+        assert result.state == "REVOKED"
+        return values
+
+    with closing(Site(tmp_path, JOBS)) as site:
+        site.start_worker("-P", pool, "-c", "1")
+        if pool == "prefork":  # the first step that is interrupted kills its process
+            assert output_after_revocation() == ["undone"]
+        (tmp_path / "in-interrupted-step").touch()
+        assert output_after_revocation() == ["closed", "undone"]

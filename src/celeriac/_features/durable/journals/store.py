@@ -145,6 +145,12 @@ class StoredJournal:
         self.adopt(data)
         return data is not None
 
+    def read_revocation(self) -> Revocation:
+        """Read whether the task is revoked. This leaves the copy as it is, so any thread may call it."""
+        (data,) = self._store.get_many([self._key])
+        journal: Journal = Journal() if data is None else self._decoded(_decode_journal, data)
+        return journal.revocation
+
     def adopt(self, data: bytes | None) -> None:
         """Load the journal from data that was already read. Raises JournalLost if it is malformed."""
         self._remember(Journal() if data is None else self._decoded(_decode_journal, data), data)
