@@ -41,7 +41,6 @@ from celeriac._core.model.context import (
     Run,
     context_for,
     enter_run,
-    get_current_run,
     is_in_dry_run,
     leave_run,
 )
@@ -555,11 +554,6 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """
         if self.request.called_directly:
             return self.on_replace(sig)
-        run = get_current_run()
-        if run is not None and run.durable is None and (run.context.retries or run.context.attempt > 1):
-            from celeriac._features.output.run import output_of  # imported lazily: senders do not need it
-
-            output_of(run).replaces_attempts = True
         return call_with_queries(partial(self.on_replace, sig))
 
     def on_replace(self, sig: Mapping[str, Any]) -> Any:

@@ -76,6 +76,7 @@ from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.states import PENDING
+from celeriac._core.model.streams import STREAMS_PROPERTY
 from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
@@ -693,11 +694,15 @@ class TaskInternals:
         if policy.is_durable or COPY_PROPERTY in delivery.builder.fields.properties:
             from celeriac._features.durable.guard import DurableGuard
 
-            guards.append(DurableGuard(delivery, self.task))
-        elif policy.is_atomic:
+            return [*guards, DurableGuard(delivery, self.task)]
+        if policy.is_atomic:
             from celeriac._features.atomic.guard import AtomicGuard
 
             guards.append(AtomicGuard(delivery, self.task))
+        if policy.batch is None and (delivery.history or STREAMS_PROPERTY in delivery.builder.fields.properties):
+            from celeriac._features.output.guard import OutputGuard
+
+            guards.append(OutputGuard(delivery))
         return guards
 
     def has_blocking_guards(self) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from msgspec import Struct, field
@@ -24,12 +25,17 @@ from celeriac._core.model.failures import UNSENT_REASON
 from celeriac._core.model.message import DeadLetter
 from celeriac._core.model.ports import ChordStore
 from celeriac._core.model.states import FAILURE, PENDING
+from celeriac._core.monitoring.history.steps import successors_of
 from celeriac._core.rules.workflow.chords import first_tasks
 from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.headers import decode_mapping
 from celeriac._core.wire.protocol2 import decode_head, decode_request
 from celeriac._core.wire.records import RecordHead, encode_state
 from celeriac._core.wire.signatures import iter_task_ids, plain
 from celeriac._features.durable.journals.call_outcomes import resume_member
+from celeriac._features.equal_calls.unique import update_state
+from celeriac._features.output.pages import discard_scopes
+from celeriac._features.output.rules import digest
 from celeriac._settings.serializers import result_serializer
 from celeriac.operations.connections import Connections
 from celeriac.operations.workflows import record_retries
@@ -92,7 +98,27 @@ def prepare_resume(
     resumptions = batch.resumptions()
     batch.reset([letter for letter in letters if not letter.parked])
     record_retries(connections, [letter.message for letter in letters if not letter.parked], listed_at)
+    _withdraw_output(connections, letters)
     return resumptions
+
+
+def _withdraw_output(connections: Connections, letters: Sequence[DeadLetter]) -> None:
+    """Withdraw what the failed attempts have emitted. A requeued message does not tell its run that it is a repetition."""
+    accept = connections.message_formats()
+    scopes: list[tuple[str, bytes]] = []
+    for letter in letters:
+        if letter.parked or letter.reason.startswith(UNSENT_REASON):  # no attempt has failed
+            continue
+        with suppress(DecodeError, SecurityError, ImproperlyConfigured):  # then only a new value replaces the attempt
+            nesting = decode_mapping("headers", letter.message.headers).get("replaced_task_nesting") or 0
+            scope = digest(letter.message.id, nesting)
+            scopes.append((letter.message.id, scope))
+            if decode_head(letter.message, accept).linked:
+                callers = successors_of(decode_request(letter.message, accept)).callers
+                scopes += [(caller.task_id, scope) for caller in callers]
+    app = connections.app
+    for batch in batched(scopes, _BATCH_SIZE):
+        update_state(app, partial(discard_scopes, app, batch), "the streams keep the output of the failed attempts")
 
 
 class _Steps(Struct):

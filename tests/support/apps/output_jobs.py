@@ -117,3 +117,10 @@ async def report_and_fail(self):
     for meta["done"] in range(20):
         self.update_state(meta=meta)
     raise KeyError
+
+
+@app.task(bind=True)
+async def silent_after_failure(self):
+    if not self.request.retries:
+        emit("partial")
+        raise self.retry(countdown=0)

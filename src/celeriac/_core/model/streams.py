@@ -6,6 +6,11 @@ from typing import Any, Literal, Protocol
 
 from msgspec import Struct
 
+STREAMS_PROPERTY = "celeriac_streams"
+"""The property of a retry that lists the ids of the tasks to whose streams the attempt before it has written."""
+STREAMS_MAX = 32
+"""How many streams a retry or a journal remembers. In any further one, only a new value replaces an earlier attempt."""
+
 
 class StreamEvent(Struct, frozen=True):
     """One event of a task's output stream. See `AsyncResult.stream`."""
@@ -13,7 +18,7 @@ class StreamEvent(Struct, frozen=True):
     offset: int
     """Its number in the stream, from 1. The gap ``unfinished`` repeats the number of the event before it."""
     kind: Literal["value", "discard", "gap"]
-    """An emitted value, the withdrawal of an attempt that is being repeated, or a place where values may be missing."""
+    """An emitted value, the withdrawal of work that is repeated or dropped, or a place where values may be missing."""
     value: Any = None
     """The value or, for a gap, its reason: ``expired``, ``limit``, ``outage``, ``refused``, ``unfinished`` or ``unreadable``."""
     source: str = ""

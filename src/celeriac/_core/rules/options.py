@@ -15,6 +15,7 @@ from celeriac._core.model.iso import parse_iso
 from celeriac._core.model.message import PRIORITY_MAX
 from celeriac._core.model.options import ADDED_OPTIONS, CALL_OPTIONS, OPTIONS, TASK_OPTIONS
 from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.streams import STREAMS_PROPERTY
 from celeriac._core.model.tolerance import convert_or_raise, follows_celery, refuse_or_warn, warn_no_effect
 from celeriac._core.model.unfit import UNFIT_PROPERTY
 from celeriac._core.rules.guesses import meanings_of
@@ -228,6 +229,7 @@ def carried_properties(properties: Mapping[str, Any]) -> Mapping[str, Any]:
     """
     carried = {name: value for name, value in properties.items() if name in _CARRIED or name not in _KNOWN}
     carried.pop(UNFIT_PROPERTY, None)
+    carried.pop(STREAMS_PROPERTY, None)
     return carried
 
 

@@ -80,6 +80,7 @@ One run:
 - `continuations.py` builds the message that continues a task.
 - `stays.py` decides which short waits stay in their run, and waits for them.
 - `output_lifetimes.py` keeps the custom state and the stream of a waiting task from expiring.
+- `withdrawals.py` withdraws from the streams what repeated or dropped work has emitted.
 
 The durable calls:
 

@@ -105,6 +105,8 @@ class DurableCall(ABC):
         branch = await self._enter()
         self._is_in_handler = self.has_effect and run.branches.is_handling_failure()
         self._is_cleanup = self._is_in_handler or run.branches.is_shielded()
+        if branch is run.branches.body:
+            run.leave_output_place()
         try:
             self._use = run.branches.begin_use(branch, self.name)
         except ValueError as error:
@@ -114,7 +116,10 @@ class DurableCall(ABC):
             await self._check_path()
             self._check_idempotency_keys()
             run.record_caught_errors(branch)
+            is_new = self._writer.step(self.key) is None and self._writer.open_step(self.key) is None
             step = await self._reach_outcome()
+            if is_new and step.place == "body":  # no earlier run has got past this call
+                run.may_repeat_output = False
             if run.branches.has_others or step.after:
                 await run.order.wait_for_turn(self._driver, step.after)
         finally:

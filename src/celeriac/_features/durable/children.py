@@ -264,6 +264,7 @@ class WorkflowCall(WaitCall):
     async def _start(self, children: workflows.Children, caller: Caller) -> tuple[str, ...]:
         """Add a member's messages to `children` and return its task ids. In eager mode, run the member instead."""
         node = self._members[caller.member]
+        self.run.withdrawals.repeat_member(caller)
         if not self.run.is_eager:
             return workflows.add_member(children, self.run.task, self.run.fields, node, caller, self._cancel_scope())
         outcome = await self._driver.do_io(partial(self._apply, node, caller))

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from celeriac._features.durable import rules
 from celeriac._features.durable.branches import Branches
 from celeriac._features.durable.rules import GUARD_PREFIX, OpenStep, Place, RecordedStep
+from celeriac._features.durable.withdrawals import Withdrawals
 from celeriac._features.durable.writer import JournalWriter
 
 _ADVICE = (
@@ -33,7 +34,8 @@ _CLEANUP_ADVICE = (
 class Replay:
     """The entries of earlier runs that this run has yet to reach."""
 
-    def __init__(self, writer: JournalWriter, branches: Branches) -> None:
+    def __init__(self, writer: JournalWriter, branches: Branches, withdrawals: Withdrawals) -> None:
+        self._withdrawals = withdrawals
         self._writer = writer
         self._branches = branches
         records = writer.stored.steps
@@ -115,6 +117,7 @@ class Replay:
         writer = self._writer
         for key, step in self._void_steps.items():
             if not self._branches.has_used(key):
+                self._withdrawals.drop_call(key)
                 writer.add(partial(rules.without_open_step, key=key, begun=step))
         for key, guard in self._last_guards.items():
             if not self._branches.has_used(key):

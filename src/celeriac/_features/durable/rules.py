@@ -34,6 +34,7 @@ from celeriac._core.model.chords import StartedChord
 from celeriac._core.model.durable import TIMER_S_MAX
 from celeriac._core.model.message import Message
 from celeriac._core.model.states import IGNORED, REVOKED, SUCCESS
+from celeriac._core.model.streams import STREAMS_MAX
 
 T = TypeVar("T")
 
@@ -211,6 +212,10 @@ class Journal(Struct, frozen=True, omit_defaults=True):
     has_timers: bool = False
     has_stream: bool = False
     """Whether the task has an output stream, whose lifetime it has to look after."""
+    other_streams: tuple[str, ...] = ()
+    """The ids of the other tasks to whose streams it has written."""
+    dropped_keys: tuple[str, ...] = ()
+    """The entries that an operator has made it forget, until a run has withdrawn their output."""
     end: str = ""
     """The state in which the task has ended, or empty."""
     ended_at: float = 0.0
@@ -454,7 +459,21 @@ def without_errors(journal: Journal) -> Journal:
 def without_steps(journal: Journal, steps: Mapping[str, RecordedStep], forgotten: Collection[str]) -> Journal:
     """Forget these of a failed task's `steps`, which include those in pages, and every step that has not ended."""
     kept = {key: step for key, step in steps.items() if key not in forgotten}
+    if journal.has_stream or journal.other_streams:
+        journal = replace(journal, dropped_keys=(*journal.dropped_keys, *forgotten, *journal.open_steps))
     return replace(journal, steps=kept, pages=(), pages_at=0.0, open_steps={}, wait=None)
+
+
+def without_dropped_keys(journal: Journal) -> Journal:
+    """Record that the output of the forgotten steps has been withdrawn."""
+    return replace(journal, dropped_keys=())
+
+
+def with_other_stream(journal: Journal, task_id: str) -> Journal | None:
+    """Record that the task writes to the stream of another. Return None if that changes nothing."""
+    if not journal.is_unfinished or task_id in journal.other_streams or len(journal.other_streams) >= STREAMS_MAX:
+        return None
+    return replace(journal, other_streams=(*journal.other_streams, task_id))
 
 
 def called_task_ids(journal: Journal) -> list[str]:

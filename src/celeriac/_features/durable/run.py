@@ -75,6 +75,7 @@ from celeriac._features.durable.rules import CHECK_PREFIX, Payload, Wait, WaitKi
 from celeriac._features.durable.sessions import SessionCheck
 from celeriac._features.durable.stays import Stays
 from celeriac._features.durable.unawaited import UnawaitedCalls
+from celeriac._features.durable.withdrawals import Withdrawals
 from celeriac._features.durable.writer import JournalWriter, describe
 
 _FRESH_S = 0.05
@@ -127,7 +128,8 @@ class DurableRun:
         self.writer = JournalWriter(stored, task.name, self._fresh_s(), run)
         self.errors = RecordedErrors(self.writer)
         self.branches = Branches()
-        self.replay = Replay(self.writer, self.branches)
+        self.withdrawals = Withdrawals(run, stored)
+        self.replay = Replay(self.writer, self.branches, self.withdrawals)
         self.repeat_check: RepeatCheck | None = None
         """Set if this run resumes a task that has failed."""
         self.keys = IdempotencyKeys(task.name, stored)
@@ -153,6 +155,8 @@ class DurableRun:
         """The value of `Journal.signals` at the last check for a revocation."""
         self.repeats_lost_steps = stored.journal.may_be_in_step and not self._was_only_unfit()
         """Whether an earlier run was lost, and this one has yet to finish the steps that may have been interrupted."""
+        self.may_repeat_output = False
+        """Whether an earlier run, which has failed or was lost, may have emitted values beyond its last record."""
         self.transactions: TransactionCheck | None = None
         """None outside the body."""
         self.sessions = SessionCheck(counts_earlier=not self.is_eager and not self._is_in_sandbox())
@@ -238,6 +242,11 @@ class DurableRun:
             or isinstance(self.writer.ending or self._predicate, (Suspended, Retry)),
         )
 
+    def leave_output_place(self) -> None:
+        """Note that the body has emitted all its values since its last call, because it makes another or has ended."""
+        if self.may_repeat_output and self.writer.ending is None and self.run.ended_by is None:
+            self.withdrawals.leave_place(self.output_place())
+
     def restore_states(self) -> None:
         """Show the custom state again, because the task is about to work or wait."""
         if self.run.output is not None:
@@ -260,6 +269,7 @@ class DurableRun:
             if writer.journal.result is not None:
                 value = writer.stored.decode(writer.journal.result)
             elif writer.ending is None:
+                self._begin_output()
                 value = body()
         except self.run.propagates:
             raise
@@ -310,6 +320,14 @@ class DurableRun:
         deadline = time.monotonic() + (_STEPS_GRACE_S if self.run.ended_by is None else 0.0)
         while self.running_keys and self.writer.may_write and time.monotonic() < deadline:
             await ON_LOOP.sleep(_STEPS_POLL_S)
+
+    def _begin_output(self) -> None:
+        is_eager_retry = self.is_eager and bool(self.run.context.retries)
+        self.may_repeat_output = self.follows_retry or self.repeats_lost_steps or is_eager_retry
+        if dropped_keys := self.writer.journal.dropped_keys:
+            for key in dropped_keys:
+                self.withdrawals.drop_call(key)
+            self.writer.add(rules.without_dropped_keys)
 
     def _begin_body(self) -> None:
         self.transactions = TransactionCheck(cast("Any", self.task.app)._celeriac.integration)
@@ -452,6 +470,7 @@ class DurableRun:
         run.in_body = False  # a time limit must not separate this write from the outcome
         self._has_returned = True
         self.check_error_classes()
+        self.leave_output_place()
         if writer.ending is not None or not isinstance(self._predicate, Retry):
             run.retry_calls.clear()
         if isinstance(writer.ending, Exception) and isinstance(body_error, Suspended):

@@ -142,6 +142,8 @@ class _Work(DurableCall):
         run.running_keys.add(self.key)
         self.attempt_count += 1
         run.restore_states()
+        if run.may_repeat_output or self._writer.open_step(self.key) is not None:
+            run.withdrawals.drop_call(self.key, self._progress().item_count)
         self.requested_retry = None
         try:
             await self._attempt()

@@ -12,7 +12,7 @@ the run, so a reader that sees the final state has all the output that could be 
 Second, a task may run more than once, and a reader must not show the output of both attempts. Writers only append
 *pages*, each of which holds the values of one write, and they label every value with the attempt that has emitted it.
 Each reader derives the same *events* from the pages. An event has an *offset*, which is its number in the stream. It is
-a value, a *discard* that withdraws the values of an attempt which is being repeated, or a *gap* where values may be
+a value, a *discard* that withdraws the values of work which is repeated or dropped, or a *gap* where values may be
 missing.
 
 Stored keys
@@ -30,7 +30,8 @@ is durable, and are renewed from time to time. When it ends, they get the lifeti
 results do not. A stream takes no more values once it has reached `result_stream_bytes_max`.
 
 A custom state has no key of its own, because it is stored as the task's record in the result store. That of a durable
-task lasts 30 days longer than a result. The feature puts no mark on messages, and has no SQL table of its own.
+task lasts 30 days longer than a result. The feature has no SQL table of its own. Its only mark on messages is the
+property ``celeriac_streams`` of a retry, which lists the streams that the attempt before it has written to.
 
 Modules
 -------
@@ -41,6 +42,7 @@ Read `rules.py` first, and then `run.py`. The modules are imported at their firs
 - `pages.py` appends, reads, renews and deletes the pages of a stream.
 - `reader.py` follows a stream until its task has ended, and waits during an outage.
 - `run.py` holds the writers of one run, and works out which attempt a value belongs to.
+- `guard.py` is the worker's part. It has a repeated run withdraw the values of the earlier attempt.
 - `writers.py` has the buffers and the threads that write them.
 - `states.py` implements `Task.update_state`, and decides whether a state is written at once, buffered or skipped.
 - `members.py` derives the progress of a task that waits for a group or a chord.
@@ -50,7 +52,9 @@ Outside this folder
 -------------------
 - `_core/model/streams.py` has the public `StreamEvent`, and `OutputControl`, the protocol of `Run.output`.
 - `_settings/defaults.py` declares `result_stream_bytes_max`.
-- `app/task.py` has `update_state`. Its `replace` has the values of the task's earlier attempts discarded.
+- `app/task.py` has `update_state`. `app/task_internals.py` creates the guard.
+- `_core/rules/options.py` keeps later messages from inheriting the mark of a retry.
+- `operations/resume.py` withdraws the values of a failed task that an operator retries.
 - `_core/execution/body.py` finishes the output when the body has ended. `result/backend.py` does so before a task
   stores a final state itself.
 - `result/async_result.py` has `stream` and `astream`. It opens a reader, and deletes the stream of a forgotten task,
@@ -59,6 +63,7 @@ Outside this folder
 - `_features/durable/writer.py` flushes the output before it writes the journal, because a replay does not emit it
   again. `_features/durable/run.py` says in which step a value is emitted (`OutputPlace` in `_core/model/durable.py`),
   and `_features/durable/output_lifetimes.py` renews the output of a waiting task.
+  `_features/durable/withdrawals.py` withdraws that of repeated and dropped steps.
 - `worker/child/execute.py` and `worker/child/outcome.py` keep the start of a run from losing the custom state of a
   durable task.
 - `worker/child/outcome.py` records the chord that replaces a task, through `app/task_internals.py`.

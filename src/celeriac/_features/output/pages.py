@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.runtime.batches import batched
+from celeriac._features.output.lifetimes import open_lifetime_s
 from celeriac._features.output.rules import Page, ScopeAttempt, Section, ValueOrigin
 
 NEEDED_BY = "an output stream"
@@ -74,7 +75,11 @@ class Pages:
         """Withdraw the values that a scope has emitted so far."""
         if not self.is_empty():
             origin = ValueOrigin("", (ScopeAttempt(scope, os.urandom(_NAME_BYTES)),))
-            self.append(Page(sections=[Section(origin, [])]), bytes_max, ttl_s)
+            self.withdraw(origin, bytes_max, ttl_s)
+
+    def withdraw(self, origin: ValueOrigin, bytes_max: int, ttl_s: float | None) -> None:
+        """Add a page with one withdrawal."""
+        self.append(Page(sections=[Section(origin, [])]), bytes_max, ttl_s)
 
     def _seek_end(self) -> None:
         stride = 1
@@ -154,6 +159,15 @@ def forget_streams(app: AppLike, task_ids: Sequence[str], store: AtomicKvStore) 
     for task_id, name in zip(task_ids, names, strict=True):
         if name is not None:
             StoredPages(app, task_id).delete()
+
+
+def discard_scopes(app: AppLike, scopes: Sequence[tuple[str, bytes]], store: AtomicKvStore) -> None:
+    """Withdraw each scope from the stream of the task id beside it, with one request if there are no such streams."""
+    names = store.get_many([_name_key(task_id) for task_id, _ in scopes])
+    ttl_s = open_lifetime_s(app, is_durable=True)  # a page must not expire before those that follow it
+    for (task_id, scope), name in zip(scopes, names, strict=True):
+        if name is not None:
+            StoredPages(app, task_id).discard(scope, app.conf["result_stream_bytes_max"], ttl_s)
 
 
 def _name_key(task_id: str) -> str:

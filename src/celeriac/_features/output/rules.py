@@ -7,6 +7,10 @@ repeated as a whole, such as a task or a step of a durable task, and an attempt 
 When a reader meets a new attempt of a scope, it produces a ``discard`` event for the values of the earlier attempt, and
 ignores any that arrive from it later. Every reader goes through the same pages from the first on, so all of them derive
 the same events with the same offsets.
+
+Work that is repeated may emit nothing, and work that is dropped is not repeated at all. Its values are discarded by a
+*withdrawal*, which is a section without values. With a token, a withdrawal begins a new attempt, as a value would.
+Without one, it only discards what the scope has from its position on.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ from __future__ import annotations
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from msgspec import Struct
@@ -23,7 +28,7 @@ from celeriac._core.model.streams import StreamEvent
 
 
 class ScopeAttempt(Struct, frozen=True, array_like=True):
-    """One execution of a *scope*: a task, a step, a member of a call, or a durable body after one of its calls."""
+    """One execution of a *scope*: a task, a step, a call, one of its members, or a durable body after one of its calls."""
 
     scope: bytes
     token: bytes
@@ -40,7 +45,7 @@ class ValueOrigin(Struct, frozen=True, array_like=True):
 
 
 class Section(Struct, frozen=True, array_like=True):
-    """Consecutive values of one origin, each encoded by itself. Without values, it only replaces earlier attempts."""
+    """Consecutive values of one origin, each encoded by itself. Without values, it is a withdrawal."""
 
     origin: ValueOrigin
     values: list[bytes]
@@ -90,7 +95,16 @@ class _Scope(Struct):
             return []
         self.old_tokens.add(self.token)
         self.token = attempt.token
-        positions = [position for position in self.offsets if position >= attempt.position]
+        return self._remove_from(attempt.position)
+
+    def withdraw(self, attempt: ScopeAttempt) -> list[int]:
+        """Apply a withdrawal, and return the offsets of the values that it discards."""
+        if not attempt.token:
+            return self._remove_from(attempt.position)
+        return [] if attempt.token in self.old_tokens else self.enter(attempt, None)
+
+    def _remove_from(self, first_position: int) -> list[int]:
+        positions = [position for position in self.offsets if position >= first_position]
         return [offset for position in positions for offset in self.offsets.pop(position)]
 
 
@@ -110,7 +124,7 @@ class EventBuilder:
         events: list[StreamEvent] = []
         for section in page.sections:
             if not section.values:
-                events += self._enter(section.origin, None)
+                events += self._discard(section.origin, _Scope.withdraw)
             for data in section.values:
                 events += self._events_of_value(section.origin, data, page.content_type)
         if not page.is_open:
@@ -140,16 +154,18 @@ class EventBuilder:
         scopes = [(self._scopes[attempt.scope], attempt) for attempt in origin.attempts]
         if any(scope.ignores(attempt, fingerprint) for scope, attempt in scopes):
             return
-        yield from self._enter(origin, fingerprint)
+        yield from self._discard(origin, partial(_Scope.enter, fingerprint=fingerprint))
         offset = self._next_offset()
         for scope, attempt in scopes:
             scope.offsets.setdefault(attempt.position, []).append(offset)
         yield StreamEvent(offset, "value" if is_readable else "gap", value, origin.source)
 
-    def _enter(self, origin: ValueOrigin, fingerprint: object) -> Iterator[StreamEvent]:
+    def _discard(
+        self, origin: ValueOrigin, remove: Callable[[_Scope, ScopeAttempt], list[int]]
+    ) -> Iterator[StreamEvent]:
         replaced: set[int] = set()
         for attempt in origin.attempts:
-            replaced.update(self._scopes[attempt.scope].enter(attempt, fingerprint))
+            replaced.update(remove(self._scopes[attempt.scope], attempt))
         if discarded := tuple(sorted(replaced - self._discarded)):
             self._discarded.update(discarded)
             yield StreamEvent(self._next_offset(), "discard", source=origin.source, discarded=discarded)

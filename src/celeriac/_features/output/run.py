@@ -8,14 +8,16 @@ value its *origin*: the scopes and attempts by which a reader recognizes repeate
 
 from __future__ import annotations
 
-import itertools
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from typing import Any, cast
+
+from msgspec.structs import replace
 
 from celeriac._client.encrypted_calls import is_encrypted_run
 from celeriac._client.protocols import TaskLike
@@ -27,12 +29,18 @@ from celeriac._core.model.errors import CeleriacError, DecodeError, EncodeError
 from celeriac._core.model.hidden import hides_all
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.shield import shielded
+from celeriac._core.model.streams import STREAMS_MAX, STREAMS_PROPERTY
 from celeriac._core.monitoring.history.steps import successors_of
 from celeriac._features.output.lifetimes import open_lifetime_s
 from celeriac._features.output.pages import NEEDED_BY, Pages, StoredPages
 from celeriac._features.output.rules import ScopeAttempt, ValueOrigin, digest
 from celeriac._features.output.writers import TOKEN_BYTES, BufferedWriter, StateWriter, StreamWriter
 from celeriac._settings.serializers import result_serializer
+
+_ATTEMPT_WAIT_S = 2.0
+"""How long the outcome of a run waits for the withdrawal of the earlier attempt, if the store is silent."""
+_CALL_TOKEN = b"call"
+"""The scope of a whole call has only this attempt, because its members are repeated one by one."""
 
 _creation_lock = threading.Lock()
 
@@ -63,8 +71,6 @@ class RunOutput:
         """Writes the latest own state that a replay has skipped."""
         self.durable_targets: dict[str, bool] = {}
         """Whether each other task whose state this run has written is durable."""
-        self.replaces_attempts = False
-        """Whether the values of earlier attempts are to be discarded even if this run emits none."""
         is_from_worker = run.context.fields is not None and not run.context.is_eager
         self.may_buffer = is_from_worker and environment_of(run.context).virtual_clock is None
         """False in tests, which must not depend on the timing of a thread."""
@@ -72,7 +78,11 @@ class RunOutput:
         self._app = cast("TaskLike", run.task).app
         self._token = os.urandom(TOKEN_BYTES)
         self._streams: dict[str, StreamWriter] = {}
-        self._positions: dict[str, Iterator[int]] = {}
+        self._body_counts: Counter[str] = Counter()
+        """How many values a durable body has emitted after each of its calls."""
+        self._count_lock = threading.Lock()
+        self._attempt_thread: threading.Thread | None = None
+        self._is_finished = False
         self._state = ""
 
     @cached_property
@@ -97,9 +107,12 @@ class RunOutput:
             raise EncodeError(f"the emitted value has {len(data):,} bytes, more than result_stream_bytes_max allows")
         origin = self.origin(task_id)
         if origin is not None:
-            writer = self._streams.get(task_id) or self._streams.setdefault(task_id, self._new_writer(task_id))
+            writer = self._writer(task_id)
             writer.add(origin, data)
             self.schedule(writer)
+
+    def _writer(self, task_id: str) -> StreamWriter:
+        return self._streams.get(task_id) or self._streams.setdefault(task_id, self._new_writer(task_id))
 
     def _new_writer(self, task_id: str) -> StreamWriter:
         return StreamWriter(self._run, task_id, self._pages(task_id), self._serializer.content_type)
@@ -115,6 +128,9 @@ class RunOutput:
         """Return the origin of a value that is being emitted, or None if an earlier run has stored it."""
         run = self._run
         origin = self._own_origin(task_id)
+        if origin is not None and task_id != run.context.id and self.caller is not None:
+            call_attempt = ScopeAttempt(digest(self.caller.task_id, self.caller.key), _CALL_TOKEN)
+            return ValueOrigin(origin.source, (*origin.attempts, call_attempt))
         parent = run.parent if run.context.is_eager and self.caller is None else None
         while parent is not None and parent.context.called_directly:
             parent = parent.parent
@@ -129,7 +145,7 @@ class RunOutput:
 
     def _own_origin(self, task_id: str) -> ValueOrigin | None:
         run = self._run
-        label = "" if task_id == run.context.id else self._label
+        label = self._source(task_id)
         if run.durable is None:
             return ValueOrigin(label, self._plain_attempts)
         place = run.durable.output_place()
@@ -137,12 +153,24 @@ class RunOutput:
             return ValueOrigin(label, ())
         if place.attempt:
             attempt = ScopeAttempt(self._scope("step", place.key), digest(self._token, place.attempt), place.item)
-            return ValueOrigin(f"{label}/{place.key}" if label else place.key, (attempt,))
-        position = next(self._positions.setdefault(place.key, itertools.count()))
+            return ValueOrigin(self._source(task_id, place.key), (attempt,))
+        position = self._next_position(place.key)
         is_unwinding = place.is_abandoned and sys.exc_info()[1] is not None  # ``finally`` runs at each suspension
         if place.is_stored or is_unwinding:
             return None
         return ValueOrigin(label, (ScopeAttempt(self._scope("after", place.key), b"", position),))
+
+    def _source(self, task_id: str, key: str = "") -> str:
+        """Return `StreamEvent.source` for the stream of a task. `key` names a step, and is empty for the body."""
+        if task_id == self._run.context.id:
+            return key
+        return f"{self._label}/{key}" if key else self._label
+
+    @shielded
+    def _next_position(self, key: str) -> int:
+        with self._count_lock:
+            self._body_counts[key] += 1
+            return self._body_counts[key] - 1
 
     @cached_property
     def _label(self) -> str:
@@ -159,13 +187,80 @@ class RunOutput:
         caller = self.caller
         if caller is None:
             return (own_attempt,)
-        # The retry of a call sends its tasks with new ids.
-        member_scope = digest(caller.task_id, caller.key, caller.member)
-        return (own_attempt, ScopeAttempt(member_scope, digest(caller.call_id, caller.attempt)))
+        return (own_attempt, self.attempt_of_member(caller))
+
+    @staticmethod
+    def attempt_of_member(caller: Caller) -> ScopeAttempt:
+        """Return the attempt of a member. It is a scope, because the retry of a call sends its tasks with new ids."""
+        return ScopeAttempt(digest(caller.task_id, caller.key, caller.member), digest(caller.call_id, caller.attempt))
 
     def _scope(self, *names: str) -> bytes:
         context = self._run.context
         return digest(context.id, context.replaced_task_nesting, *names)
+
+    # Withdrawals
+
+    def scopes_of_call(self, key: str, item: int = 0) -> list[ScopeAttempt]:
+        """Return the withdrawal of a durable call from an item on, with its members and the body's values after it."""
+        return [
+            ScopeAttempt(self._scope("step", key), b"", item),
+            ScopeAttempt(digest(self._run.context.id, key), b""),
+            ScopeAttempt(self._scope("after", key), b""),
+        ]
+
+    def rest_of_body(self, key: str) -> ScopeAttempt:
+        """Return the withdrawal of the body's values after a call, except for as many as this run has emitted."""
+        return ScopeAttempt(self._scope("after", key), b"", self._body_counts[key])
+
+    def withdraw(self, task_ids: Collection[str], attempts: Sequence[ScopeAttempt], source: str) -> None:
+        """Queue the withdrawal of a durable run for the streams of these tasks, and for those that it has written to."""
+        own_id = str(self._run.context.id)
+        stream_ids = {*task_ids, *self._streams}
+        with suppress(CeleriacError):  # an eager run may have no state store
+            if self._run.context.is_eager and not self._pages(own_id).is_empty():  # its journal does not know
+                stream_ids.add(own_id)
+        for task_id in stream_ids:
+            writer = self._writer(task_id)
+            writer.withdraw(ValueOrigin(self._source(task_id, source), tuple(attempts)))
+            if self._run.in_body:
+                self.schedule(writer)
+
+    def _prepare_retries(self) -> None:
+        """Tell the retries of a task that is not durable from which streams they have to withdraw this attempt."""
+        run = self._run
+        task_ids = [*self._streams][:STREAMS_MAX]
+        if run.context.is_eager:  # its retry follows at once, and has no guard
+            self._write_attempt(task_ids, os.urandom(TOKEN_BYTES))
+            return
+        for index, call in enumerate(run.retry_calls):
+            run.retry_calls[index] = replace(call, properties={**call.properties, STREAMS_PROPERTY: task_ids})
+
+    def begin_attempt(self, task_ids: Collection[str]) -> None:
+        """Withdraw the earlier attempts of a task that is not durable from those of these streams that exist.
+
+        The body does not wait for that. Its values have the same token, so they may be stored before the withdrawal.
+        """
+        if not self.may_buffer:
+            self._write_attempt(task_ids, self._token)
+            return
+        thread = threading.Thread(
+            target=self._write_attempt, args=(task_ids, self._token), name="celeriac-output", daemon=True
+        )
+        with suppress(RuntimeError):  # without a thread, the first value withdraws them
+            thread.start()
+            self._attempt_thread = thread
+
+    def _write_attempt(self, task_ids: Collection[str], token: bytes) -> None:
+        attempt = ScopeAttempt(self._scope(), token)
+        with suppress(CeleriacError):  # the app may have no state store, and an outage fails no task
+            for task_id in task_ids:
+                pages = self._pages(task_id)
+                if not pages.is_empty() and not self._is_finished:  # later, it could displace the next attempt
+                    ttl_s = open_lifetime_s(self._app, is_durable=task_id != self._run.context.id)
+                    origin = ValueOrigin(self._source(task_id), (attempt,))
+                    pages.withdraw(origin, self._app.conf["result_stream_bytes_max"], ttl_s)
+
+    # Writing
 
     def schedule(self, writer: BufferedWriter) -> None:
         """See to it that what was added to a writer is stored before the run's outcome."""
@@ -201,19 +296,15 @@ class RunOutput:
         if self._run.is_copy:
             return
         self._state = state
-        if self.replaces_attempts:
-            self._discard_attempts()
+        if self._attempt_thread is not None:
+            self._attempt_thread.join(_ATTEMPT_WAIT_S)
+            self._attempt_thread = None
         for writer in [*self._streams.values()]:
             writer.finish(is_final=state in states.READY_STATES)
+        if self._streams and self._run.retry_calls and self._run.durable is None:
+            self._prepare_retries()
+        self._is_finished = True
         self.states.finish()
-
-    def _discard_attempts(self) -> None:
-        own_id = str(self._run.context.id)
-        task_ids = {own_id} if self.caller is None else {own_id, self.caller.task_id}
-        ttl_s = open_lifetime_s(self._app, is_durable=self.caller is not None)
-        for task_id in task_ids - self._streams.keys():
-            with suppress(CeleriacError):  # the app may have no state store
-                self._pages(task_id).discard(self._scope(), self._app.conf["result_stream_bytes_max"], ttl_s)
 
     async def afinish(self, state: str) -> None:
         """See `OutputControl`."""

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from typing import cast
 
 from msgspec.structs import replace
@@ -20,7 +21,8 @@ from celeriac._client.protocols import TaskLike
 from celeriac._core.model.context import Run
 from celeriac._core.model.errors import BackendRejected, BackendUnavailable, CeleriacError
 from celeriac._core.model.shield import shielded
-from celeriac._features.durable.journals.store import unfinished_journal
+from celeriac._features.durable.journals.store import find_stored, unfinished_journal
+from celeriac._features.durable.rules import with_other_stream
 from celeriac._features.output.lifetimes import RUN_S, final_lifetime_s, open_lifetime_s
 from celeriac._features.output.pages import Pages, StoredPages
 from celeriac._features.output.rules import Page, Section, ValueOrigin
@@ -33,6 +35,8 @@ _LAST_TRIES_S = 2.0
 _LATE_GAP_S = 300.0
 """How long after its run a writer tries to mark what it has lost."""
 _PAGE_BYTES = 64 * 1024
+_ATTEMPT_BYTES = 24
+"""About the size of an encoded `ScopeAttempt`."""
 _STATES_MAX = 100
 """With more waiting states, only the latest of each task is kept."""
 
@@ -171,15 +175,25 @@ class StreamWriter(BufferedWriter):
         with self._buffer_lock:
             if self._emitted_bytes > self._bytes_max:
                 return
-            if len(data) > self._room_bytes:
-                self._unwritten.append(replace(self._empty_page, sections=[], is_open=self._is_plain))
-                self._room_bytes = _PAGE_BYTES
-            sections = self._unwritten[-1].sections
-            if not sections or sections[-1].origin != origin:
+            sections = self._sections_with_room(len(data))
+            if not sections or sections[-1].origin != origin or not sections[-1].values:
                 sections.append(Section(origin, []))
             sections[-1].values.append(data)
-            self._room_bytes -= len(data)
             self._emitted_bytes += len(data)
+
+    @shielded
+    def withdraw(self, origin: ValueOrigin) -> None:
+        """Queue a withdrawal."""
+        with self._buffer_lock:
+            self._sections_with_room(_ATTEMPT_BYTES * len(origin.attempts)).append(Section(origin, []))
+
+    def _sections_with_room(self, size_bytes: int) -> list[Section]:
+        """Reserve room in the last unwritten page or in a new one, and return its sections."""
+        if size_bytes > self._room_bytes:
+            self._unwritten.append(replace(self._empty_page, sections=[], is_open=self._is_plain))
+            self._room_bytes = _PAGE_BYTES
+        self._room_bytes -= size_bytes
+        return self._unwritten[-1].sections
 
     def finish(self, *, is_final: bool) -> None:
         """Write the rest. `is_final` tells whether the run has ended its task."""
@@ -231,6 +245,9 @@ class StreamWriter(BufferedWriter):
         if time.monotonic() < self._renews_at or not isinstance(self._pages, StoredPages):
             return
         app = self._task.app
+        if not self._is_own and not self._is_plain and not self._run.context.is_eager:
+            own_journal = find_stored(app, str(self._run.context.id), self._task.name)
+            own_journal.change(partial(with_other_stream, task_id=self._task_id))
         stored = None if self._is_own and self._is_plain else unfinished_journal(app, self._task_id)
         self._has_journal = stored is not None
         if stored is not None and not stored.journal.has_stream:

@@ -134,3 +134,13 @@ def test_a_revocation_interrupts_a_step_which_keeps_its_output_and_is_not_repeat
             assert output_after_revocation() == ["undone"]
         (tmp_path / "in-interrupted-step").touch()
         assert output_after_revocation() == ["closed", "undone"]
+
+
+def test_a_run_that_emits_nothing_discards_the_values_of_a_killed_or_failed_one(tmp_path, redis_url):
+    with closing(Site(tmp_path, JOBS, redis_url)) as site:
+        site.start_worker("-c", "1")
+        for task in ("silent_after_kill", "silent_after_failure"):
+            events = site.send(task).stream(timeout=WAIT_S)
+            assert next(events).value == "partial"
+            site.release("silence")
+            assert [event.discarded for event in events] == [(1,)]

@@ -470,3 +470,116 @@ def test_a_retry_by_hand_continues_the_stream_and_takes_progress_again(app, sand
     assert did == ["WRITING", "failure", "WRITING"]
     result.notify("approval", "yes")
     assert shown(result.stream()) == (["start", 2], [0])
+
+
+def fail_after_output(did, task_id=None):
+    """Emit a value and fail in the first attempt, and do nothing in later ones."""
+    if not did:
+        emit("partial", task_id=task_id)
+    fail_once(did)
+
+
+def task_with_failure(app, did, place, **options):
+    """Return a task that has `fail_after_output` at this place."""
+
+    def items(cursor):
+        yield 1
+        fail_after_output(did)
+
+    @app.task(durable=place == "durable member", **({} if place == "call" else options))
+    def member(run_id):
+        if durable.in_body():
+            return durable.step("work", fail_after_output, did, run_id)
+        return fail_after_output(did, run_id)
+
+    @app.task(bind=True, durable=place != "task", **options)
+    def agent(self):
+        if place == "step":
+            durable.step("work", fail_after_output, did)
+        elif place == "loop":
+            durable.loop("work", items)
+        elif place in ("call", "member", "durable member"):
+            durable.call("work", member.s(self.request.id))
+        else:
+            fail_after_output(did)
+        if place == "before a step":
+            durable.step("last", int)
+
+    return agent
+
+
+PLACES = ["task", "body", "before a step", "step", "loop", "call", "member", "durable member"]
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_retry_that_emits_nothing_discards_the_failed_attempt(app, mode, did, place):
+    result = task_with_failure(app, did, place, **RETRIED).delay()
+    assert shown(result.stream()) == ([], ["partial"])
+    assert result.successful()
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_a_failed_attempt_keeps_its_output_until_it_is_retried_by_hand(app, sandbox, did, place):
+    result = task_with_failure(app, did, place).delay()
+    assert shown(result.stream()) == (["partial"], [])
+    app.operations.failures.retry(result.id)
+    assert shown(app.AsyncResult(result.id).stream()) == ([], ["partial"])
+
+
+def test_a_step_that_emits_nothing_after_a_crash_discards_the_lost_attempt(app, sandbox):
+    attempts = itertools.count()
+
+    @app.task(durable=True)
+    def agent():
+        durable.step("first", emit, "kept")
+        durable.step("work", lambda: next(attempts) or emit("partial"))
+
+    sandbox.crash_at("before_record", agent, step="work")
+    events = [*agent.delay().stream()]
+    assert shown(events) == (["kept"], ["partial"])
+    assert events[-1].source == "work"
+
+
+def test_a_failed_step_that_the_retry_passes_over_is_discarded(app, sandbox, did):
+    @app.task(durable=True)
+    def agent():
+        durable.step("repaired" if did else "broken", emit if did else fail_after_output, "whole" if did else did)
+
+    result = agent.delay()
+    sandbox.drain()
+    app.operations.failures.retry(result.id)
+    assert shown(result.stream()) == (["whole"], ["partial"])
+
+
+@pytest.mark.parametrize("crash_point", [None, "before_record", "after_record"])
+@pytest.mark.parametrize("is_member_durable", [False, True])
+def test_a_retry_from_a_step_discards_the_output_of_the_dropped_steps(
+    app, sandbox, did, is_member_durable, crash_point
+):
+    @app.task(durable=is_member_durable)
+    def member(run_id, price):
+        emit(f"member {price}", task_id=run_id)
+
+    def pay(price):
+        emit(f"pay {price}")
+        fail_once(did)
+
+    @app.task(bind=True, durable=True)
+    def agent(self):
+        durable.step("greet", emit, "hello")
+        emit("asking")
+        price = durable.step("quote", lambda: 70 if did else 100)
+        durable.step(f"step {price}", emit, f"step {price}")
+        durable.call(f"call {price}", member.s(self.request.id, price))
+        emit(f"body {price}")
+        durable.step(f"pay {price}", pay, price)
+
+    def output_for(price):
+        return [f"{writer} {price}" for writer in ("step", "member", "body", "pay")]
+
+    result = agent.delay()
+    sandbox.drain()
+    app.operations.durable.retry(result.id, from_step="quote")
+    if crash_point:
+        sandbox.crash_at(crash_point, agent, step="quote")
+    assert shown(result.stream()) == (["hello", "asking", *output_for(70)], output_for(100))
