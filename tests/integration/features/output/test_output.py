@@ -136,8 +136,9 @@ def test_a_revocation_interrupts_a_step_which_keeps_its_output_and_is_not_repeat
         assert output_after_revocation() == ["closed", "undone"]
 
 
-def test_a_run_that_emits_nothing_discards_the_values_of_a_killed_or_failed_one(tmp_path, redis_url):
-    with closing(Site(tmp_path, JOBS, redis_url)) as site:
+@pytest.mark.parametrize("broker", ["redis_url", pytest.param("rabbit_url", marks=pytest.mark.proof)])
+def test_a_run_that_emits_nothing_discards_the_values_of_a_killed_or_failed_one(request, tmp_path, redis_url, broker):
+    with closing(Site(tmp_path, JOBS, request.getfixturevalue(broker), redis_url)) as site:
         site.start_worker("-c", "1")
         for task in ("silent_after_kill", "silent_after_failure"):
             events = site.send(task).stream(timeout=WAIT_S)
