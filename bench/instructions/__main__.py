@@ -75,11 +75,12 @@ def compare(commit: str, only: Sequence[str], folder: Path) -> dict[str, float]:
     counter = InstructionCounter(folder)
     baseline = extract(commit, folder)
     brokers = select_brokers(only)
-    rows = [row for row in ROWS if row in only] or ROWS
+    selected_rows = [row for row in ROWS if row in only] or ROWS
     print(f"Thousands of instructions for each task, in {commit} and now.")
     print(_LINE.format("", "baseline", "now", "ratio", "system calls", "Redis server"), flush=True)
     ratios = {}
     for broker in brokers:
+        rows = [row for row in selected_rows if (broker, row) != ("rabbitmq", "chord")]  # rpc:// counts no chords
         with rabbit_server(folder) if broker == "rabbitmq" else nullcontext() as rabbit:
             old_costs = measure_tree(baseline, rows, counter, rabbit)
             new_costs = measure_tree(ROOT, rows, counter, rabbit)

@@ -14,8 +14,10 @@ from pathlib import Path
 from typing import Any
 
 from bench.instructions import tasks
+from celeriac import chain, chord
 
 _BATCH_CALLS = 512
+_WORKFLOW_TASKS = {"chain": 4, "chord": 16}
 _FIRST_ORDER = 100_000
 """All order numbers have the same length."""
 _TEXT_CHARS_MAX = 40
@@ -65,6 +67,13 @@ class Client:
         for start in range(0, count, _BATCH_CALLS):
             with tasks.app.batch():
                 self._results += map(_CALLS[row], orders[start : start + _BATCH_CALLS])
+
+    def send_workflows(self, row: str, count: int) -> None:
+        """Send chains or chords that have `count` tasks in all."""
+        size = _WORKFLOW_TASKS[row]
+        for _ in range(count // size):
+            steps = [tasks.price.si(_FIRST_ORDER, "EUR") for _ in range(size)]
+            (chain(steps) if row == "chain" else chord(steps[:-1], steps[-1])).delay()
 
     def end_backlog(self, count: int) -> None:
         tasks.report_runs.apply_async((count,), **_CONFIRMED)

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from bench.instructions.system import CountedSystem
 
 ROWS_BY_WORKER = {
-    "-P solo": ("trip", "send", "run", "stored", "traced", "mixed"),
+    "-P solo": ("trip", "send", "run", "stored", "traced", "mixed", "chain", "chord"),
     "-P prefork": ("prefork",),
     "-P prefork -l info -E": ("usual",),
 }
@@ -43,6 +43,9 @@ def measure(system: CountedSystem, row: str) -> Cost:
     if row == "send":
         _sends_cost(system, _WARM_UP_TASKS)
         return _sends_cost(system, _SENDS).per_task(_SENDS)
+    if row in {"chain", "chord"}:
+        _workflows_cost(system, row, _SENDS)
+        return _workflows_cost(system, row, _BACKLOG_TASKS).per_task(_BACKLOG_TASKS)
     if row == "usual":
         system.call(system.client, "listen_to_events")
     # On RabbitMQ, the prefetch window grows during the first long backlog.
@@ -76,6 +79,18 @@ def _sends_cost(system: CountedSystem, count: int) -> Cost:
     system.call(system.client, "end_backlog", count)
     system.run_backlog(count)
     return cost
+
+
+def _workflows_cost(system: CountedSystem, row: str, count: int) -> Cost:
+    client = system.counted_client
+
+    def send_and_run() -> None:
+        system.pause_worker()
+        system.call(client, "send_workflows", row, count)
+        system.call(client, "end_backlog", count)
+        system.run_backlog(count)
+
+    return _cost_of(send_and_run, system, [client.pid, *system.worker_pids])
 
 
 def _backlog_cost(system: CountedSystem, row: str, count: int) -> Cost:
