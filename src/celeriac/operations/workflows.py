@@ -380,9 +380,8 @@ def _concluded_end(record: WorkflowRecord, task_id: str, state: str, error: str)
 
 def _awaited_ids(record: WorkflowRecord) -> list[str]:
     """Return the tasks whose success would change the state of a workflow."""
-    ids = [event.id for event in record.steps.values() if event.state != SUCCESS and not event.is_cancelled][
-        :_DECODED_MAX
-    ]
+    unfinished = [event for event in record.steps.values() if event.state != SUCCESS and not event.is_cancelled]
+    ids = [event.id for event in unfinished[:_DECODED_MAX]]
     if not record.is_ended and record.end_id in record.group_ids:
         ids += ids_before(record.end_id, record.seed, 1)
     elif not record.is_ended and record.end_id:

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 
 import pytest
@@ -334,6 +335,40 @@ class BrokerAdminTests(BrokerTestBase):
         for _ in range(3):
             self.sweep()
         assert self.take_one().cancelled, "the cancellation expired while its message was queued"
+
+    def _publish_in_scope(self, task_id: str, cancel_scope: str) -> None:
+        self.publish(task_id, headers=json.dumps({"cancel_scope": cancel_scope}).encode())
+
+    def test_a_cancellation_reaches_the_work_in_its_name_however_late(self) -> None:
+        self.needs(self.facts.cancels, "does not keep cancellations")
+        self._publish_in_scope("first", "- my%20%C3%A9")
+        self._publish_in_scope("late", "- outer ! my%20%C3%A9 inner")
+        self._publish_in_scope("other", "- outer my")
+        self.admin.cancel(["my é"], 0.05)
+        got = self.take_all(1, limit=1)
+        self.settle(got[0].receipt)
+        sleep_for(0.3 * scale())
+        for _ in range(3):
+            self.sweep()
+        got += self.take_all(2)
+        found = {delivery.message.id: (delivery.cancelled, delivery.revoked_owners) for delivery in got}
+        assert found == {"first": (True, ("my é",)), "late": (True, ("my é",)), "other": (False, ())}
+
+    def test_a_cancellation_spares_a_later_periodic_run_and_the_calls_after_a_day(self) -> None:
+        self.needs(self.facts.cancels, "does not keep cancellations")
+        now_ms = int(time.time() * 1000)
+        hour_ms = 3_600_000
+        scopes = {
+            "earlier-run": f"due:{now_ms - hour_ms}",
+            "later-run": f"due:{now_ms + hour_ms}",
+            "same-day": f"{now_ms + 23 * hour_ms}",
+            "next-day": f"{now_ms + 25 * hour_ms}",
+        }
+        self.admin.cancel(list(scopes))
+        for task_id, scope in scopes.items():
+            self._publish_in_scope(task_id, scope)
+        found = {one.message.id: one.reuses_revoked_id for one in self.take_all(len(scopes)) if one.cancelled}
+        assert found == {"earlier-run": False, "same-day": True}
 
     def test_a_cancellation_of_an_absent_task_runs_out(self) -> None:
         self.needs(

@@ -1,0 +1,107 @@
+"""Revoking a call whose work is running in a real worker."""
+
+from contextlib import closing
+
+import pytest
+
+from celeriac import chord, group
+from support.databases import new_url
+from support.paths import APPS
+from support.waiting import WAIT_S, eventually
+from support.workers import Site
+
+
+def stores(*in_ci):
+    names = ("sqlite", "redis", "postgres", "rabbit")
+    params = [pytest.param(name, marks=() if name in in_ci else pytest.mark.proof) for name in names]
+    return pytest.mark.parametrize("store", params)
+
+
+@pytest.fixture
+def site(store, request, tmp_path):
+    if store in ("redis", "rabbit"):
+        urls = request.getfixturevalue(f"{store}_url"), request.getfixturevalue("redis_url")
+    else:
+        urls = (new_url(request, store, tmp_path),)
+    with closing(Site(tmp_path, APPS / "revoked_jobs.py", *urls)) as site:
+        yield site
+
+
+def sig(site, task, *args, **options):
+    return site.app.signature(f"revoked_jobs.{task}", args, immutable=True, **options)
+
+
+def did(site):
+    return [line for line in site.lines("did") if line != "replayed"]
+
+
+@stores("redis", "postgres")
+@pytest.mark.parametrize("terminate", [False, True])
+def test_a_chord_ends_as_revoked_whichever_member_ends_last(site, terminate):
+    site.start_worker("-c", "2")
+    body = sig(site, "note", "body").on_error(sig(site, "note", "errback"))
+    members = [sig(site, "part", "a"), sig(site, "note", "late", queue="later")]
+    sent = (chord(members, body) | sig(site, "note", "last")).delay()
+    eventually(lambda: did(site), WAIT_S)
+    site.app.revoke(sent.id, terminate=terminate)
+    site.app.control.add_consumer("later")
+    running, late = sent.parent.parent.results
+    eventually(late.ready, WAIT_S)
+    if not terminate:
+        site.release("a")
+    eventually(sent.parent.ready, WAIT_S)
+    assert (late.state, sent.parent.state, sent.state) == ("REVOKED",) * 3
+    assert running.state == ("REVOKED" if terminate else "SUCCESS")
+    assert did(site) == ["a started", "a stopped"]
+
+
+@pytest.mark.parametrize("store", ["redis"])
+def test_the_body_of_a_polled_chord_is_revoked_with_its_workflow(site):
+    site.start_worker("-c", "1")
+    body = sig(site, "note", "body", task_id="body")
+    unlock = site.app.signature("celery.chord_unlock", ("header", body), {"result": [(("member", None), None)]})
+    site.app.revoke(group(unlock).delay().id)
+    eventually(lambda: site.app.AsyncResult("body").state == "REVOKED", WAIT_S)
+
+
+@pytest.mark.delays
+@pytest.mark.parametrize(
+    ("store", "task"),
+    [("rabbit", "part"), ("sqlite", "once_part"), pytest.param("postgres", "part", marks=pytest.mark.proof)],
+)
+def test_a_caller_cleans_up_after_its_running_member_and_waits_for_no_other(site, task):
+    site.start_worker("-c", "2")
+    sent = site.send("calls", group(sig(site, task, "a"), sig(site, "note", "never", queue="unserved")))
+    eventually(lambda: did(site), WAIT_S)
+    sent.revoke()
+    eventually(lambda: site.lines("did").count("replayed") > 2 or sent.ready(), WAIT_S)  # it has looked, and waited
+    site.release("a")
+    eventually(sent.ready, WAIT_S)
+    assert (did(site), sent.state) == (["a started", "a stopped", "undone"], "REVOKED")
+
+
+@pytest.mark.delays
+@stores("redis")
+def test_an_interruptible_call_stops_its_members_although_they_take_every_slot(site):
+    site.start_worker("-c", "1")
+    members = group(sig(site, "async_part", "b"), sig(site, "answers"), sig(site, "part", "a"))
+    sent = (sig(site, "calls", members, True) | sig(site, "note", "next")).delay()
+    eventually(lambda: len(did(site)) == 3, WAIT_S)
+    sent.revoke()
+    eventually(sent.parent.ready, WAIT_S)
+    assert sorted(did(site)[3:-1]) == ["a stopped", "answer stopped", "answer undone", "b stopped"]
+    assert did(site)[-1] == "undone"
+
+
+@stores("redis")
+def test_a_periodic_entry_outlives_the_revocation_of_its_id_but_a_new_call_is_discarded(site):
+    worker = site.start_worker("-c", "1", "-B", environment={"IS_PERIODIC": "1"})
+    eventually(lambda: did(site), WAIT_S)
+    site.app.revoke("sync", terminate=True)
+    eventually(lambda: did(site).count("sync started") == 2, WAIT_S)
+    site.release("sync")
+    warning = "is discarded, because it was sent under an id that had been revoked"
+    assert warning not in worker.output()
+    site.send("note", "new call", task_id="sync")
+    eventually(lambda: warning in worker.output(), WAIT_S)
+    assert "new call" not in did(site)

@@ -1,0 +1,62 @@
+"""An import that is cancelled while its parts run. Each task adds what it does to the file ``did``."""
+
+import asyncio
+import os
+import time
+from pathlib import Path
+
+from celeriac import Celeriac, durable
+
+app = Celeriac("revoked_jobs")
+if os.environ.get("IS_PERIODIC"):
+    entry = {"task": "revoked_jobs.part", "args": ("sync",), "schedule": 0.5, "options": {"task_id": "sync"}}
+    app.conf.beat_schedule = {"sync": entry}
+
+
+@app.task
+def note(text):
+    with Path("did").open("a") as file:
+        file.write(f"{text}\n")
+
+
+@app.task
+def part(name):
+    note(f"{name} started")
+    try:
+        while not Path(f"{name}.go").exists():
+            time.sleep(0.02)
+    finally:
+        note(f"{name} stopped")
+
+
+@app.task(acks_late=False)
+def once_part(name):
+    part(name)
+
+
+@app.task
+async def async_part(name):
+    note(f"{name} started")
+    try:
+        await asyncio.Event().wait()
+    finally:
+        note(f"{name} stopped")
+
+
+@app.task(durable=True)
+async def answers():
+    try:
+        await durable.astep(durable.Step("answer", interruptible=True), async_part.run, "answer")
+    except durable.Cancelled:
+        note("answer undone")
+        raise
+
+
+@app.task(durable=True)
+def calls(workflow, is_interruptible=False):
+    note("replayed")
+    try:
+        durable.call(durable.Step("parts", interruptible=is_interruptible), app.signature(workflow))
+    except durable.Cancelled:
+        durable.step("undo", note.run, "undone")
+        raise

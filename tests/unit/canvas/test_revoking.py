@@ -1,0 +1,208 @@
+"""A revocation ends a call and the work that runs in its name, and nothing else."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from celeriac import Celeriac, chord, durable, group
+from celeriac.exceptions import ChordError
+from celeriac.testing import Sandbox
+
+HOUR_S = 3600
+DAY_S = 24 * HOUR_S
+WEEK_S = 7 * DAY_S
+
+
+@pytest.fixture
+def shop():
+    """Tasks that note what they do in `did`, and their sandbox."""
+    app = Celeriac("shop", broker="memory://", backend="memory://")
+    app.conf.result_expires = None
+    did = []
+
+    @app.task(shared=False)
+    def note(name):
+        did.append(name)
+
+    @app.task(shared=False, rate_limit="1/h")
+    def item(name):
+        did.append(name)
+
+    @app.task(shared=False, bind=True)
+    def retries(self):
+        if not self.request.retries:
+            raise self.retry(countdown=WEEK_S)
+        did.append("retry")
+
+    @app.task(shared=False, bind=True)
+    def replaces(self, workflow):
+        return self.replace(app.signature(workflow))
+
+    @app.task(shared=False, bind=True)
+    def extends(self, member):
+        self.add_to_chord(app.signature(member))
+
+    @app.task(shared=False)
+    def revokes(task_id, fails=False):
+        app.revoke(task_id)
+        note.delay("sent")
+        if fails:
+            raise KeyError
+
+    @app.task(shared=False, durable=True)
+    def calls(workflow, is_interruptible=False):
+        try:
+            durable.call(durable.Step("work", interruptible=is_interruptible), app.signature(workflow))
+        except durable.Cancelled:
+            durable.call("undo", note.si("caller undone"))
+            raise
+
+    @app.task(shared=False, durable=True)
+    def shields(workflow):
+        with durable.shielded():
+            durable.call("work", app.signature(workflow))
+
+    @app.task(shared=False, durable=True)
+    def sleeps():
+        try:
+            durable.sleep("wait", WEEK_S)
+        except durable.Cancelled:
+            durable.sleep("slow clean-up", 60)
+            durable.step("undo", did.append, "sleeper undone")
+            raise
+
+    def late(name="late"):
+        return note.si(name).set(countdown=WEEK_S)
+
+    with app, Sandbox(app) as sandbox:
+        tasks = (note, item, retries, replaces, extends, revokes, calls, shields, sleeps)
+        yield SimpleNamespace(app=app, sandbox=sandbox, did=did, late=late, **{task.__name__: task for task in tasks})
+
+
+def with_errback(shop, name="body"):
+    return shop.note.si(name).on_error(shop.note.si("errback"))
+
+
+SHAPES = {
+    "chain": lambda s: s.note.si("early") | s.late() | s.note.si("last"),
+    "retry": lambda s: s.note.si("early") | s.retries.si() | s.note.si("last"),
+    "chord": lambda s: chord([s.note.si("early"), s.late()], with_errback(s)),
+    "streamed": lambda s: chord(iter([s.note.si("early"), s.late()]), with_errback(s)),
+    "extended": lambda s: chord([s.note.si("early"), s.extends.si(s.late())], with_errback(s)),
+    "nested": lambda s: chord([s.note.si("early"), chord([s.late() | s.late()], with_errback(s))], with_errback(s)),
+    "final group": lambda s: s.note.si("early") | s.late() | group(s.note.si("a"), s.note.si("b")),
+    "group of chains": lambda s: group(s.note.si("early"), s.late() | s.note.si("last")),
+    "map": lambda s: s.item.map(["early", "second", "third"]),
+}
+PLACES = {
+    "sent": lambda s, shape: shape,
+    "replacement": lambda s, shape: s.replaces.si(shape),
+    "nested replacement": lambda s, shape: s.replaces.si(s.replaces.si(shape) | s.note.si("after")),
+    "replaced member": lambda s, shape: chord([s.replaces.si(shape)], with_errback(s)),
+    "call": lambda s, shape: s.calls.si(shape),
+    "call in a chain": lambda s, shape: s.calls.si(s.replaces.si(shape)) | s.note.si("after"),
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize(("shape", "task_id"), [*((shape, None) for shape in SHAPES), ("nested", "import 7: 100% é!")])
+def test_the_id_of_a_call_stands_for_all_its_work(shop, shape, place, task_id):
+    sent = PLACES[place](shop, SHAPES[shape](shop)).apply_async(task_id=task_id)
+    shop.late("bystander").delay()
+    shop.sandbox.advance(1)
+    assert shop.did == ["early"]
+    shop.app.revoke(sent.id)
+    shop.sandbox.advance(5)
+    clean_up = ["caller undone"] if place.startswith("call") else []
+    assert shop.did == ["early", *clean_up]
+    shop.sandbox.advance(3 * WEEK_S)
+    assert shop.did == ["early", *clean_up, "bystander"]
+    assert shop.app.AsyncResult(sent.id).state == "REVOKED"
+    assert sent.ready()
+    assert not shop.sandbox.dead()
+
+
+def test_the_result_of_a_group_revokes_the_earlier_steps(shop):
+    sent = SHAPES["final group"](shop).delay()
+    sent.revoke()
+    shop.sandbox.advance(2 * WEEK_S)
+    assert shop.did == []
+
+
+def test_the_delayed_steps_of_a_revoked_workflow_end_at_once(shop):
+    sent = (shop.late() | shop.note.si("last")).delay()
+    sent.revoke()
+    shop.sandbox.advance(HOUR_S)
+    assert sent.parent.state == "REVOKED"
+
+
+@pytest.mark.parametrize("shape", ["chain", "chord", "nested", "map"])
+def test_a_revoked_member_ends_its_own_work_and_fails_its_chord(shop, shape):
+    member = shop.replaces.si(SHAPES[shape](shop))
+    sent = chord([member, shop.late("sibling")], with_errback(shop)).delay()
+    shop.sandbox.advance(1)
+    sent.parent.results[0].revoke()
+    shop.sandbox.advance(3 * WEEK_S)
+    assert shop.did == ["early", "sibling", "errback"]
+    assert isinstance(sent.result, ChordError)
+    assert shop.app.AsyncResult(sent.parent.results[0].id).state == "REVOKED"
+
+
+def test_the_steps_after_a_replacement_do_not_run_in_its_name(shop):
+    sent = (shop.replaces.si(shop.note.si("a") | shop.note.si("b")) | shop.late()).delay()
+    shop.sandbox.advance(1)
+    sent.parent.revoke()
+    shop.sandbox.advance(2 * WEEK_S)
+    assert shop.did == ["a", "b", "late"]
+
+
+@pytest.mark.parametrize(("fails", "callback"), [(False, "link"), (True, "errback")])
+def test_the_callbacks_of_a_running_step_and_the_tasks_that_it_sends_go_on(shop, fails, callback):
+    step = shop.revokes.si("order", fails).on_error(shop.note.si("errback"))
+    step.link(shop.note.si("link"))
+    (step | shop.note.si("next") | shop.note.si("last")).apply_async(task_id="order")
+    shop.sandbox.drain()
+    assert sorted(shop.did) == [callback, "sent"]
+
+
+def test_a_shielded_call_goes_on(shop):
+    sent = (shop.shields.si(shop.late()) | shop.note.si("next")).delay()
+    shop.sandbox.advance(1)
+    sent.revoke()
+    shop.sandbox.advance(2 * WEEK_S)
+    assert shop.did == ["late"]
+
+
+@pytest.mark.parametrize("is_interruptible", [False, True])
+@pytest.mark.parametrize("place", ["sent", "nested replacement", "replaced member"])
+def test_a_caller_cleans_up_after_its_durable_members(shop, place, is_interruptible):
+    members = group(PLACES[place](shop, shop.sleeps.si()), shop.retries.si(), shop.note.si("x").set(queue="paused"))
+    shop.app.operations.queues.pause("paused")
+    sent = shop.calls.delay(members, is_interruptible)
+    shop.sandbox.advance(1)
+    sent.revoke()
+    shop.sandbox.advance(80)
+    assert shop.did == ["sleeper undone", "caller undone"]
+    assert sent.state == "REVOKED"
+
+
+@pytest.mark.parametrize(("terminate", "expected"), [(False, ["sleeper undone"]), (True, [])])
+def test_a_waiting_durable_step_is_woken_by_the_revocation_of_its_workflow(shop, terminate, expected):
+    sent, other = (shop.replaces.delay(shop.sleeps.si() | shop.note.si("next")) for _ in range(2))
+    shop.sandbox.advance(1)
+    sent.revoke(terminate=terminate)
+    shop.sandbox.advance(61)
+    assert shop.did == expected
+    shop.sandbox.advance(WEEK_S)
+    assert (shop.did, other.state) == ([*expected, "next"], "SUCCESS")
+
+
+def test_a_revoked_id_is_free_after_a_day_although_its_old_work_never_runs(shop):
+    shop.replaces.apply_async((group(shop.late(), shop.retries.si()),), task_id="sync")
+    shop.sandbox.advance(1)
+    shop.app.revoke("sync")
+    for hours in (20, 40, 60):
+        shop.sandbox.advance(20 * HOUR_S)
+        shop.note.apply_async((hours,), task_id="sync")
+    shop.sandbox.advance(2 * WEEK_S)
+    assert shop.did == [40, 60]
