@@ -11,7 +11,7 @@ that `unique_by` or `debounce_by` names.
 In general, every call is published, and a child decides before each run. The call that starts is the *owner*, and it
 leaves its outcome in the state store. An equal call returns to its queue with a delay until that outcome is there. It
 then ends with the same outcome under its own id, and its callbacks and its workflow go on. An owner counts only while
-its record exists, so if it is lost, deleted or forgotten, the next call runs.
+its record exists, so if it is lost, revoked, deleted or forgotten, the next call runs.
 
 The sender takes a *shortcut* if nothing depends on the call and it is published at once. That is, the call has no given
 id, callback or workflow, is no retry, and is not sent in a transaction or in ``app.batch()``. A unique call is then not

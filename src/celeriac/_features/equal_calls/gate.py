@@ -6,7 +6,7 @@ call, or is superseded.
 
 A call that runs is an *owner*. Its record, ``equal-run:ID``, shows how far it has got, and finally holds its outcome.
 An owner counts only while that record exists, and the record of a running owner expires unless its process renews it.
-An owner that is lost, deleted or forgotten therefore leaves the work to the next call.
+An owner that is lost, revoked, deleted or forgotten therefore leaves the work to the next call.
 """
 
 from __future__ import annotations
@@ -172,7 +172,6 @@ class SharedOutcome(NamedTuple):
     owner_id: str
     value: Any = None
     error: BaseException | None = None
-    is_revoked: bool = False
     cleared_links: tuple[str, ...] = ()
     """The attributes of its request that the run has emptied, as with ``self.request.chain = None``."""
 
@@ -314,6 +313,9 @@ class CallGate:
             purge, *survivors = last_purge(self._store, run.queue)
             if purge != run.purge and owner.id not in survivors:
                 return None
+        # Neither a replacement nor a node that discards a revoked retry updates the owner's record.
+        if run.phase in {"queued", "replaced"} and self._is_revoked(owner.id):
+            return None
         return run
 
     def _follow(self, owner: ComparedCall, run: _Run) -> Decision:
@@ -324,9 +326,8 @@ class CallGate:
             self._mark_skipped()
         if run.phase == "ended":
             return self._outcome_of(run, owner)._replace(cleared_links=run.cleared_links)
-        # Neither a replacement nor a node that discards a revoked retry updates the owner's record.
-        record = None if run.phase == "running" else self._final_record(owner.id)
-        if record is not None and (run.phase == "replaced" or record.state == REVOKED):
+        record = self._final_record(owner.id) if run.phase == "replaced" else None
+        if record is not None and record.state != REVOKED:
             return self._outcome_in(record, owner)
         waited_s = self._now - max(owner.started_at, self._call.stamp.sent_at)
         if self._fields.parent_id == owner.id and waited_s > _CHILD_WAIT_MAX_S:
@@ -362,7 +363,7 @@ class CallGate:
             return SharedOutcome(owner.id, error=error)
         if meta.status == SUCCESS:
             return SharedOutcome(owner.id, meta.marked_result or meta.result)
-        return SharedOutcome(owner.id, error=meta.result, is_revoked=meta.status == REVOKED)
+        return SharedOutcome(owner.id, error=meta.result)
 
     def _copy_stream(self, owner: ComparedCall) -> None:
         """Give this call the output of its owner. A copy can expire and be forgotten with its own result."""
@@ -401,7 +402,7 @@ class CallGate:
         """Return whether a call of the burst that supersedes this one may still start."""
         lost_after_s = debounce.wait_s + LEASE_S
         for call in (burst.last, *burst.fallbacks):
-            if history.has_started(call):
+            if history.has_started(call) and not self._is_revoked(call.id):
                 return False
             if rules.supersedes(call, self._call) and late_s < lost_after_s and not self._is_revoked(call.id):
                 return True
@@ -479,6 +480,12 @@ class CallGate:
                 if outcome is None or outcome.state != SUCCESS:
                     raise
                 end()  # the value may be too large for this store
+
+    def record_revoked(self) -> None:
+        """Free the key. A revocation concerns only this call, so it is no outcome that equal calls could share."""
+        self.withdraw()
+        with self._logging_errors():
+            self._mark_skipped()
 
     def withdraw(self) -> None:
         """Leave the work to an equal call."""
@@ -573,15 +580,20 @@ def _decode(data: bytes | None, kind: type[T]) -> T | None:
 
 
 def forget_waiting_calls(app: AppLike, task_ids: Sequence[str]) -> None:
-    """Free the keys of those calls that wait for a run. A missing result does not show that, because it may be ignored."""
+    """Free the keys of revoked calls that have not ended. A missing result does not show that, because it may be ignored.
+
+    Equal calls are then published again. A call that is running may still succeed, so it keeps its record, and workers
+    have those calls wait for its end.
+    """
 
     def forget(store: AtomicKvStore) -> None:
         records = store.get_many([RUN_KEY + task_id for task_id in task_ids])
         freed_keys = []
         for task_id, data in zip(task_ids, records, strict=True):
             run = _decode(data, _Run)
-            # A call that starts meanwhile keeps its record, so workers still find its duplicates.
-            if run is None or (run.phase == "queued" and store.compare_and_set(RUN_KEY + task_id, data, None, None)):
+            if run is not None and run.phase == "queued":
+                store.compare_and_set(RUN_KEY + task_id, data, None, None)
+            if run is None or run.phase != "ended":
                 freed_keys.append(CALL_KEY + task_id)
         if freed_keys:
             store.delete_many(freed_keys)

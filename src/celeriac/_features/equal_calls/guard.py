@@ -99,9 +99,11 @@ class EqualCallGuard(RunGuard):
         self._gate.stop()
 
     def record_final_state(self, outcome: Outcome) -> None:
-        """Give equal calls the final outcome of this one, even if its own result is ignored."""
+        """Give equal calls the final outcome of this one, even if its own result is ignored, or leave the work to them."""
         builder = self._builder
-        if not builder.run.retry_calls:
+        if outcome.state == states.REVOKED:
+            self._gate.record_revoked()
+        elif not builder.run.retry_calls:
             self._gate.record_end(_shared_record(builder, outcome), cleared_links(builder.fields, builder.run.context))
 
 
@@ -127,15 +129,11 @@ def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *,
     return JobResult(states.SKIPPED, ACK, follow_ups=(copy,))
 
 
-def _answer_equal_call(delivery: DeliveredCall, shared: SharedOutcome) -> JobResult | FinalState:
+def _answer_equal_call(delivery: DeliveredCall, shared: SharedOutcome) -> JobResult:
     """End a call with the outcome of its owner, and let its workflow go on. Raises BackendUnavailable."""
     builder = delivery.builder
     log_tasks.run_shared(builder.fields, shared.owner_id)
     text = f"shares the run of {shared.owner_id}"
-    if shared.is_revoked:
-        return FinalState(
-            states.REVOKED, "TaskRevokedError", (f"{text}, which was revoked",), discard_reason="duplicate"
-        )
     if shared.error is None:
         outcome = Outcome(states.SUCCESS, restore_result(builder.run, shared.value))
     else:
@@ -163,8 +161,7 @@ def _shared_record(builder: OutcomeBuilder, outcome: Outcome) -> Record | None:
         compression=results.compression,
     )
     if outcome.error is not None:
-        state = states.REVOKED if outcome.state == states.REVOKED else states.FAILURE
-        return failure_record(head, outcome.error, None, env.clock.wall(), state, results.body_bytes_max)
+        return failure_record(head, outcome.error, None, env.clock.wall(), states.FAILURE, results.body_bytes_max)
     try:
         value = tuple_if_handle(outcome.value)
         if builder.run.dump_result is not None:

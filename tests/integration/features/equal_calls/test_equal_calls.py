@@ -51,6 +51,21 @@ def test_racing_calls_share_the_run_of_an_owner_whose_process_is_killed(shop):
         assert started(shop, name) == [winner] * 2
 
 
+def test_the_other_calls_choose_another_to_run_when_their_owner_is_terminated(shop):
+    shop.start_worker("-c", "3")
+    results = {name: send_chains(shop, name, range(3)) for name in ("unique", "debounced")}
+    eventually(lambda: all(map(shop.lines, results)))
+    owners = [chains.results.pop(started(shop, name)[0]).parent for name, chains in results.items()]
+    shop.app.control.revoke([owner.id for owner in owners], terminate=True)
+    eventually(lambda: all(owner.state == "REVOKED" for owner in owners))
+    (shop.folder / "open").touch()
+    for name, chains in results.items():
+        values = [result.get(WAIT_S) for result in chains.results]
+        _, successor = started(shop, name)
+        assert values == [successor] * 2
+    assert started(shop, "debounced") == [2, 1]
+
+
 def test_revoking_a_ready_call_frees_its_key_without_a_worker(shop):
     unique = shop.app.tasks["unique"]
     revoked = unique.delay("unique", 1)

@@ -477,3 +477,37 @@ def test_calls_of_a_stranger_all_run_if_a_decorator_may_have_shifted_their_key(a
     with_session = wraps(notify)(lambda *args: notify("session", *args))
     task = app.task(unique_for=60, unique_by="user", shared=False)(with_session)
     assert [from_stranger(task, user).get() for user in ("ann", "bob")] == ["ann", "bob"]
+
+
+@both_options
+@pytest.mark.parametrize("phase", ["retrying", "replaced", "suspended"])
+def test_a_revoked_owner_leaves_the_work_to_an_equal_call(app, sandbox, options, winner, phase):
+    replacement = app.task(name="replacement", shared=False)(lambda: None)
+
+    def body(task, revision):
+        if revision != winner:
+            return revision
+        if phase == "replaced":
+            return task.replace(replacement.si().set(countdown=100))
+        return durable.sleep("pause", 100) if phase == "suspended" else retry_once(task, revision)
+
+    work, _ = define(app, options, body, durable=phase == "suspended")
+    results = {}
+    for revision in (1, 2):
+        results[revision] = work.apply_async([revision], task_id=f"r{revision}")
+        sandbox.advance(1)
+    sandbox.advance(10)
+    owner = results.pop(winner)
+    owner.revoke()
+    ((revision, other),) = results.items()
+    assert other.get(30) == revision
+    assert owner.state == "REVOKED"
+
+
+def test_a_plain_call_does_not_get_the_result_of_a_revoked_call_that_has_replaced_itself(app, sandbox):
+    later = app.task(name="replacement", shared=False)(lambda: None).si().set(countdown=100)
+    work, _ = define(app, UNIQUE, lambda task, n: task.replace(later) if n == 1 else n)
+    first = work.delay(1)
+    sandbox.drain()
+    first.revoke()
+    assert work.delay(2).get(30) == 2
