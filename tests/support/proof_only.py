@@ -16,6 +16,7 @@ _VARIANTS = {
     # The same behaviour on a further store, queue type or pool.
     "test_unstarted_tasks_of_a_dead_worker_start_elsewhere": "tree-sqlite|node-redis|main",
     "test_the_other_calls_choose_another_to_run_when_their_owner_is_terminated": "sqlite|rabbit",
+    "test_a_running_task_that_sleeps_is_terminated": "threads of asyncio",
     "test_any_death_at_any_moment_is_survived": "idle|all",
     "test_a_shutdown_counts_the_running_task_and_not_the_reserved_one": "redis|quorum|classic",
     "test_a_task_that_waited_for_a_limit_is_not_marked_as_redelivered": "sqlite|quorum",

@@ -174,3 +174,24 @@ def test_a_task_killed_with_a_neighbours_process_runs_again(played: Played) -> N
         return
     assert long.get(timeout=30 * SCALE) == "second"
     assert time.monotonic() - before < limit_s(30 * SCALE)
+
+
+def test_the_clean_up_of_a_terminated_coroutine_may_take_longer_than_that_after_a_hard_limit(site: Site) -> None:
+    site.start_worker("-c", "1")
+    result = site.send("slow_clean_up_async", "victim", 1.5)
+    eventually(lambda: site.lines("victim"))
+    result.revoke(terminate=True)
+    ends_as(TaskRevokedError, result, "REVOKED")
+    assert site.lines("victim") == ["begin", "cleaned up"]
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("pool", ["asyncio", "threads"])
+def test_a_task_that_ends_late_after_its_hard_limit_costs_no_neighbour_its_run(site: Site, pool: str) -> None:
+    site.start_worker("-P", pool, "-c", "4")
+    neighbour = site.send("neighbour_async", 0, 10, "neighbour")
+    eventually(lambda: site.lines("neighbour"))
+    ends_as(TimeLimitExceeded, site.send("slow_clean_up_async", "victim", 2, time_limit=0.5))
+    assert not neighbour.ready()
+    neighbour.get(timeout=30 * SCALE)
+    assert site.lines("neighbour") == ["0 begin", "0 end"]

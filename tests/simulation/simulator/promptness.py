@@ -115,9 +115,9 @@ class Promptness:
         policy = world.plan.policy
         terminated_at = max(self._terminated_at.get(fact.task, inf), began.at)
         neighbours_s = 0.0 if world.plan.pool_of(plan).kills else 5.0
-        # Only a task that ignores the signal uses up the time that a process of its own gets to unwind.
-        unwinds = plan.stubborn and not neighbours_s
-        stall_timeout_s = more_s + (policy.unwind_wait_s if unwinds else policy.interrupt_wait_s + neighbours_s)
+        # Only a task that ignores the signal uses up the time that it gets to unwind.
+        unwind_s = policy.unwind_wait_s if plan.stubborn else policy.interrupt_wait_s
+        stall_timeout_s = more_s + unwind_s + neighbours_s
         if fact.at > terminated_at + stall_timeout_s:
             world.violation(f"{fact.task} ran for {fact.at - terminated_at:.2f} s after it was to be terminated")
         if plan.hard_s is not None:

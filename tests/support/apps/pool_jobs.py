@@ -236,6 +236,16 @@ async def long_once_async(name: str) -> str:
     return "first" if is_first else "second"
 
 
+@app.task
+async def slow_clean_up_async(name: str, clean_up_s: float) -> None:
+    try:
+        note(name, "begin")
+        await asyncio.sleep(_BOUND_S)
+    finally:
+        await asyncio.sleep(clean_up_s)
+        note(name, "cleaned up")
+
+
 # Tasks that kill their process.
 
 

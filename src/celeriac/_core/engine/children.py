@@ -14,6 +14,7 @@ from celeriac._core.engine.state import (
     NEIGHBOURS_S,
     RETIRE_WAIT_S,
     SPARE,
+    STUCK,
     ChildState,
     EngineState,
     PendingSpawn,
@@ -68,25 +69,37 @@ def kill(child: ChildState, out: StepOutput) -> None:
     out.effects.append(KillChild(child.id))
 
 
-def mark_for_kill(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
-    """Replace a child whose job ignores an interrupt, and kill it once its other running jobs finish."""
-    if child.marked_for_kill or child.killed:
+def mark_for_kill(state: EngineState, child: ChildState, seq: int, now: Now, out: StepOutput) -> None:
+    """Replace a child whose job `seq` ignores an interrupt, and kill it once its other running jobs finish."""
+    if seq in child.stuck_seqs or child.killed:
         return
     if all(job.interrupted or job.started_at is None for job in child.in_flight.values()):
         kill(child, out)
         return
-    child.marked_for_kill = True
+    child.stuck_seqs.add(seq)
     child.leaving = True
-    _replace_early(state, child, out)
+    if not child.pool_state.policy.in_main:  # the successor of the main process cannot start beside it
+        _replace_early(state, child, out)
     unstarted = unstarted_jobs(child)
     if unstarted:
         recall(child, unstarted, out)
-    state.alarm(now.monotonic + NEIGHBOURS_S, END, child.id)
+    state.alarm(now.monotonic + NEIGHBOURS_S, STUCK, child.id, seq)
+
+
+def unmark_for_kill(state: EngineState, child: ChildState, seq: int) -> None:
+    """Note that a job which has ignored an interrupt has ended after all, so that it is no reason to kill its child.
+
+    A child whose successor has been started exits when its other jobs have finished. Any other takes jobs again.
+    """
+    child.stuck_seqs.remove(seq)
+    has_to_leave = child.stuck_seqs or child.retired or child.killed or state.stopping
+    if child.replace and not has_to_leave:
+        child.leaving = False
 
 
 def leave_if_empty(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
     """Retire a leaving child that is empty, or kill a condemned one that has only interrupted jobs left."""
-    if child.marked_for_kill and all(job.interrupted for job in child.in_flight.values()):
+    if child.stuck_seqs and all(job.interrupted for job in child.in_flight.values()):
         kill(child, out)
     elif child.up and not child.in_flight and not child.retired and not child.killed:
         child.retired = True

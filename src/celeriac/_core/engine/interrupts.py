@@ -102,5 +102,4 @@ def terminate(
     child.interrupted_at = now.monotonic
     out.effects.append(InterruptJob(child.id, job.seq, "terminate", signal))
     # If the job ignores the signal, its process is killed.
-    wait_s = state.policy.interrupt_wait_s if child.pool_state.shared else state.policy.unwind_wait_s
-    state.alarm(now.monotonic + wait_s, KILL, child.id, job.seq)
+    state.alarm(now.monotonic + state.policy.unwind_wait_s, KILL, child.id, job.seq)

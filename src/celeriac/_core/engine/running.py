@@ -30,7 +30,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from celeriac._core.engine.children import begin_retirement, kill, leave_if_empty, mark_for_kill
+from celeriac._core.engine.children import begin_retirement, kill, leave_if_empty, mark_for_kill, unmark_for_kill
 from celeriac._core.engine.dispatch import recall
 from celeriac._core.engine.effects import FinalState, InterruptJob, OutcomeDropped, SettleItem
 from celeriac._core.engine.events import (
@@ -67,6 +67,7 @@ from celeriac._core.engine.state import (
     RETIRE_WAIT_S,
     SOFT,
     SPARE,
+    STUCK,
     Alarm,
     ChildState,
     EngineState,
@@ -152,6 +153,8 @@ def _free_slot(
         child.done_s += least_time_s(job, event, event.follow_ups)
     if job.started_at is not None:
         child.seen -= 1
+        if job.seq in child.stuck_seqs:
+            unmark_for_kill(state, child, job.seq)
         if job.phase == "waiting":
             stop_waiting(state, child, job, now, out)
 
@@ -251,7 +254,9 @@ def fire_alarms(state: EngineState, now: Now, out: StepOutput) -> None:
         elif alarm.seq not in child.in_flight:
             continue
         elif alarm.kind == KILL:
-            mark_for_kill(state, child, now, out)
+            mark_for_kill(state, child, alarm.seq, now, out)
+        elif alarm.kind == STUCK:
+            kill(child, out)
         else:
             _enforce_time_limit(state, child, alarm, now, out)
 
@@ -289,7 +294,7 @@ def _drop_stale_alarms(state: EngineState) -> None:
 
 
 def _end(state: EngineState, child: ChildState, now: Now, out: StepOutput) -> None:
-    if child.in_flight and not child.marked_for_kill:
+    if child.in_flight:
         # The child exits when its jobs finish, and their own limits bound that.
         state.alarm(now.monotonic + RETIRE_WAIT_S, END, child.id)
     else:

@@ -95,6 +95,8 @@ END = 3
 """The alarm for a child that should have exited."""
 SPARE = 4
 """The alarm for a child that may have been unneeded for long enough to retire."""
+STUCK = 5
+"""The alarm for a job that still ignores an interrupt when the other jobs of its child have had their time."""
 
 # The states are strings, because looking up the member of an enum is slow on the path of every task.
 JobPhase = Literal["pending", "confirming", "recalled", "running", "waiting"]
@@ -239,7 +241,6 @@ class ChildState:
         "killed",
         "lead",
         "leaving",
-        "marked_for_kill",
         "pool_state",
         "progress_at",
         "recalls",
@@ -247,6 +248,7 @@ class ChildState:
         "retired",
         "seen",
         "slots",
+        "stuck_seqs",
         "up",
         "waits",
     )
@@ -265,7 +267,7 @@ class ChildState:
         self.up = False
         """Whether the child has reported that it is ready."""
         self.leaving = False
-        """Whether the child gets no more jobs. `retired`, `marked_for_kill` and `killed` imply it, and may coincide."""
+        """Whether the child gets no more jobs. `retired`, `stuck_seqs` and `killed` imply it, and may coincide."""
         self.replace = not alone
         """Whether a replacement is started when the child dies."""
         self.has_idle_alarm = False
@@ -275,8 +277,8 @@ class ChildState:
         self.retired = False
         """Whether the child was asked to exit."""
         self.killed = False
-        self.marked_for_kill = False
-        """Whether a job ignores an interrupt. The child is then killed once its other jobs finish."""
+        self.stuck_seqs: set[int] = set()
+        """The jobs that ignore an interrupt. Unless they end, the child is killed once its other jobs finish."""
         self.has_finished_job = False
         """Whether the child has finished at least one job."""
         self.failures = failures
@@ -413,7 +415,7 @@ class Alarm(Struct, frozen=True, order=True, gc=False):
 
     at: float
     kind: int
-    """`SOFT`, `HARD` or `KILL` for a job; `END` or `SPARE` for a child."""
+    """`SOFT`, `HARD`, `KILL` or `STUCK` for a job; `END` or `SPARE` for a child."""
     child: int
     seq: int
 

@@ -23,7 +23,7 @@ from celeriac._core.runtime.asyncio_internals import done_callbacks, patch_creat
 _UNWIND_S = 2.0
 """How long cancelled subtasks get to end."""
 _HARD_UNWIND_S = 0.5
-"""The same after a hard limit or a termination. The node ends the process one second after those."""
+"""The same after a hard limit or a termination. The node ends the process one second after a hard limit."""
 _POLL_S = 0.1
 _NOT_ENDED = "they did not end when they were cancelled"
 _FORWARDING_MODULES = ("asyncio.tasks", "asyncio.taskgroups", "opentelemetry.instrumentation.asyncio", "wrapt.wrappers")

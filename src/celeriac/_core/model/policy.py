@@ -354,7 +354,7 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     interrupt_wait_s: float = 1.0
     """How long a hard interrupt may take before the child is killed."""
     unwind_wait_s: float = 5.0
-    """How long a terminated task with a process of its own may run its ``finally`` blocks before it is killed."""
+    """How long a terminated task may run its ``finally`` blocks before its child is killed."""
     respawn_max_s: float = 10.0
     """The maximum delay before restarting a child that keeps dying during startup."""
     searches: bool = True

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celeriac._core.engine.effects import KillChild, RunJobs, SpawnChild
+from celeriac._core.engine.effects import KillChild, RetireChild, RunJobs, SpawnChild
 from celeriac._core.engine.events import (
     ChildDied,
     Delivered,
@@ -18,6 +18,7 @@ from celeriac._core.engine.events import (
 from celeriac._core.engine.state import FAILURE_PATH_TRIES_MAX
 from celeriac._core.model.attempts import Cause
 from celeriac._core.model.message import Ack, Bury, ErrorSummary, Receipt, Release
+from celeriac._core.model.policy import PoolPolicy
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SUCCESS
 
 KILLED = "signal 9 (SIGKILL)"
@@ -118,7 +119,7 @@ def test_a_run_whose_lease_was_lost_is_not_settled(node):
 
 @pytest.mark.parametrize("cause", ["recycled", "stuck"])
 def test_a_replacement_child_waits_for_room_in_the_slot_table(driver, cause):
-    node = driver(slots=2, interrupt_wait_s=0.001)
+    node = driver(slots=2, unwind_wait_s=0.001)
     most = node.policy.pools[0].children_max
     for child in range(1, most + 1):
         assert node.of(SpawnChild) == [SpawnChild(child, "threads")]
@@ -135,6 +136,48 @@ def test_a_replacement_child_waits_for_room_in_the_slot_table(driver, cause):
     assert not node.of(KillChild)
     node.step(ChildDied(1, (), KILLED))
     assert node.of(SpawnChild) == [SpawnChild(most + 1, "threads")]
+
+
+def terminated_beside_a_neighbour(node):
+    """Start two jobs in one child, terminate the first, and return both."""
+    node.up(slots=2)
+    jobs = node.deliver("late", "late")
+    for job in jobs:
+        node.started(job)
+    node.step(TasksCancelled(("id1",), terminate=True))
+    return jobs
+
+
+def test_a_terminated_job_in_a_shared_child_has_five_seconds_and_then_its_neighbours_have_five(driver):
+    node = driver(slots=2)
+    terminated_beside_a_neighbour(node)
+    for effect in (SpawnChild, KillChild):
+        node.tick(4.5)
+        assert not node.of(effect)
+        node.tick(0.5)
+        assert node.of(effect)
+
+
+def test_a_job_that_ends_late_costs_no_neighbour_its_run(driver):
+    node = driver(slots=2)
+    terminated, neighbour = terminated_beside_a_neighbour(node)
+    node.tick(5.0)
+    node.finished(terminated, state=FAILURE)
+    node.tick(60.0)
+    node.finished(neighbour)
+    assert not node.state.children[1].killed
+    assert node.of(RetireChild) == [RetireChild(1)]
+
+
+def test_the_main_process_takes_jobs_again_when_a_job_has_ended_late(driver):
+    node = driver(pools=(PoolPolicy("threads", slots=2, kills=False, in_main=True),))
+    terminated, _ = terminated_beside_a_neighbour(node)
+    node.tick(5.0)
+    node.finished(terminated, state=FAILURE)
+    (failure_path,) = node.jobs()
+    node.finished(failure_path, state=REVOKED)
+    node.tick(60.0)
+    assert node.deliver("late")
 
 
 # ---------------------------------------------------------------- linked

@@ -241,7 +241,7 @@ def test_a_shared_child_is_killed_if_a_terminated_job_does_not_stop(driver):
     (job,) = node.deliver("late")
     node.started(job)
     node.step(TasksCancelled(("id1",), terminate=True))
-    node.tick(1.0)
+    node.tick(5.0)
     assert node.of(KillChild)
 
 
