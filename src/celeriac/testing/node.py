@@ -28,14 +28,16 @@ from celeriac._core.limits.table import LimitTable
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.context import Run, under_limits
 from celeriac._core.model.errors import SoftTimeLimitExceeded
-from celeriac._core.model.message import Delivery, Message, Receipt, Settlement
+from celeriac._core.model.message import Ack, Delivery, Message, Receipt, Settlement
 from celeriac._core.model.policy import BATCH_POOL, Batching
 from celeriac._core.model.ports import Clock, StateBackend
 from celeriac._core.model.run import JobResult, Runnable
-from celeriac._core.model.states import SKIPPED
+from celeriac._core.model.states import FAILURE, SKIPPED
 from celeriac._core.model.task_exit import reported_error
+from celeriac._core.pools.hosts import SOFT_SIGNAL
 from celeriac._core.runtime.django_threads import lent_connections
 from celeriac._core.runtime.event_loop import borrowed_loop
+from celeriac._core.system.signals import signal_number
 from celeriac._core.wire.ipc import JobFrame
 from celeriac._core.wire.protocol2 import decode_head
 from celeriac._features.batches.buffer import (
@@ -337,6 +339,7 @@ class SandboxNode:
         """Run one job, or the jobs of one batch."""
         frames = [_frame_of(job) for job in jobs]
         child.running = jobs[0].seq
+        child.pending_interrupt = None  # the previous job may have ended before it was raised
         child.start_reported = bool(child.batch)
         child.began_at = self._clock.monotonic()
         results = self._perform_or_crash(child, frames, perform)
@@ -460,15 +463,31 @@ class SandboxNode:
         self._events.append(ev.ChildReady(number, self._state.pools[pool].policy.slots if child.batch else 1))
 
     def _recall(self, effect: fx.RecallJobs) -> None:
-        child = self._children[effect.child]
+        child = self._children.get(effect.child)
+        if child is None:  # it has died, which the engine learns next
+            return
         back = tuple(job.seq for job in child.jobs if job.seq in effect.seqs)
         child.jobs = deque(job for job in child.jobs if job.seq not in back)
         self._events.append(ev.JobsReturned(child.id, back))
 
     def _interrupt(self, effect: fx.InterruptJob) -> None:
-        child = self._children[effect.child]
-        if child.running == effect.seq:
-            child.pending_interrupt = SoftTimeLimitExceeded() if effect.how == "soft" else SandboxKill()
+        child = self._children.get(effect.child)
+        if child is None:
+            return
+        if child.batch is not None and effect.how == "terminate":
+            self._leave_batch(child, effect.seq)
+        elif child.running == effect.seq:
+            is_soft = effect.how == "soft" or (
+                effect.how == "terminate" and signal_number(effect.signal) == SOFT_SIGNAL
+            )
+            child.pending_interrupt = SoftTimeLimitExceeded() if is_soft else SandboxKill()
+
+    def _leave_batch(self, child: _Child, seq: int) -> None:
+        """End a terminated call if it still waits for its batch. A batch that is running goes on."""
+        others = [(due_at, job) for due_at, job in child.members if job.seq != seq]
+        if len(others) < len(child.members):
+            child.members = others
+            self._events.append(ev.JobFinished(child.id, seq, FAILURE, Ack(), runtime_s=0.0))
 
     def _settle(self, effect: fx.Settle) -> None:
         settlements: list[Settlement] = []

@@ -524,3 +524,40 @@ def test_the_app_is_restored_when_the_sandbox_closes():
     assert add.delay(1, 2).get() == 3
     with pytest.raises(RuntimeError, match="not open"):
         sandbox.drain()
+
+
+# ---------------------------------------------------------------- revoking
+
+
+def test_a_revoked_call_that_the_worker_holds_for_a_limit_does_not_run(app, sandbox):
+    task = app.task(name="rated", rate_limit="1/s", shared=False)(lambda: None)
+    results = [task.delay(), task.delay()]
+    sandbox.drain()
+    results[1].revoke()
+    sandbox.advance(5)
+    assert [result.state for result in results] == ["SUCCESS", "REVOKED"]
+
+
+@pytest.mark.parametrize(("signal", "state"), [("SIGTERM", "REVOKED"), ("SIGUSR1", "SUCCESS")])
+def test_a_terminated_task_is_interrupted_where_it_advances_the_clock(app, sandbox, signal, state):
+    @app.task(bind=True, shared=False)
+    def work(self):
+        app.control.revoke(self.request.id, terminate=True, signal=signal)
+        with pytest.raises(SoftTimeLimitExceeded):
+            sandbox.advance(1)
+
+    result = work.delay()
+    sandbox.advance(5)
+    assert result.state == state
+
+
+def test_a_terminated_call_leaves_the_batch_that_it_waits_for(app, sandbox):
+    @app.batch_task(size=3, wait=1, shared=False)
+    def store(items):
+        return [list(items)] * len(items)
+
+    terminated, other = store.delay(1), store.delay(2)
+    sandbox.drain()
+    terminated.revoke(terminate=True)
+    assert other.get() == [2]
+    assert terminated.state == "REVOKED"
