@@ -201,7 +201,6 @@ class Comparison:
         may_be_dropped = call.kind == "debounced" and call.label in self._trace.outcomes and not call.task_id
         if not owners and not (may_be_dropped and equal_calls & self._affected):
             yield f"neither {call.label} nor an equal call has run"
-        # A unique call in a replacement is no duplicate of one that its workflow has made outside that replacement.
-        duplicates = owners - self._affected - _labels(one for one in self._calls.values() if one.kind == "replaced")
+        duplicates = owners - self._affected
         if call.kind != "debounced" and len(duplicates) > 1:
             yield f"the equal calls {sorted(duplicates)} have all run"

@@ -27,6 +27,7 @@ from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.execution.chords import resolve_next_step, retry_backend_call
 from celeriac._core.limits.lanes import ORDER
 from celeriac._core.model.call import RequestFields
+from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, parts_of
 from celeriac._core.model.durable import COPY_PROPERTY, caller_of
 from celeriac._core.model.equal_calls import (
@@ -53,6 +54,7 @@ from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.run import ResultPolicy
 from celeriac._core.model.states import READY_STATES, REVOKED, SUCCESS
 from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.model.unfit import UNFIT_PROPERTY
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._core.system.fork import after_fork
@@ -536,12 +538,14 @@ def _compared_call(fields: RequestFields, stamp: SendStamp | None, now: float) -
         stamp = replace(stamp, sent_at=min(stamp.sent_at, now), arrived_at=now)
     tick = fields.headers.get(TICK_HEADER)
     is_tick = isinstance(tick, dict) and fields.id in (tick.get("id"), tick.get("task_id"))
+    names_replaced_tasks = fields.replaced_task_nesting > 0 and not follows_celery()
     return ComparedCall(
         fields.id,
         stamp,
         periodic_entry=str(fields.headers.get("periodic_task_name", "")) if is_tick else "",
         root_id=fields.root_id or fields.id,
         nesting=fields.replaced_task_nesting,
+        runs_for=decode_scope(fields.cancel_scope).owners if names_replaced_tasks else (),
     )
 
 

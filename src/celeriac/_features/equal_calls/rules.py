@@ -38,6 +38,8 @@ class ComparedCall(Struct, frozen=True, omit_defaults=True):
     """The number of replacements that have led to it."""
     started_at: float = 0.0
     """Set for an owner."""
+    runs_for: tuple[str, ...] = ()
+    """For part of a replacement, the ids of the calls in whose name it runs, if its message tells all of them."""
 
     @property
     def order(self) -> tuple[float, str]:
@@ -84,7 +86,7 @@ class KeyHistory(Struct, frozen=True, omit_defaults=True):
 def with_owner(history: KeyHistory, call: ComparedCall, lost: Collection[ComparedCall], now: float) -> KeyHistory:
     """Record that a call starts, in place of the owners that are `lost`."""
     others = [owner for owner in history.owners if owner not in lost and owner.stamp.token != call.stamp.token]
-    owners = (*others, replace(call, started_at=now))
+    owners = (*others, replace(call, started_at=now, runs_for=()))
     return replace(history, owners=owners[-_REMEMBERED_MAX:])
 
 
@@ -110,6 +112,8 @@ def owners_for(history: KeyHistory, call: ComparedCall, rule: Uniqueness | Debou
 def _is_duplicate(call: ComparedCall, owner: ComparedCall, rule: Uniqueness) -> bool:
     is_other_tick = bool(call.periodic_entry) and call.periodic_entry == owner.periodic_entry
     is_replacement = call.root_id == owner.root_id and call.nesting > owner.nesting
+    if call.runs_for and owner.id not in call.runs_for:  # it replaces another task of that workflow
+        is_replacement = False
     is_in_period = abs(call.stamp.sent_at - owner.stamp.sent_at) < rule.for_s
     return is_in_period and not is_other_tick and not is_replacement
 

@@ -511,3 +511,9 @@ def test_a_plain_call_does_not_get_the_result_of_a_revoked_call_that_has_replace
     sandbox.drain()
     first.revoke()
     assert work.delay(2).get(30) == 2
+
+
+def test_an_item_of_a_map_shares_the_run_of_an_earlier_step_of_its_workflow(app, sandbox):
+    work, runs = define(app, UNIQUE)
+    assert (work.si(1) | work.map([2])).delay().get() == [1]
+    assert runs == [1]
