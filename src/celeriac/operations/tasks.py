@@ -53,7 +53,7 @@ from celeriac._features.durable.journals.index import revoke_owned_tasks
 from celeriac._features.durable.journals.store import revoke_durable_tasks
 from celeriac._features.durable.journals.views import JournalView, find_journal
 from celeriac._features.equal_calls.debounce import successor_of
-from celeriac._features.equal_calls.gate import forget_waiting_calls
+from celeriac._features.equal_calls.gate import forget_revoked_calls
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message
 from celeriac.operations.running import (
@@ -455,7 +455,7 @@ class TaskOperations:
             raise
         self._broadcast_revocation(broker, ids, options, send)
         waiting = [task_id for task_id in ids if task_id not in begun]
-        forget_waiting_calls(app, waiting)
+        forget_revoked_calls(app, ids, cleaning_up=begun)
         if can_revoke_waiting(broker):
             self._write_revoked(broker.admin, waiting)
             make_revoked_due(broker, waiting)  # last, because a call that a node has claimed is left to that node

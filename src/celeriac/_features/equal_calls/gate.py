@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple, TypeVar
@@ -583,11 +583,11 @@ def _decode(data: bytes | None, kind: type[T]) -> T | None:
     return None
 
 
-def forget_waiting_calls(app: AppLike, task_ids: Sequence[str]) -> None:
+def forget_revoked_calls(app: AppLike, task_ids: Sequence[str], *, cleaning_up: Container[str]) -> None:
     """Free the keys of revoked calls that have not ended. A missing result does not show that, because it may be ignored.
 
     Equal calls are then published again. A call that is running may still succeed, so it keeps its record, and workers
-    have those calls wait for its end.
+    have those calls wait for its end. So do the durable tasks in `cleaning_up`, which might undo the work of the next run.
     """
 
     def forget(store: AtomicKvStore) -> None:
@@ -595,7 +595,7 @@ def forget_waiting_calls(app: AppLike, task_ids: Sequence[str]) -> None:
         freed_keys = []
         for task_id, data in zip(task_ids, records, strict=True):
             run = _decode(data, _Run)
-            if run is not None and run.phase == "queued":
+            if run is not None and run.phase == "queued" and task_id not in cleaning_up:
                 store.compare_and_set(RUN_KEY + task_id, data, None, None)
             if run is None or run.phase != "ended":
                 freed_keys.append(CALL_KEY + task_id)

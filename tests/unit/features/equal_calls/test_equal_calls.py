@@ -517,3 +517,22 @@ def test_an_item_of_a_map_shares_the_run_of_an_earlier_step_of_its_workflow(app,
     work, runs = define(app, UNIQUE)
     assert (work.si(1) | work.map([2])).delay().get() == [1]
     assert runs == [1]
+
+
+def test_a_plain_call_runs_after_the_clean_up_of_an_equal_call_that_was_revoked(app, sandbox):
+    def body(_task, revision):
+        try:
+            durable.sleep("pause", 100)
+        except durable.Cancelled:
+            with durable.shielded():
+                durable.sleep("clean up", 20)
+        return revision
+
+    work, runs = define(app, UNIQUE, body, durable=True)
+    first = work.delay(1)
+    sandbox.drain()
+    first.revoke()
+    second = work.delay(2)
+    sandbox.advance(15)
+    assert 2 not in runs
+    assert second.get(200) == 2
