@@ -104,6 +104,10 @@ def make_app(recorder: Recorder, broker: str | None = None, backend: str | None 
         with noted(stage, *calls):
             time.sleep(recorder.work_s)
 
+    async def await_work(stage: str, call: Call) -> None:
+        with noted(stage, call):
+            await asyncio.sleep(recorder.work_s)
+
     def finish(task: Any, call: Call) -> str:
         if call.retries_once and not task.request.retries:
             raise task.retry(countdown=PAUSE_S)
@@ -122,8 +126,7 @@ def make_app(recorder: Recorder, broker: str | None = None, backend: str | None 
         return finish(self, call)
 
     async def coroutine(self, call: Call):
-        with noted(f"try {self.request.retries}", call):
-            await asyncio.sleep(recorder.work_s)
+        await await_work(f"try {self.request.retries}", call)
         return finish(self, call)
 
     def steps(_self, call: Call):
@@ -131,6 +134,16 @@ def make_app(recorder: Recorder, broker: str | None = None, backend: str | None 
             durable.step("first", work, "first", call)
             durable.sleep("pause", PAUSE_S)
             durable.step("last", work, "last", call)
+        return call.key
+
+    async def interruptible_steps(_self, call: Call):
+        try:
+            await durable.astep(durable.Step("first", interruptible=True), await_work, "first", call)
+            await durable.asleep("pause", PAUSE_S)
+            await durable.astep(durable.Step("last", interruptible=True), await_work, "last", call)
+        except durable.Cancelled:
+            await durable.astep("undo", lambda: recorder.add([note_of("clean-up", call, "undo")]))
+            raise
         return call.key
 
     def caller(_self, call: Call):
@@ -174,6 +187,7 @@ def make_app(recorder: Recorder, broker: str | None = None, backend: str | None 
     declare("limited_durable", steps, durable=True, limits=one_place)
     declare("rated", function, rate_limit="1/s")
     declare("durable", steps, durable=True)
+    declare("interruptible", interruptible_steps, durable=True)
     declare("caller", caller, durable=True)
     declare("replaced", replaced)
     declare("sender", sender)

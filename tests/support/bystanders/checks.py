@@ -90,12 +90,13 @@ class Comparison:
         yield from self._check_clean_up_is_last()
 
     def _check_running_work(self) -> Iterator[str]:
-        """A termination stops the work that is running, unless that is a batch. Any other act lets it finish."""
+        """A termination stops the work that is running, unless that is a batch. Other acts let ordinary work finish."""
         start = self._trace.caught_at_work
         if start is None or start.label not in self._own:
             return
         has_finished = replace(start, event="end") in self._trace.notes
-        if self._act.name != "terminate" and not has_finished:
+        may_be_interrupted = self._act.name == "terminate" or self._calls[start.label].kind == "interruptible"
+        if not (has_finished or may_be_interrupted):
             yield f"{start.label} was interrupted"
         if self._act.name == "terminate" and has_finished and start.stage != "batch":
             yield f"{start.label} goes on after its termination"

@@ -35,6 +35,7 @@ TASKS = {
     "atomic": TaskKind(can_be_periodic=False),
     "batch": TaskKind(can_retry=False, can_be_periodic=False),
     "durable": TaskKind(is_durable=True, can_retry=False, can_be_periodic=False),
+    "interruptible": TaskKind(is_durable=True, can_retry=False, can_be_periodic=False),
 }
 PARENTS = ("caller", "replaced", "sender")
 """The tasks that pass their one part to `durable.call`, to `replace` and to `delay`."""
