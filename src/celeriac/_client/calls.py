@@ -126,7 +126,7 @@ def make_call(
         elif defaults.is_timed:
             now = app._celeriac.times.wall()
         call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
-        if "task_id" in options and not call.cancel_scope:
+        if "task_id" in options:
             call = _with_send_time(call, now)
         if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
@@ -148,7 +148,7 @@ def make_call(
 
 def _with_send_time(call: Call, now: float) -> Call:
     """Give a new call the time of sending, because its sender may have used the id before, and have revoked it."""
-    is_new = not (call.retries or call.replaced_task_nesting or is_derived(call.id))
+    is_new = not (call.cancel_scope or call.retries or call.replaced_task_nesting or is_derived(call.id))
     return replace(call, cancel_scope=CancelScope(now).encode()) if is_new else call
 
 

@@ -44,7 +44,7 @@ from celeriac._core.model.blobs import BLOB
 from celeriac._core.model.canvas import Node
 from celeriac._core.model.clock import AppClock, SystemClock
 from celeriac._core.model.errors import BrokerMisconfigured, CeleriacError, CeleriacWarning
-from celeriac._core.model.message import PeekedMessage, Record
+from celeriac._core.model.message import Message, PeekedMessage, Record
 from celeriac._core.model.ports import Backend, Broker, StateBackend
 from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._core.rules.route import Router
@@ -333,6 +333,20 @@ class AppInternals:
                 entries += [json.loads(row.fields) for row in store.entries.read().values()]
         option_sets = [entry.get("options") for entry in entries if isinstance(entry, Mapping)]
         return [options["task_id"] for options in option_sets if isinstance(options, Mapping) and "task_id" in options]
+
+    def revoke_journals(
+        self, task_ids: Sequence[str], running: Sequence[Message], revoked_ids: Sequence[str], *, terminate: bool
+    ) -> set[str]:
+        """See `WorkerAppInternals.revoke_journals`."""
+        if not any(task._celeriac.policy.is_durable for task in self.app.tasks.values()):
+            return set()
+        from celeriac._features.durable.journals.index import revoke_owned_tasks  # few programs need them
+        from celeriac._features.durable.journals.store import revoke_durable_tasks, revoke_running
+
+        revoke_running(self.app, running, set(revoked_ids), terminate=terminate)
+        begun = revoke_durable_tasks(self.app, task_ids, terminate=terminate)
+        revoke_owned_tasks(self.app, revoked_ids, terminate=terminate)
+        return begun
 
     def without_spent_timers(self, views: Sequence[PeekedMessage]) -> Sequence[PeekedMessage]:
         """Leave out the timers of those waits of durable tasks that have ended early."""

@@ -716,22 +716,6 @@ class TaskInternals:
 
         return begin_eager_run(self.task, run, earlier)
 
-    def revoke_journals(
-        self, task_ids: Sequence[str], running: Mapping[str, str], owners: Sequence[str], *, terminate: bool
-    ) -> set[str]:
-        """See `RunnableInternals.revoke_journals`."""
-        from celeriac._features.durable.journals.index import revoke_owned_tasks
-        from celeriac._features.durable.journals.store import (  # imported lazily: rarely needed
-            revoke_durable_tasks,
-            revoke_running,
-        )
-
-        for task_id, name in running.items():
-            revoke_running(self.task.app, name, task_id, terminate=terminate)
-        begun = revoke_durable_tasks(self.task.app, task_ids, terminate=terminate)
-        revoke_owned_tasks(self.task.app, owners, terminate=terminate)
-        return begun
-
     def large_bodies(self) -> BodyOffloader:
         """Return the app's blob storage, with which the worker offloads and restores large bodies."""
         return self.task.app.conf.derived(make_blobs)

@@ -135,6 +135,9 @@ def _scope_of_replacement(task: TaskLike) -> str | None:
 
 def _derived_ids(task: TaskLike, task_id: str, purpose: str) -> DerivedIds:
     read_secret = partial(read_id_secret, task.app, get_current_run())
+    sent_at = decode_scope(task.request.cancel_scope).sent_at
+    if sent_at is not None:  # a later call with the same id must not join the chord of an earlier one
+        purpose = f"{purpose} {sent_at}"
     return DerivedIds(task_id, purpose, partial(retry_backend_call, read_secret))
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from traceback import format_exception_only
 
@@ -443,7 +443,10 @@ class TaskOperations:
             )
         if not broker.facts.cancels:
             warn_of_unstored_revocation()
-        begun = self._revoke_journals(ids, terminate=terminate)
+        begun: set[str] = set()
+        # First, so that a terminated task does not begin to clean up when its message arrives as cancelled.
+        with _warning_of_untold_journals():
+            begun = revoke_durable_tasks(app, ids, terminate=terminate)
         options: dict[str, object] = {"terminate": terminate, "stored": broker.facts.cancels}
         if signal is not None:
             options["signal"] = str(signal)
@@ -454,6 +457,9 @@ class TaskOperations:
                 self._broadcast_revocation(broker, ids, {**options, "stored": False}, send)
             raise
         self._broadcast_revocation(broker, ids, options, send)
+        # Only now, so that a member of a chord wakes up knowing that its whole workflow is revoked.
+        with _warning_of_untold_journals():
+            revoke_owned_tasks(app, ids, terminate=terminate)
         waiting = [task_id for task_id in ids if task_id not in begun]
         forget_revoked_calls(app, ids, cleaning_up=begun)
         if can_revoke_waiting(broker):
@@ -467,20 +473,6 @@ class TaskOperations:
             send = send or partial(send_request, make_control_channel(self._connections.app, broker.bus))
             for start in range(0, len(ids), _IDS_PER_REQUEST):
                 send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
-
-    def _revoke_journals(self, ids: list[str], *, terminate: bool) -> set[str]:
-        """Tell the durable tasks that have these ids or run in their name. Return those of `ids` that have begun.
-
-        It comes first, so that a terminated task does not begin to clean up when its message arrives as cancelled.
-        """
-        begun: set[str] = set()
-        try:
-            begun = revoke_durable_tasks(self._connections.app, ids, terminate=terminate)
-            revoke_owned_tasks(self._connections.app, ids, terminate=terminate)
-        except CeleriacError as error:
-            text = "A durable task among the revoked ones may learn of that up to 12 hours later: %s"
-            log.warning(text, error, extra={"action": "journals_not_revoked"})
-        return begun
 
     def _write_revoked(self, admin: BrokerAdmin, ids: Sequence[str]) -> None:
         results = self._connections.results()
@@ -541,6 +533,16 @@ class TaskOperations:
         else:
             text = saferepr(meta.result, TEXT_CHARS_MAX, _RESULT_DEPTH_MAX)
         return ResultText(meta.status, text, meta.traceback and str(meta.traceback)[-TEXT_CHARS_MAX:])
+
+
+@contextmanager
+def _warning_of_untold_journals() -> Iterator[None]:
+    """Go on after an error of the state store. A durable task also learns of its revocation from its next message."""
+    try:
+        yield
+    except CeleriacError as error:
+        text = "A durable task among the revoked ones may learn of that up to 12 hours later: %s"
+        log.warning(text, error, extra={"action": "journals_not_revoked"})
 
 
 def _cancel(admin: BrokerAdmin, ids: Sequence[str]) -> None:

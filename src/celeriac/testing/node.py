@@ -54,7 +54,7 @@ from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerConfig
-from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked, durable_among
+from celeriac.worker.control.revoked import RevokedTasks, StampsRevoked
 from celeriac.worker.embedded import LivePolicies
 from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.keys import configure_limits
@@ -271,9 +271,10 @@ class SandboxNode:
     def revoke(self, event: ev.TasksCancelled) -> None:
         """Apply a revocation to the messages that this node holds, as a worker does with a broadcast."""
         self._events += [*self._started_events(), event]
-        running = [job.message for child in self._children.values() if (job := child.slot.job) is not None]
-        for task_id, name in durable_among(running, set(event.ids), self._tasks).items():
-            self._tasks[name]._celeriac.revoke_journals((), {task_id: name}, (), terminate=event.terminate)
+
+    def running_messages(self) -> list[Message]:
+        """Return the messages of the tasks that are running."""
+        return [job.message for child in self._children.values() if (job := child.slot.job) is not None]
 
     def close(self) -> None:
         """Close the children's event loops."""

@@ -34,6 +34,7 @@ from celeriac._core.runtime.django_tests import is_testing
 from celeriac._core.runtime.event_loop import borrowed_loop, loop_of_tasks, running_loop
 from celeriac._core.runtime.signals import task_failure
 from celeriac._features.durable.journals.messages import is_continuation
+from celeriac._features.durable.journals.store import revoke_running
 from celeriac._features.durable.journals.views import read_journal
 from celeriac._settings.adapters import broker_url
 from celeriac._settings.serializers import accepted_content
@@ -635,6 +636,7 @@ class Sandbox:
                 self._call_exclusively(lambda: self._worker_node().revoke_stamps(revoked))
             elif revoked is not None and self._node is not None:
                 self._node.revoke(revoked)
+                revoke_running(self.app, self._node.running_messages(), set(revoked.ids), terminate=revoked.terminate)
 
     def _worker_node(self) -> SandboxNode:
         if self._undo is None:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from celeriac._core.logs.setup import LogOptions, file_pattern_in
 from celeriac._core.model.hidden import HiddenArguments
 from celeriac._core.model.logical_clock import LogicalClock
-from celeriac._core.model.message import PeekedMessage
+from celeriac._core.model.message import Message, PeekedMessage
 from celeriac._core.model.policy import GREEN_POOLS, MAIN_POOLS, EnginePolicy, PoolPolicy, TaskPolicy
 from celeriac._core.model.ports import Backend, Broker, StateBackend
 from celeriac._core.model.run import ResultPolicy, Runnable
@@ -227,6 +227,22 @@ class WorkerAppInternals(Protocol):
 
     def periodic_task_ids(self) -> list[object]:
         """Return the ``task_id`` options of the periodic tasks."""
+        ...
+
+    def revoke_journals(
+        self, task_ids: Sequence[str], running: Sequence[Message], revoked_ids: Sequence[str], *, terminate: bool
+    ) -> set[str]:
+        """Record a revocation in the journals of the app's durable tasks, and wake those that wait.
+
+        Args:
+            task_ids: The revoked tasks whose journals the sender has not told. Those without one are left out.
+            running: The messages of any tasks that have started. They may not have written a journal yet.
+            revoked_ids: All revoked calls. They reach the running and the suspended tasks that work in their name.
+            terminate: Whether they must not clean up.
+
+        Returns:
+            Those of `task_ids` that have begun and not ended.
+        """
         ...
 
     def needs_worker(self, views: Sequence[PeekedMessage]) -> bool:

@@ -349,7 +349,7 @@ def test_a_task_ends_as_the_table_says(ours: EndingSite, cell: Cell) -> None:
             assert found["variable"] != call.result.id
         if cell.runs_in in GREEN:  # the threads of other pools outlive their tasks, as in Celery
             assert found["local"] is None
-        if cell.form == "unique" and cell.ending == "expiry":  # it never started
+        if cell.form == "unique" and call.result.state == "REVOKED":  # that is no outcome for other calls
             call.release()
             again = ours.app.tasks[call.task].delay(cell.ending, call.key)
             assert again.id != call.result.id

@@ -55,6 +55,17 @@ def test_a_chord_ends_as_revoked_whichever_member_ends_last(site, terminate):
     assert did(site) == ["a started", "a stopped"]
 
 
+@stores("redis")
+def test_a_chord_ends_as_revoked_if_its_only_member_is_suspended(site):
+    site.start_worker("-c", "1")
+    sent = (chord([sig(site, "waits")], sig(site, "note", "body")) | sig(site, "note", "last")).delay()
+    (member,) = sent.parent.parent.results
+    eventually(lambda: site.app.operations.tasks.describe(member.id).state == "SUSPENDED", WAIT_S)
+    sent.revoke(terminate=True)
+    eventually(sent.parent.ready, WAIT_S)
+    assert (member.state, sent.parent.state, did(site)) == ("REVOKED", "REVOKED", [])
+
+
 @pytest.mark.parametrize("store", ["redis"])
 def test_the_body_of_a_polled_chord_is_revoked_with_its_workflow(site):
     site.start_worker("-c", "1")

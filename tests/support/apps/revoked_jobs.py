@@ -53,6 +53,11 @@ async def answers():
 
 
 @app.task(durable=True)
+def waits():
+    durable.wait_for("approval")
+
+
+@app.task(durable=True)
 def calls(workflow, is_interruptible=False):
     note("replayed")
     try:

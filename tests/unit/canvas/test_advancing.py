@@ -441,8 +441,8 @@ def test_a_task_whose_callback_is_of_no_known_type_is_not_run(tasks, perform_mes
 def test_a_revoked_step_does_not_run_when_it_is_sent_weeks_later(app, tasks, is_chord):
     first = tasks.add.s(1, 1).set(countdown=21 * 86400)
     with Sandbox(app) as sandbox:
-        result = ((group(first, first) if is_chord else first) | tasks.keep.s()).apply_async()
-        result.revoke()
+        result = ((group(first, first) if is_chord else first) | tasks.keep.s() | tasks.keep.s()).apply_async()
+        result.parent.revoke()
         sandbox.advance("22 days")
     assert {name for name, *_ in tasks.seen} == {"add"}
 

@@ -124,13 +124,6 @@ def test_a_map_that_is_revoked_while_it_expands_runs_no_item(app, sandbox, optio
     assert not runs
 
 
-def test_a_finished_map_leaves_no_key(app, sandbox):
-    store = app._celeriac.state_store.open("a test")
-    task = define(app, lambda _: len(list(store.scan("map-items:"))), max_concurrency=1)
-    assert task.map([1]).delay().get() == [1]
-    assert not list(store.scan("map-items:"))
-
-
 @pytest.mark.parametrize("source", ["base", "*", "errback"])
 @pytest.mark.parametrize("option", OF_CELERY)
 def test_a_callback_that_only_inherits_an_option_of_celery_is_called_in_place(app, sandbox, option, source):

@@ -206,3 +206,25 @@ def test_a_revoked_id_is_free_after_a_day_although_its_old_work_never_runs(shop)
         shop.note.apply_async((hours,), task_id="sync")
     shop.sandbox.advance(2 * WEEK_S)
     assert shop.did == [40, 60]
+
+
+def test_a_later_call_with_the_same_id_has_a_chord_of_its_own(shop):
+    for is_revoked in (True, False):
+        workflow = chord([shop.note.si("part").set(countdown=5)], shop.note.si("body"))
+        sent = shop.replaces.apply_async((workflow,), task_id="nightly")
+        shop.sandbox.advance(1)
+        if is_revoked:
+            sent.revoke()
+        shop.sandbox.advance(2 * DAY_S)
+    assert shop.did == ["part", "body"]
+
+
+def test_a_cancelled_call_spares_other_calls_with_the_ids_of_its_members(shop):
+    other = shop.sleeps.apply_async(task_id="shared")
+    sent = shop.calls.delay(group(shop.sleeps.si().set(task_id="shared"), shop.late().set(task_id="row")))
+    shop.sandbox.advance(1)
+    sent.revoke()
+    shop.sandbox.advance(5)
+    shop.note.apply_async(("again",), task_id="row")
+    shop.sandbox.advance(WEEK_S + HOUR_S)
+    assert (shop.did, other.state) == (["caller undone", "again"], "SUCCESS")

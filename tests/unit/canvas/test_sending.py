@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import pickle
+import re
 import threading
 from operator import or_
 
 import pytest
+from msgspec.structs import replace
 
 from celeriac import AsyncResult, Celeriac
 from celeriac._core.wire.protocol2 import decode_request
@@ -49,7 +51,8 @@ def test_a_chain_is_sent_alike_with_and_without_call_options(tasks, peek, length
     workflow = chain(steps[:length])
     workflow.freeze()
     results = [workflow.apply_async((5,)), workflow.apply_async((5,), add_to_parent=True)]
-    first, second = peek(tasks.app)
+    send_time = re.compile(rb'(?<="cancel_scope":")\d+')
+    first, second = (replace(message, headers=send_time.sub(b"", message.headers)) for message in peek(tasks.app))
     assert first == second
     lineages = [[], []]
     for lineage, last in zip(lineages, results, strict=True):

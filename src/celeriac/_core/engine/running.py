@@ -331,8 +331,9 @@ def _signal_for(job: InFlightJob, event: TasksCancelled) -> str:
     delivery = job.arrival.delivery
     scope = scope_of(delivery.message)
     is_interrupted = any(owner in delivery.revoked_owners for owner in scope.owners[: scope.interrupting_count])
-    # A durable member of an interruptible call is only revoked, so that it cleans up.
-    return event.signal if event.terminate or (is_interrupted and not job.task.is_durable) else ""
+    # A durable task has to clean up. A batch would go on for its other calls, and the caller would not wait for it.
+    may_be_interrupted = not job.task.is_durable and job.task.batch is None
+    return event.signal if event.terminate or (is_interrupted and may_be_interrupted) else ""
 
 
 def _cancel_in_child(

@@ -320,22 +320,6 @@ class RunnableInternals(ChordCounter, Protocol):
         """Store which registered chord has replaced a call, for its progress. Never raises a store's error."""
         ...
 
-    def revoke_journals(
-        self, task_ids: Sequence[str], running: Mapping[str, str], owners: Sequence[str], *, terminate: bool
-    ) -> set[str]:
-        """Record a revocation in the journals of the app's durable tasks, and wake those that wait.
-
-        Args:
-            task_ids: Any tasks. Those without a journal are left out.
-            running: The names of durable tasks that have started, by id. They may not have written a journal yet.
-            owners: Any calls. The suspended tasks that run in their name are revoked.
-            terminate: Whether they must not clean up.
-
-        Returns:
-            Those of `task_ids` that have begun and not ended.
-        """
-        ...
-
     def perform(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Run the body with automatic retries applied. A coroutine is returned without being awaited."""
         ...

@@ -24,7 +24,7 @@ from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.canvas import Group, Node, tasks_of
 from celeriac._core.model.durable import Caller
 from celeriac._core.model.errors import CeleriacError, ChordError, DecodeError, JournalMismatch
-from celeriac._core.model.ids import new_id, new_seed
+from celeriac._core.model.ids import is_derived, new_id, new_seed
 from celeriac._core.model.message import Message
 from celeriac._core.model.result_handle import tuple_if_handle
 from celeriac._core.wire.exceptions import caught_error_from
@@ -101,7 +101,8 @@ class WorkflowCall(WaitCall):
         elif not pending_members and not errors:  # even after a revocation, so that the body knows what it has to undo
             await self._record_values(sent_call, outcomes, errors)
         elif is_cancelled:
-            await self._revoke(sent_call, pending_members)
+            # An id that the user has chosen may be another call's too. The task's own id reaches only its members.
+            await self._revoke([self.run.fields.id, *filter(is_derived, _task_ids_of(sent_call, pending_members))])
             self._keep_open(stopping_since=self.run.now(), is_reopened=False, retry_at=None)
         elif progress.is_reopened and errors:
             await self._send(errors)
@@ -115,7 +116,8 @@ class WorkflowCall(WaitCall):
     ) -> None:
         now = self.run.now()
         if rules.is_due(progress.until_at, now) and not self.run.is_eager:
-            await self._revoke(sent_call, pending_members)  # first, so that a crash cannot leave them running
+            # Before the record, so that a crash cannot leave them running.
+            await self._revoke(_task_ids_of(sent_call, pending_members))
             await self._record("timeout")
             await self._delete_outcomes(sent_call)
         elif pending_members:
@@ -322,8 +324,8 @@ class WorkflowCall(WaitCall):
     def _error_in(self, outcome: MemberOutcome) -> Exception:
         return caught_error_from(self._writer.decode(self.key, outcome.payload))
 
-    async def _revoke(self, sent_call: SentCall, members: Sequence[int]) -> None:
-        revoke = partial(revoke_children, self._app, self.run.fields, _task_ids_of(sent_call, members))
+    async def _revoke(self, task_ids: Sequence[str]) -> None:
+        revoke = partial(revoke_children, self._app, self.run.fields, task_ids)
         await self._driver.do_io(partial(self._writer.use_store, revoke))
 
     async def _cancel_once_stopped(self, sent_call: SentCall, members: Sequence[int], stopping_since: float) -> None:

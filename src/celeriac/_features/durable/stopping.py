@@ -56,7 +56,8 @@ def have_stopped(app: AppLike, caller: RequestFields, task_ids: Sequence[str]) -
     broker = app._celeriac.producer.broker()
     if not ids.isdisjoint(_claimed_ids(broker, caller.id)) or not ids.isdisjoint(_held_ids(app, broker, caller.id)):
         return False
-    return not _any_is_cleaning_up(app, sorted(ids))  # last, because a task that a worker held may have begun since
+    # Last, because a task that a worker held may have begun since.
+    return not _any_is_cleaning_up(app, caller.id, sorted(ids))
 
 
 def _claimed_ids(broker: Broker, owner: str) -> set[str]:
@@ -77,14 +78,15 @@ def _held_ids(app: AppLike, broker: Broker, owner: str) -> set[str]:
     return {str(task_id) for reply in replies if isinstance(reply.answer, list) for task_id in reply.answer}
 
 
-def _any_is_cleaning_up(app: AppLike, task_ids: Sequence[str]) -> bool:
+def _any_is_cleaning_up(app: AppLike, owner: str, task_ids: Sequence[str]) -> bool:
     """Return whether a durable task among these is unfinished. Call it only if no worker holds any of them."""
     now = app._celeriac.times.wall()
     for stored in chain(journals_of(app, task_ids), owned_journals(app, task_ids)):
         journal = stored.journal
         # The message of a lost run returns, unless it has been purged. No other message can continue that run.
         is_abandoned = journal.is_running and now - journal.claimed_at > TIMER_S_MAX
-        if journal.is_unfinished and not is_abandoned:
+        is_own = owner in journal.revoked_with  # otherwise the call has only joined a task with the same id
+        if journal.is_unfinished and is_own and not is_abandoned:
             wake_if_due(stored)  # its wakeup may have been purged
             return True
     return False

@@ -58,7 +58,7 @@ from celeriac.adapters.sql.atomic import end_sessions
 from celeriac.adapters.sql.backend import backend_database
 from celeriac.adapters.sql.backlog import SqlBacklog
 from celeriac.adapters.sql.bus import SqlBus
-from celeriac.adapters.sql.cancellations import CancellationExpirer
+from celeriac.adapters.sql.cancellations import SqlCancellationExpirer
 from celeriac.adapters.sql.database import ENGINE_OPTIONS, Database, Row, await_writable, cleanup_pause_s
 from celeriac.adapters.sql.deadlines import Timeout
 from celeriac.adapters.sql.delays import LOOKUP_EACH_S
@@ -140,7 +140,7 @@ class SqlBroker(Broker):
 
         self._clock = ServerClock(partial(db.read, _read_clock, timeout=self._lease_timeout))
         self._recovery_log = leases.RecoveryLog()
-        self._cancellations = CancellationExpirer()
+        self._cancellations = SqlCancellationExpirer()
         self._messages = Messages(db, ordered_priority(options))
         self._bounds = self._messages.bounds
         self._lane_claims = self._messages.lanes

@@ -73,7 +73,7 @@ class _Scan(NamedTuple):
     last_id: int
 
 
-class CancellationExpirer:
+class SqlCancellationExpirer:
     """Removes expired cancellations. It reads all messages first, a part in each sweep, and renews those that they name."""
 
     def __init__(self) -> None:

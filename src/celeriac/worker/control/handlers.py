@@ -9,6 +9,7 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 from msgspec import Struct, to_builtins
@@ -46,7 +47,7 @@ from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac.worker.autoreload import Reloader
 from celeriac.worker.autoscale import PoolScaling
 from celeriac.worker.config import WorkerApp, WorkerConfig, hidden_in_worker
-from celeriac.worker.control.revoked import RevokedStamps, SetQueues, durable_among, stamps_of
+from celeriac.worker.control.revoked import RevokedStamps, SetQueues, stamps_of
 from celeriac.worker.control.snapshot import (
     SHOWN_MAX,
     HeldTask,
@@ -299,12 +300,14 @@ class CommandHandlers:
     def _revoke(self, arguments: Arguments, snapshot: NodeSnapshot) -> dict[str, str]:
         ids: list[str] = arguments["task_id"]
         signal_number(arguments["signal"])
-        begun = self._revoke_durable(() if arguments["stored"] else ids, set(ids), arguments["terminate"], snapshot)
-        if not arguments["stored"]:
+        revoke_journals = partial(self._revoke_journals, terminate=arguments["terminate"], snapshot=snapshot)
+        if not arguments["stored"]:  # in the order of `TaskOperations.revoke`
+            begun = revoke_journals(untold=ids, revoked=())
             try:
                 self._cancel_in_store(ids, begun, snapshot)
             finally:  # this node obeys also while the store is down
                 self._post(TasksCancelled(tuple(ids), arguments["terminate"], arguments["signal"]))
+        revoke_journals(untold=(), revoked=ids)
         self._note_revoked(ids)
         if not arguments["terminate"]:
             return {"ok": f"tasks {set(ids)} flagged as revoked"}
@@ -517,20 +520,17 @@ class CommandHandlers:
             self._state_file.add([task_id for task_id in ids if task_id not in self._revoked])
         self._revoked.update(ids)
 
-    def _revoke_durable(
-        self, untold: Sequence[str], revoked: set[str], terminate: bool, snapshot: NodeSnapshot
+    def _revoke_journals(
+        self, untold: Sequence[str], revoked: Sequence[str], terminate: bool, snapshot: NodeSnapshot
     ) -> set[str]:
         """Tell the journals that the sender of a revocation may have missed. Return the `untold` tasks that have begun.
 
         The sender finds a task that runs in the name of a revoked one only after its first suspension. So this node
         tells those that it is running, and looks again for those that it has suspended in the meantime.
         """
-        durable = next((task for task in self._tasks.values() if task._celeriac.policy.is_durable), None)
-        if durable is None:
-            return set()
-        running = durable_among((held.delivery.message for held in snapshot.running), revoked, self._tasks)
+        running = [held.delivery.message for held in snapshot.running]
         try:
-            return durable._celeriac.revoke_journals(untold, running, list(revoked), terminate=terminate)
+            return self._worker_app._celeriac.revoke_journals(untold, running, revoked, terminate=terminate)
         except CeleriacError as error:
             log_server_error("journals_not_revoked", f"could not tell durable tasks of their revocation: {error}")
             return set()

@@ -6,8 +6,7 @@ Both last only as long as the node. Revocations that must outlive it are kept in
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Mapping
-from collections.abc import Set as AbstractSet
+from collections.abc import Mapping
 from typing import Any
 
 from msgspec import Struct
@@ -20,7 +19,6 @@ from celeriac._core.model.cancel_scope import revocable_ids, with_revocations
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Delivery, Message
 from celeriac._core.model.ports import OptionalState
-from celeriac._core.model.run import Runnable
 from celeriac._core.runtime.recent import RecentSet, RecentTimes
 from celeriac._core.wire.protocol2 import decode_stamps
 
@@ -98,18 +96,6 @@ class RevokedTasks:
         if self._stamps.values and self._stamps.cover(stamps_of(delivery.message)):
             delivery = replace(delivery, cancelled=True)
         return delivery
-
-
-def durable_among(
-    messages: Iterable[Message], revoked: AbstractSet[str], tasks: Mapping[str, Runnable]
-) -> dict[str, str]:
-    """Return the names of the durable tasks that have one of the `revoked` ids or run in the name of one, by their ids."""
-    durable_names = {name for name, task in tasks.items() if task._celeriac.policy.is_durable}
-    return {
-        message.id: message.task
-        for message in messages
-        if message.task in durable_names and not revoked.isdisjoint(revocable_ids(message))
-    }
 
 
 def stamps_of(message: Message) -> Mapping[str, Any]:

@@ -10,7 +10,7 @@ import pytest
 from celeriac._core.control.revocation import REVOKED_MAX
 from celeriac._core.engine.events import TasksCancelled
 from celeriac._core.engine.state import EngineState
-from celeriac._core.model.message import Message
+from celeriac._core.model.message import Delivery, Message, Receipt
 from celeriac._core.model.policy import EnginePolicy
 from celeriac.worker.control.revoked import STAMPS_MAX, RevokedStamps, RevokedTasks, StampsRevoked, stamps_of
 
@@ -62,19 +62,19 @@ def test_a_node_remembers_the_newest_revoked_ids_if_no_store_keeps_them():
     barred, empty = RevokedTasks(keeps_ids=True), EngineState(EnginePolicy(), {})
     word = TasksCancelled(("id", "other"), terminate=True)
     assert barred.note(word, empty) is word
-    assert barred.covers(message())
+    assert barred.apply_to(Delivery(message(), Receipt(1, 1))).cancelled
     barred.note(TasksCancelled(tuple(f"n{number}" for number in range(REVOKED_MAX))), empty)
-    assert not barred.covers(message())
+    assert not barred.apply_to(Delivery(message(), Receipt(1, 1))).cancelled
 
 
 def test_a_node_remembers_no_revoked_ids_if_a_store_keeps_them():
     barred = RevokedTasks(keeps_ids=False)
     barred.note(TasksCancelled(("id",)), EngineState(EnginePolicy(), {}))
-    assert not barred.covers(message())
+    assert not barred.apply_to(Delivery(message(), Receipt(1, 1))).cancelled
 
 
 def test_a_message_with_a_revoked_stamp_counts_as_revoked():
     barred = RevokedTasks(keeps_ids=False)
     barred.note(StampsRevoked({"tenant": ["acme"]}), EngineState(EnginePolicy(), {}))
-    assert barred.covers(message(stamps={"tenant": ["acme"]}))
-    assert not barred.covers(message(stamps={"tenant": ["x"]}))
+    assert barred.apply_to(Delivery(message(stamps={"tenant": ["acme"]}), Receipt(1, 1))).cancelled
+    assert not barred.apply_to(Delivery(message(stamps={"tenant": ["x"]}), Receipt(1, 1))).cancelled

@@ -30,6 +30,7 @@ from msgspec.structs import replace
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
 from celeriac._core.execution.failures import require_fit
+from celeriac._core.model.cancel_scope import revocable_ids
 from celeriac._core.model.dumped import DumpResult
 from celeriac._core.model.durable import COPY_PROPERTY
 from celeriac._core.model.errors import (
@@ -402,9 +403,12 @@ def revoke_journal(stored: StoredJournal, revocation: Revocation) -> None:
     wake_if_due(stored)
 
 
-def revoke_running(app: AppLike, task: str, task_id: str, *, terminate: bool) -> None:
-    """Revoke a task that a worker has started, even if it has not written its journal yet. Raises like `revoke_journal`."""
-    revoke_journal(find_stored(app, task_id, task), "terminate" if terminate else "cancel")
+def revoke_running(app: AppLike, running: Sequence[Message], revoked_ids: set[str], *, terminate: bool) -> None:
+    """Tell the started tasks that a revocation reaches, even if they have no journal yet. Raises like `revoke_journal`."""
+    for message in running:
+        task = app.tasks.get(message.task)
+        if task is not None and task._celeriac.policy.is_durable and not revoked_ids.isdisjoint(revocable_ids(message)):
+            revoke_journal(find_stored(app, message.id, message.task), "terminate" if terminate else "cancel")
 
 
 def revoke_durable_tasks(app: AppLike, task_ids: Sequence[str], *, terminate: bool) -> set[str]:
