@@ -36,6 +36,5 @@ def test_only_the_items_of_a_chunk_that_is_not_revoked_run(site):
 
     assert spared.get(timeout=WAIT_S) == [4, 5]
     for chunk in (ours, celerys):
-        eventually(lambda chunk=chunk: app.AsyncResult(chunk.id).state == "FAILURE")
-        assert "raised TaskRevokedError" in str(chunk.result)
+        eventually(lambda chunk=chunk: app.AsyncResult(chunk.id).state == "REVOKED")
     assert sorted(site.lines("charged")) == ["4", "5"]

@@ -83,17 +83,19 @@ def folder_url(tmp_path):
 @pytest.mark.parametrize(
     "kinds", [("sqlite", "redis"), ("redis", "rabbit"), ("rabbit", "sqlite"), ("folder", "sqlite")], ids="-".join
 )
-def test_a_revoked_later_step_does_not_run_on_the_new_broker(urls, kinds):
+@pytest.mark.parametrize("is_whole_chain", [False, True])
+def test_a_revoked_later_step_does_not_run_on_the_new_broker(urls, kinds, is_whole_chain):
     source, destination = map(urls, kinds)
     results = urls("sqlite-results")
     with make_app(source, backend=results) as old, make_app(destination, backend=results) as new:
-        last = (old.tasks["add"].s(1, 2) | old.tasks["add"].s(3)).delay()
-        old.control.revoke(last.id)
+        last = (old.tasks["add"].s(1, 2) | old.tasks["add"].s(3) | old.tasks["add"].s(4)).delay()
+        old.control.revoke(last.id if is_whole_chain else last.parent.id)
         old.backend.forget(last.id)
+        old.backend.forget(last.parent.id)
         migrate.migrate_tasks(source, destination, app=old, limit=1, timeout=30 * SCALE)
         with start_worker(new, perform_ping_check=False), pytest.raises(TaskRevokedError):
             last.get(30 * SCALE)
-        assert last.parent.result == 3
+        assert last.parent.parent.state == ("REVOKED" if is_whole_chain else "SUCCESS")
 
 
 @pytest.mark.parametrize("countdown", [None, SCALE])

@@ -228,3 +228,15 @@ def test_a_cancelled_call_spares_other_calls_with_the_ids_of_its_members(shop):
     shop.note.apply_async(("again",), task_id="row")
     shop.sandbox.advance(WEEK_S + HOUR_S)
     assert (shop.did, other.state) == (["caller undone", "again"], "SUCCESS")
+
+
+def test_an_interruptible_call_waits_for_the_batch_that_its_member_has_joined(shop):
+    @shop.app.batch_task(size=10, wait=5, shared=False)
+    def write(rows):
+        shop.did.extend(rows)
+
+    sent = shop.calls.delay(write.s("row"), is_interruptible=True)
+    shop.sandbox.advance(1)
+    sent.revoke()
+    shop.sandbox.advance(10)
+    assert shop.did == ["row", "caller undone"]
