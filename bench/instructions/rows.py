@@ -44,8 +44,8 @@ def measure(system: CountedSystem, row: str) -> Cost:
         _sends_cost(system, _WARM_UP_TASKS)
         return _sends_cost(system, _SENDS).per_task(_SENDS)
     if row in {"chain", "chord"}:
-        _workflows_cost(system, row, _SENDS)
-        return _workflows_cost(system, row, _BACKLOG_TASKS).per_task(_BACKLOG_TASKS)
+        _workflows_cost(system, row, _WARM_UP_TASKS)
+        return _workflows_cost(system, row, _SENDS).per_task(_SENDS)
     if row == "usual":
         system.call(system.client, "listen_to_events")
     # On RabbitMQ, the prefetch window grows during the first long backlog.

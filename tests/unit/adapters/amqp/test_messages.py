@@ -20,7 +20,9 @@ from celeriac.adapters.amqp.codec.fields import decode_table, encode_table
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.amqp.messages.fast_decode import FastDecoder
 from celeriac.adapters.amqp.messages.fast_encode import encode_properties_fast
+from celeriac.adapters.amqp.messages.headers import json_to_table_entries
 from celeriac.adapters.amqp.messages.marks import EXTRA_HEADER, NO_MARKS, DeliveryMarks, format_app_id, parse_app_id
+from celeriac.adapters.amqp.messages.segments import SegmentCache
 from celeriac.adapters.amqp.messages.tasks import (
     DeathRecord,
     amqp_priority,
@@ -341,3 +343,11 @@ def test_usual_messages_use_the_fast_codec_on_classic_and_quorum_queues(call):
     assert quorum is not None
     assert json.loads(quorum[0].headers) == json.loads(message.headers)
     assert quorum[1:] == (DeliveryMarks(1), 2, protocol2.decode_head(message))
+
+
+@pytest.mark.parametrize("origin", [b"host", b"###"])
+def test_each_workflow_gets_its_own_cancel_scope_from_the_cache_of_headers(origin):
+    last_segments = SegmentCache(4)
+    for scope in (b"1 a", b"2 b", b"due:3 c%20 ! d", b"x" * ord("#")):
+        headers = b'"origin":"%b","cancel_scope":"%b","stamps":{}' % (origin, scope)
+        assert last_segments[b"," + headers].text == json_to_table_entries(b"{%b}" % headers)

@@ -8,6 +8,7 @@ with the four values gives the same result as converting all headers at once.
 
 from __future__ import annotations
 
+import re
 from typing import Any, NamedTuple
 
 import msgspec
@@ -30,6 +31,7 @@ _ALLOWED: tuple[set[str], ...] = (
 )
 """The names that Celery and Celeriac write before each variable header. Any other name may follow the last one."""
 _PLACED = set(_VARIED).union(*_ALLOWED)
+_find_cancel_scope = re.compile(rb',"cancel_scope":"([ !%:.~\w-]+)"').search
 
 
 class Segment(NamedTuple):
@@ -48,12 +50,23 @@ class SegmentCache(dict[bytes, "Segment | None"]):
         self._position = position
 
     def __missing__(self, raw: bytes) -> Segment | None:
-        made = _segment_to_table(self._position, raw)
+        made = self._with_other_scope(raw) or _segment_to_table(self._position, raw)
         if len(raw) <= _SEGMENT_BYTES_MAX:
             if len(self) >= _SEGMENTS_MAX:
                 self.clear()
             self[raw] = made
         return made
+
+    def _with_other_scope(self, raw: bytes) -> Segment | None:
+        """Derive a segment from one that differs only in its cancel scope, which is new for every workflow."""
+        scope = _find_cancel_scope(raw)
+        if scope is None or b"#" in raw:
+            return None
+        blank = b"#" * len(scope[1])
+        template = self[raw[: scope.start(1)] + blank + raw[scope.end(1) :]]
+        if template is None or template.text.count(b"#") != len(blank):
+            return None
+        return Segment(template.text.replace(blank, scope[1]), template.task, template.eta_at)
 
 
 def _fits(fields: dict[str, Any], position: int) -> bool:
