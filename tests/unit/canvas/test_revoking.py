@@ -240,3 +240,12 @@ def test_an_interruptible_call_waits_for_the_batch_that_its_member_has_joined(sh
     sent.revoke()
     shop.sandbox.advance(10)
     assert shop.did == ["row", "caller undone"]
+
+
+def test_the_waiting_steps_of_many_workflows_are_found_among_those_of_others(shop, monkeypatch):
+    monkeypatch.setattr("celeriac._features.durable.journals.index._KEYS_PER_SCAN", 2)
+    workflows = [group(shop.sleeps.si() for _ in range(3)).apply_async(task_id=f"job {number}") for number in range(6)]
+    shop.sandbox.advance(1)
+    shop.app.revoke([workflow.id for workflow in workflows[::2]])
+    shop.sandbox.advance(61)
+    assert [workflow.ready() for workflow in workflows] == [True, False] * 3
