@@ -71,7 +71,8 @@ def ids_made_by_a_worker(url):
         note = app.signature("note", immutable=True)
         app.signature("note").apply_async(task_id="linked", link=note)
         app.signature("fail").apply_async(task_id="failed", link_error=note | note.clone())
-        app.signature("swap").apply_async(task_id="replaced")
+        # A repeated run has the same time of sending. A later call with this id would get a replacement of its own.
+        app.signature("swap").apply_async(task_id="replaced", cancel_scope="1000")
         eventually(lambda: len(app.seen) == 6, WAIT_S)
         return set(app.seen) - {"linked", "replaced"}
 
