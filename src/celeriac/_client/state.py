@@ -7,10 +7,13 @@ import time
 from collections.abc import Callable
 
 from celeriac._client.opening import OpenAttempts
+from celeriac._client.sealed_kv import SealedKv
 from celeriac._core.model.errors import BackendUnavailable
 from celeriac._core.model.ids import new_seed
 from celeriac._core.model.ports import AtomicKvStore, StateBackend
 from celeriac._core.system.fork import after_fork_each
+from celeriac._settings import Settings
+from celeriac._settings.serializers import sealing_of
 
 _ID_SEED_KEY = "id-seed"
 
@@ -31,9 +34,11 @@ class StateConnection:
 
     Args:
         make_store: Returns a new, unopened state store. Its argument names the feature, for the error if there is none.
+        conf: The settings that say how values are sealed.
     """
 
-    def __init__(self, make_store: Callable[[str], StateBackend]) -> None:
+    def __init__(self, make_store: Callable[[str], StateBackend], conf: Settings) -> None:
+        self._conf = conf
         self._make_store = make_store
         self._id_seed = ""
         self._reset()
@@ -46,7 +51,9 @@ class StateConnection:
 
     def open(self, needed_by: str) -> AtomicKvStore:
         """Return the keys and values of the open store. Raises as `backend` does."""
-        return self.backend(needed_by).kv
+        kv = self.backend(needed_by).kv
+        sealing = sealing_of(self._conf)
+        return SealedKv(kv, sealing) if sealing.signs or sealing.keys.ring else kv
 
     def backend(self, needed_by: str) -> StateBackend:
         """Return the open store.

@@ -18,6 +18,7 @@ from celeriac._core.model.progress import Progress
 from celeriac._features.equal_calls.debounce import successor_of
 from celeriac._features.equal_calls.unique import forget_calls, update_state
 from celeriac._settings.adapters import result_formats
+from celeriac._settings.serializers import value_formats
 
 
 class ResultFeatures(ResultFeaturesLike):
@@ -43,7 +44,7 @@ class ResultFeatures(ResultFeaturesLike):
         from celeriac._features.output.reader import StreamReader
 
         pages = StoredPages(app, task_id) if eager_pages is None else Pages(eager_pages)
-        accept = result_formats(app.conf).accepted
+        accept = value_formats(app.conf, result_formats(app.conf).accepted)
         return StreamReader(pages, app._celeriac.result_consumer, read_state, accept=accept, after=after)
 
     def notify(self, app: AppLike, recipient: Recipient, name: str, value: Any, key: str | None) -> bool:

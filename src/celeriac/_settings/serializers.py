@@ -5,12 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from msgspec.structs import replace
+
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.hidden import ALL_HIDDEN, HiddenArguments
 from celeriac._core.model.ports import Serializer
 from celeriac._core.wire.encrypted_results import ENCRYPTED_RESULTS_ONLY
+from celeriac._core.wire.sealing import Sealing
 from celeriac._core.wire.serialization.encryption import KEY_RINGS, NO_KEYS, WITHOUT_KEYS, EncryptedSerializer
-from celeriac._core.wire.serialization.serializers import serializer_named
+from celeriac._core.wire.serialization.serializers import JSON, serializer_named
+from celeriac._core.wire.serialization.signing import SignedSerializer, current_signer
 from celeriac._settings import Settings
 
 RESULT_SERIALIZER_HOOKS: list[Callable[[Settings, str], str]] = []
@@ -69,6 +73,38 @@ def result_serializer(conf: Settings, is_encrypted: bool = False) -> Serializer:
     return app_serializer(
         conf, WITHOUT_KEYS.name if is_encrypted and key_ring_names(conf) else result_serializer_name(conf)
     )
+
+
+def _make_sealing(conf: Settings) -> Sealing:
+    keys = conf.derived(_make_key_ring)
+    return Sealing(
+        signs=SignedSerializer.name in {conf["task_serializer"], conf["result_serializer"]},
+        encrypts=keys is not WITHOUT_KEYS and conf["result_serializer"] == keys.name,
+        requires_encryption=bool(conf["result_require_encryption"]),
+        keys=keys,
+    )
+
+
+def sealing_of(conf: Settings, is_encrypted: bool = False) -> Sealing:
+    """Return how the app seals the stored values of a task. They are encrypted if its result would be."""
+    sealing = conf.derived(_make_sealing)
+    return replace(sealing, encrypts=True) if is_encrypted and sealing.keys is not WITHOUT_KEYS else sealing
+
+
+def value_serializer(conf: Settings) -> Serializer:
+    """Return the result serializer without its signature or encryption, for the values within one that is sealed."""
+    serializer = result_serializer(conf)
+    if isinstance(serializer, SignedSerializer):
+        return serializer.inner
+    return JSON if isinstance(serializer, EncryptedSerializer) else serializer
+
+
+def value_formats(conf: Settings, result_formats: frozenset[str]) -> frozenset[str]:
+    """Return the accept list for the values of `value_serializer`, given that for results."""
+    signer = current_signer()
+    if signer is None or conf["result_serializer"] != signer.name:
+        return result_formats
+    return result_formats | {signer.inner.name}
 
 
 def hidden_by_settings(

@@ -137,7 +137,7 @@ class AppInternals:
             self._make_open_broker, lambda: self.app.conf.derived(implicit_transactions), self._make_other_producer
         )
         self.result_consumer = ResultConsumer(self.make_backend, on_stall=partial(warn_if_stuck, self.app))
-        self.state_store = StateConnection(self.make_state_store)
+        self.state_store = StateConnection(self.make_state_store, app.conf)
 
     # Settings
 
@@ -330,7 +330,8 @@ class AppInternals:
         with suppress(CeleriacError, ValueError):  # the revocations matter more than a store that cannot be read
             store = ScheduleStore(self.app)
             if store.local_file is None:  # that file belongs to the scheduler
-                entries += [json.loads(row.fields) for row in store.entries.read().values()]
+                rows = (store.unverified(name, row) for name, row in store.entries.read().items())
+                entries += [json.loads(row.fields) for row in rows if row is not None]
         option_sets = [entry.get("options") for entry in entries if isinstance(entry, Mapping)]
         return [options["task_id"] for options in option_sets if isinstance(options, Mapping) and "task_id" in options]
 

@@ -207,29 +207,31 @@ class Schedules:
         return send_entry(self._app, entry, options, self._app.send_task)
 
     def sign(self, approve: Callable[[str, str, str | None], bool]) -> Sequence[str]:
-        """Sign stored entries with the key of this process, and return their names.
+        """Seal stored entries with the keys of this process, and return their names.
 
-        Use it after turning on message signing, and before a signer's certificate expires or is removed.
+        Use it after turning on signing or encryption, and before a certificate expires or a key is removed. An entry
+        that no key decrypts is left out.
 
         Args:
             approve: Called with each entry's name, its stored fields as JSON text, and the reason why its signature is
                 refused, if it is. Return True to sign it. Anyone with access to the store may have written the fields.
 
         Raises:
-            ImproperlyConfigured: Message signing is off.
+            ImproperlyConfigured: The app neither signs nor has encryption keys.
         """
         self._declared()  # a task module may set up the key
-        if current_signer() is None:
+        if current_signer() is None and not self._app.conf["encryption_keys"]:
             raise ImproperlyConfigured("there is no key to sign periodic tasks with; call app.setup_security() first")
         approved: dict[str, StoredEntry] = {}
         signed: dict[str, StoredEntry] = {}
         for name, row in sorted(self._store.entries.read().items()):
-            if row.changes_nothing:
+            plain_row = self._store.unverified(name, row)
+            if plain_row is None or row.changes_nothing:
                 continue
             _, refusal = self._store.verify(name, row)
-            if approve(name, row.fields.decode("utf-8", "replace"), refusal):
+            if approve(name, plain_row.fields.decode("utf-8", "replace"), refusal):
                 approved[name] = row
-                signed[name] = self._store.sign(name, row)
+                signed[name] = self._store.sign(name, plain_row)
         # A row that has changed since its approval stays as it is.
         self._store.entries.update(approved, lambda name, row: signed[name] if row == approved[name] else row)
         self._store.announce_change()

@@ -16,12 +16,14 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from celeriac._client.hidden import hidden_of
 from celeriac._client.protocols import AppLike
 from celeriac._client.state import StateConnection, shared_seed
 from celeriac._core.model.errors import (
     BackendRejected,
     BackendUnavailable,
     CertificateExpired,
+    DecodeError,
     EncodeError,
     ImproperlyConfigured,
     SignatureError,
@@ -30,8 +32,10 @@ from celeriac._core.model.ids import new_id
 from celeriac._core.model.ports import AtomicKvStore, StateBackend
 from celeriac._core.model.state_keys import entries_prefix, schedule_prefix
 from celeriac._core.rules.schedule.cron import as_bits
+from celeriac._core.wire.sealing import Place, Sealing, seal, unseal
 from celeriac._core.wire.serialization import json
-from celeriac._core.wire.serialization.signing import SignedSerializer, current_signer
+from celeriac._core.wire.serialization.signing import current_signer
+from celeriac._settings.serializers import sealing_of
 from celeriac.adapters.registry import open_backend_class
 from celeriac.schedules import clocked, crontab, schedule, solar
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry
@@ -51,13 +55,11 @@ class StoredEntry(Struct, frozen=True, array_like=True, gc=False):
     """An entry that was added or changed while the app was running."""
 
     fields: bytes
-    """The fields as JSON."""
+    """The fields as JSON. In the store they are sealed, for the other attributes, the name and the namespace."""
     is_override: bool
     """Whether `fields` only changes some fields of the entry of that name in the code."""
     since: float
     """When the entry was added, resumed or given another schedule, in POSIX seconds. No run is due before that."""
-    signature: bytes = b""
-    """Covers the other fields, the name and the namespace. Empty if the writer does not sign."""
 
     @property
     def changes_nothing(self) -> bool:
@@ -180,7 +182,7 @@ class ScheduleStore:
             path = app.conf.resolve_path(f"{filename or app.conf['beat_schedule_filename']}.sqlite3")
             self.name = self.local_file = path
             self._local = StateConnection(
-                lambda _: cast("StateBackend", open_backend_class(f"sqlite:///{path}", {}, {}))
+                lambda _: cast("StateBackend", open_backend_class(f"sqlite:///{path}", {}, {})), app.conf
             )
         self.entries = BucketTable(self.kv, entries_prefix(self._prefix), StoredEntry)
         self.runs = BucketTable(self.kv, self.key("runs:"), RunRecord)
@@ -233,31 +235,51 @@ class ScheduleStore:
         return (name or b"").decode(errors="replace")
 
     def sign(self, name: str, row: StoredEntry) -> StoredEntry:
-        """Return a row with the signature of this process, or without one if it does not sign."""
-        signer = self._signer()
-        return replace(row, signature=b"" if signer is None else signer.sign_stored(*self._facts(name, row)))
+        """Return a row as it is stored: signed if the app signs, and encrypted if its task is."""
+        sealing = self._sealing()
+        if row.changes_nothing:  # it holds nothing, and must stay valid whatever becomes of the keys
+            return row
+        if sealing.keys.ring and self._has_encrypted_task(name, row):
+            sealing = replace(sealing, encrypts=True)
+        return replace(row, fields=seal(sealing, self._place(name, row), row.fields))
 
     def verify(self, name: str, row: StoredEntry | None) -> tuple[StoredEntry | None, str | None]:
         """Return the row that applies, and the reason if that is not `row`. Pass every row through this before using it."""
-        if row is None or row.changes_nothing or (signer := self._signer()) is None:
+        if row is None or row.changes_nothing:
             return row, None
         try:
-            signer.verify_stored(row.signature, *self._facts(name, row))
-        except SignatureError as exc:
-            # Going back to the entry in the code would end a pause just because time has passed.
-            instead = PAUSED if isinstance(exc, CertificateExpired) else None
+            return replace(row, fields=unseal(self._sealing(), self._place(name, row), row.fields)), None
+        except DecodeError as exc:
+            # Going back to the entry in the code would end a pause just because a key has been retired.
+            may_be_genuine = isinstance(exc, CertificateExpired) or not isinstance(exc, SignatureError)
             advice = "review it with `celeriac schedule sign`, or remove it"
-            return instead, f"periodic task {name!r}: its stored version is refused: {exc}; {advice}"
-        return row, None
+            refusal = f"periodic task {name!r}: its stored version is refused: {exc}; {advice}"
+            return PAUSED if may_be_genuine else None, refusal
 
-    def _facts(self, name: str, row: StoredEntry) -> tuple[str | bytes | float, ...]:
-        return "periodic task", self.namespace, name, row.is_override, float(row.since), row.fields
+    def unverified(self, name: str, row: StoredEntry) -> StoredEntry | None:
+        """Return a row with plain fields that anyone may have written, or None if no key decrypts them."""
+        sealing = Sealing(keys=sealing_of(self.app.conf).keys)
+        try:
+            return replace(row, fields=unseal(sealing, self._place(name, row), row.fields))
+        except DecodeError:
+            return None
 
-    def _signer(self) -> SignedSerializer | None:
-        signer = current_signer()
-        if signer is None and self.app.conf["task_serializer"] == SignedSerializer.name:
+    def _has_encrypted_task(self, name: str, row: StoredEntry) -> bool:
+        declared = self.app._celeriac.load_schedule().get(name)
+        fields = effective_fields(declared, row) or {}
+        if (fields.get("options") or {}).get("serializer") == "encrypted":
+            return True
+        hidden = hidden_of(self.app, str(fields.get("task")))
+        return hidden is not None and hidden.is_all
+
+    def _place(self, name: str, row: StoredEntry) -> Place:
+        return "periodic task", self.namespace, name, row.is_override, float(row.since)
+
+    def _sealing(self) -> Sealing:
+        sealing = sealing_of(self.app.conf)
+        if sealing.signs and current_signer() is None:  # it may get its key later, and then sign what it has read
             raise ImproperlyConfigured("stored periodic tasks need the signing key; call app.setup_security() first")
-        return signer
+        return sealing
 
     def close(self) -> None:
         """Close the local file, if one is used. The state store belongs to the app."""

@@ -250,7 +250,7 @@ class _Check:
         entry = verify_part(part.group_id, part.entry)
         if entry.startswith(OFFLOADED):
             entry = self._app.conf.derived(make_blobs).restore_bytes(entry.removeprefix(OFFLOADED))
-        _, _, value = decode_part(entry, formats)
+        _, _, value = decode_part(part.group_id, entry, formats)
         return value
 
     def _decode(self, message: Message) -> RequestFields:

@@ -16,6 +16,7 @@ from celeriac._core.wire.records import SAVED_GROUP
 from celeriac._features.output.members import member_progress
 from celeriac._features.output.pages import StoredPages
 from celeriac._features.output.reader import StreamReader
+from celeriac._settings.serializers import value_formats
 from celeriac.operations.connections import Connections
 from celeriac.result.base import rebuild_result
 
@@ -112,7 +113,7 @@ class ResultOperations:
             StoredPages(connections.app, task_id),
             connections.app._celeriac.result_consumer,
             lambda: connections.results().read_state(task_id),
-            accept=connections.result_formats(),
+            accept=value_formats(connections.app.conf, connections.result_formats()),
             after=after,
             decrypts=decrypts,
         )

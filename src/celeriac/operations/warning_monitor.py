@@ -238,7 +238,7 @@ class WarningMonitor:
     def __init__(self, app: AppLike, make_broker: Callable[[], Broker]) -> None:
         self._interval_s = app.conf.seconds("warning_check_interval_s") or 0.0
         lease_s = _LEASE_INTERVALS * self._interval_s + _LEASE_EXTRA_S
-        self._state = StateConnection(app._celeriac.make_state_store)
+        self._state = StateConnection(app._celeriac.make_state_store, app.conf)
         self._announcers = [
             _Announcer(channel, self._state, app.main or "app", lease_s) for channel in warning_channels(app.conf)
         ]

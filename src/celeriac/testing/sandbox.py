@@ -172,7 +172,7 @@ class Sandbox:
         producer.hold = self._hold_in
         connections: dict[str, Any] = {
             "operations": Operations(app, make_broker),
-            "state_store": StateConnection(make_backend),
+            "state_store": StateConnection(make_backend, self.app.conf),
             "result_consumer": self._results,
             "producer": producer,
         }

@@ -97,7 +97,10 @@ def test_a_signature_fits_only_its_own_entry(world, change):
     elif change == "resumed":
         row = replace(row, fields=row.fields.replace(b"false", b"true"))
     else:
-        row = replace(row, **{change: {"fields": FORGED, "since": 1.0, "is_override": True}[change]})
+        signature, _ = row.fields.split(b"\n")
+        row = replace(
+            row, **{change: {"fields": signature + b"\n" + FORGED, "since": 1.0, "is_override": True}[change]}
+        )
     write(world, name, row)
     assert "changed or moved" in ScheduleStore(world.app).verify(name, row)[1]
     assert sent(world) == {"coded"}

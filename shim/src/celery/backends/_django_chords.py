@@ -94,7 +94,7 @@ class DjangoChords(ChordStore):
         if progress.completed_by != part.task_id:
             return None
         self._ensure_stored(part)
-        return self._completed(progress.header, self._backend.read(task_ids_of(progress.header)))
+        return self._completed(part.group_id, progress.header, self._backend.read(task_ids_of(progress.header)))
 
     @contextmanager
     def _locked_counter(self, group_id: str) -> Iterator[Any]:
@@ -122,7 +122,7 @@ class DjangoChords(ChordStore):
             return None
         counter.delete()
         self._write_progress(part.group_id, _Progress(completed_by=part.task_id, header=header))
-        return self._completed(header, records)
+        return self._completed(part.group_id, header, records)
 
     def _ensure_stored(self, part: HeaderResult) -> None:
         """Store an outcome that was left to the node. Celery drops a chord in which a counted task has no result."""
@@ -132,7 +132,7 @@ class DjangoChords(ChordStore):
         entry = part.entry
         if entry.startswith(OFFLOADED):
             entry = self._app.conf.derived(make_blobs).restore_bytes(entry.removeprefix(OFFLOADED))
-        _, state, value = decode_part(entry, self._formats)
+        _, state, value = decode_part(part.group_id, entry, self._formats)
         head = RecordHead(part.task_id, part.group_id, serializer=result_serializer(self._app.conf))
         if state == states.SUCCESS:
             record = encode_success(head, value, time.time())
@@ -140,14 +140,14 @@ class DjangoChords(ChordStore):
             record = encode_failure(head, value, None, time.time(), state)
         self._backend.write([record])
 
-    def _completed(self, header: Any, records: Sequence[Record | None]) -> CompletedHeader:
+    def _completed(self, group_id: str, header: Any, records: Sequence[Record | None]) -> CompletedHeader:
         serializer = result_serializer(self._app.conf)
         entries = []
         for record in records:
             if record is None or not _is_ready(record):
                 return CompletedHeader(())
             meta = decode_record(record, self._formats.accepted)
-            entries.append(encode_part(record.id, meta.status, meta.result, serializer))
+            entries.append(encode_part(group_id, record.id, meta.status, meta.result, serializer))
         return CompletedHeader(tuple(entries), encode_saved_group(header, serializer))
 
     def _read_progress(self, group_id: str) -> _Progress | None:

@@ -387,11 +387,11 @@ def header_outcome(
         value = None
     try:
         data = value.dump(value.value, env.serializer) if type(value) is PassedResult else value
-        entry = encode_part(task_id, state, data, env.serializer)
+        entry = encode_part(position.group_id, task_id, state, data, env.serializer)
     except Exception as exc:  # noqa: BLE001 - serializers call user code; the others' results must not be lost by it
         reported = exc if isinstance(exc, EncodeError) else EncodeError(str(exc))
         state = states.FAILURE
-        entry = encode_part(task_id, states.FAILURE, reported, env.serializer)
+        entry = encode_part(position.group_id, task_id, states.FAILURE, reported, env.serializer)
     reference = None if offload is None else offload(entry)
     if reference is not None:
         entry = OFFLOADED + reference
@@ -414,7 +414,7 @@ def _decode_results(workflow: ChordWorkflow, group_id: str, completed: Completed
     for signed in completed.entries:
         encoded = _restored(workflow, verify_part(group_id, signed))
         may_have_marks = may_have_marks or UNSET_BYTES in encoded
-        task_id, state, value = decode_part(encoded, formats)
+        task_id, state, value = decode_part(group_id, encoded, formats)
         entries.append(HeaderEntry(task_id, state, kept.get(task_id, value)))
     _raise_if_body_is_revoked(entries)
     unpack = _unpacker(workflow.env)

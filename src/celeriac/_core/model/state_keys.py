@@ -49,6 +49,7 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "durable:": Owner.ID,
     "durable-call:": Owner.ID,
     "durable-of:": Owner.ID,
+    "durable-offer:": Owner.ID,
     "equal:": Owner.BROKER,
     "equal-run:": Owner.ID,
     "exposed:": Owner.ID,
@@ -76,6 +77,12 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "workers:": Owner.BROKER,
 }
 """By the beginning of their keys. No family begins with another."""
+
+SEALED_FAMILIES = ("durable-offer:", "equal:", "equal-run:", "exposed:", "idempotency:", "unique:")
+"""The families that `celeriac._client.sealed_kv` seals for their keys. Each decides whose outcome a caller gets, or what is sent.
+
+A value that is refused counts as absent. A feature that has to report it instead seals its values itself.
+"""
 
 
 def schedule_prefix(beat_namespace: str | None, default_queue: str) -> str:

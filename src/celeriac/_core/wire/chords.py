@@ -15,19 +15,20 @@ from celeriac._core.wire.encrypted_results import check_clear_result, decrypt_re
 from celeriac._core.wire.exceptions import exception_from
 from celeriac._core.wire.records import COMPRESSED_MARK, decompress_record, stored_error
 from celeriac._core.wire.result_formats import ResultFormats
+from celeriac._core.wire.sealing import Sealing, seal, unseal
 from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac._core.wire.serialization.json import decode
 from celeriac._core.wire.serialization.serializers import JSON, by_content_type, load_body
-from celeriac._core.wire.serialization.signing import current_signer
+from celeriac._core.wire.serialization.signing import signs_strictly
 
 _VERSION = 1
-_SIGNED = b"\xc1signed "
-"""Starts a signed entry, followed by the signature, a line break and the entry. No serializer writes this."""
+_SIGNING = Sealing(signs=True)
+_NOT_SIGNING = Sealing()
 OFFLOADED = b"\xc1blob "
 """Starts an entry that is in the blob store, followed by the reference to it. A signature covers the reference."""
 
 
-def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) -> bytes:
+def encode_part(group_id: str, task_id: str, state: str, value: Any, serializer: Serializer) -> bytes:
     """Encode the result of one header task. `value` is an exception if `state` is an exception state.
 
     Raises:
@@ -36,17 +37,17 @@ def encode_part(task_id: str, state: str, value: Any, serializer: Serializer) ->
     if state in EXCEPTION_STATES:
         value = stored_error(value, serializer)
     if serializer.content_type == ENCRYPTED:
-        value = encrypt_result(serializer, task_id, state, {"result": value})
+        value = encrypt_result(serializer, task_id, state, {"result": value}, group_id)
         serializer = JSON
     return serializer.dumps([_VERSION, task_id, state, value])
 
 
-def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
+def decode_part(group_id: str, data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
     """Return the id, state, and result or exception. Raises DecodeError, ContentDisallowed, SecurityError."""
     _, task_id, state, value = _deserialize(data, formats, _require_part)
     token = token_of(value, task_id) if type(value) in (str, dict) else None
     if token:
-        value = decrypt_result(token, task_id, state, formats.accepted).get("result")
+        value = decrypt_result(token, task_id, state, formats.accepted, group_id).get("result")
     else:
         check_clear_result(formats.accepted)
     if state in EXCEPTION_STATES and value is not None:
@@ -56,25 +57,15 @@ def decode_part(data: bytes, formats: ResultFormats) -> tuple[str, str, Any]:
 
 def sign_part(group_id: str, entry: bytes) -> bytes:
     """Sign an entry for one chord, unless Celery's workers may have to read it."""
-    signer = current_signer()
-    if signer is None or not signer.requires_signed_headers:
-        return entry
-    return b"%b%b\n%b" % (_SIGNED, signer.sign_stored("chord result", group_id, entry), entry)
+    return seal(_SIGNING, ("chord result", group_id), entry) if signs_strictly() else entry
 
 
 def verify_part(group_id: str, data: bytes) -> bytes:
-    """Return the entry without its signature. Raises SignatureError if that is wrong, or required and missing."""
-    signature = b""
-    entry = data
-    signer = current_signer()
-    if data.startswith(_SIGNED):
-        signature, _, entry = data.removeprefix(_SIGNED).partition(b"\n")
-    if signer is not None and (signature or signer.requires_signed_headers):
-        try:
-            signer.verify_stored(signature, "chord result", group_id, entry)
-        except SignatureError as exc:
-            raise SignatureError(f"a header result is forged, or the result store has lost it: {exc}") from None
-    return entry
+    """Return the entry without its signature. Raises SignatureError if that is required, and is wrong or missing."""
+    try:
+        return unseal(_SIGNING if signs_strictly() else _NOT_SIGNING, ("chord result", group_id), data)
+    except SignatureError as exc:
+        raise SignatureError(f"a header result is forged, or the result store has lost it: {exc}") from None
 
 
 def encode_saved_group(form: Any, serializer: Serializer) -> bytes:

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
-from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.states import EXCEPTION_STATES
-from celeriac._core.wire.serialization.encryption import key_ring_in
+from celeriac._core.wire.sealing import ENCRYPTED_PREFIX, Place, Sealing, not_encrypted, seal, unseal
+from celeriac._core.wire.serialization.encryption import EncryptedSerializer, key_ring_in, load_decrypted
+from celeriac._core.wire.serialization.serializers import JSON
 
 ENCRYPTED_RESULTS_ONLY = "encrypted:results-only"
 """In an accept list, it refuses results that are not encrypted."""
@@ -22,9 +23,16 @@ _MODULE = "celeriac.encrypted"
 """No such module exists, so a reader without keys gets a placeholder class, whose constructor leaves the token as it is."""
 
 
-def encrypt_result(serializer: Serializer, task_id: str, state: str, private: dict[str, Any]) -> Any:
-    """Return what stands for the `private` fields, which include ``result``. May raise `EncodeError`."""
-    token = f"{_MARK}{task_id}:" + serializer.dumps({**private, "task_id": task_id, "status": state}).decode("ascii")
+def encrypt_result(
+    serializer: Serializer, task_id: str, state: str, private: dict[str, Any], group_id: str = ""
+) -> Any:
+    """Return what stands for the `private` fields, which include ``result``. May raise `EncodeError`.
+
+    `group_id` is that of the chord which stores the result, or empty for the task's own record.
+    """
+    assert isinstance(serializer, EncryptedSerializer)
+    sealed = seal(Sealing(encrypts=True, keys=serializer), _place(task_id, state, group_id), JSON.dumps(private))
+    token = f"{_MARK}{task_id}:" + sealed.removeprefix(ENCRYPTED_PREFIX).decode("ascii")
     error = private["result"] if state in EXCEPTION_STATES else None
     if not isinstance(error, dict):
         return token
@@ -47,12 +55,16 @@ def token_of(result: object, task_id: object) -> str | None:
 def check_clear_result(accept: Collection[str]) -> None:
     """Raise DecodeError if a result that is not encrypted may not be used."""
     if ENCRYPTED_RESULTS_ONLY in accept:
-        raise DecodeError("the result is not encrypted, which the setting result_require_encryption refuses")
+        raise not_encrypted(("result",))
 
 
-def decrypt_result(token: str, task_id: str, state: str, accept: Collection[str]) -> dict[str, Any]:
-    """Return the private fields. Raises DecodeError, also for a token that was made for another task or state."""
-    private = key_ring_in(accept).loads(token.encode("ascii", "replace"))
-    if not isinstance(private, dict) or (private.get("task_id"), private.get("status")) != (task_id, state):
-        raise DecodeError("the encrypted result belongs to another task or state")
+def decrypt_result(token: str, task_id: str, state: str, accept: Collection[str], group_id: str = "") -> dict[str, Any]:
+    """Return the private fields. Raises DecodeError, also for a token that was made for another task, state or chord."""
+    sealed = ENCRYPTED_PREFIX + token.encode("ascii", "replace")
+    data = unseal(Sealing(keys=key_ring_in(accept)), _place(task_id, state, group_id), sealed)
+    private: dict[str, Any] = load_decrypted(data)
     return private
+
+
+def _place(task_id: str, state: str, group_id: str) -> Place:
+    return "result", task_id, state, group_id

@@ -24,7 +24,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from celeriac._core.model.errors import DecodeError, EncodeError, Retry
+from celeriac._core.model.errors import DecodeError, EncodeError, Retry, SignatureError
 from celeriac._core.model.iso import utc_iso
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Serializer
@@ -37,6 +37,7 @@ from celeriac._core.wire.serialization.compression import compress, decompress
 from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac._core.wire.serialization.json import decode, encode_text
 from celeriac._core.wire.serialization.serializers import ACCEPT_DEFAULT, BY_CONTENT_TYPE, JSON, load_body
+from celeriac._core.wire.serialization.signing import SIGNED, signs_strictly
 from celeriac._core.wire.serialization.unset import UNSET_BYTES, without_marks
 
 _INT_MAX = 1 << 63
@@ -300,14 +301,14 @@ def decode_record(record: Record, accept: Collection[str] = ACCEPT_DEFAULT, decr
     """Decode a result record. Unless it `decrypts`, an encrypted result stays as `encrypt_result` has made it.
 
     Raises:
-        DecodeError: The record is malformed, or `accept` names no key for it.
+        DecodeError: The record is malformed or was sealed for another task, or `accept` names no key for it.
         ContentDisallowed: Its serializer is not in `accept`.
         SecurityError: It names an exception type that is not an exception class.
     """
     payload = record.payload
     if payload.startswith(COMPRESSED_MARK):
         payload = decompress_record(payload)
-    meta = _load_meta(payload, record.content_type, accept)
+    meta = _load_meta(record, payload, accept)
     status = meta.get("status")
     if not isinstance(status, str):
         if not record.id.startswith(SAVED_GROUP):
@@ -359,11 +360,36 @@ def _stamps(meta: Mapping[str, Any], names: Sequence[Any]) -> dict[str, Any]:
     return {name: meta[name] for name in names if isinstance(name, str) and name in meta}
 
 
-def _load_meta(payload: bytes, content_type: str, accept: Collection[str]) -> dict[str, Any]:
+def _load_meta(record: Record, payload: bytes, accept: Collection[str]) -> dict[str, Any]:
+    content_type = record.content_type
     if BY_CONTENT_TYPE.get(content_type) is JSON and "json" in accept:
         meta = decode(payload)
     else:
         meta = load_body(payload, content_type, "binary", compression=None, accept=accept)
     if not isinstance(meta, dict):
         raise DecodeError(f"a result record is a {type(meta).__name__}, not a mapping")
+    if content_type == SIGNED:
+        _check_signed_id(record.id, meta)
     return meta
+
+
+def _check_signed_id(record_id: str, meta: Mapping[str, Any]) -> None:
+    """Check the place of a signed record, which Celery's format has within the signed fields. The id may be unknown."""
+    if record_id and not record_id.startswith(SAVED_GROUP) and meta.get("task_id") != record_id:
+        raise SignatureError("the signed result belongs to another task")
+
+
+def may_be_split(content_type: str) -> bool:
+    """Return whether a store may keep the fields of a record one by one, and join them when it reads them.
+
+    Celery does that in databases. The signature of a single field says nothing about its task or its state, so a signed
+    record has to stay whole once no Celery process remains.
+    """
+    return content_type != SIGNED or not signs_strictly()
+
+
+def join_fields(record_id: str, state: str, fields: Mapping[str, Any], serializer: Serializer) -> Record:
+    """Return the record for fields that a store has kept one by one. Raises EncodeError, or SignatureError if it may not."""
+    if not may_be_split(serializer.content_type):
+        raise SignatureError("the result is not signed together with its task's id")
+    return Record(record_id, state, serializer.dumps(fields), content_type=serializer.content_type)

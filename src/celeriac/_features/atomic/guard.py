@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from celeriac._client.protocols import TaskLike
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.failures import require_fit
@@ -22,7 +24,9 @@ from celeriac._core.model.result_handle import tuple_if_handle
 from celeriac._core.model.run import JobResult
 from celeriac._core.wire.exceptions import format_exception
 from celeriac._core.wire.records import RecordHead, decode_record, encode_success
+from celeriac._core.wire.sealing import Sealing, seal, unseal
 from celeriac._features.atomic.transaction import find_completion
+from celeriac._settings.serializers import sealing_of
 from celeriac.worker.child.env import ProcessEnv
 from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, RunGuard
 
@@ -33,7 +37,7 @@ _YIELDING_ERRORS = frozenset({"WorkerLostError", "TimeLimitExceeded", "TaskRevok
 class AtomicRun:
     """Implements `AtomicControl`. The value is left out of the record unless `needs_value`."""
 
-    def __init__(self, env: ProcessEnv, run: Run, receipt: Receipt, needs_value: bool) -> None:
+    def __init__(self, env: ProcessEnv, run: Run, receipt: Receipt, needs_value: bool, sealing: Sealing) -> None:
         self.call = AtomicCall(run.task.name, run.context.id or "", receipt)
         self.completion: Record | None = None
         self.release_after_s = 0.0
@@ -41,6 +45,8 @@ class AtomicRun:
         self._env = env
         self._context = run.context
         self._needs_value = needs_value
+        self._sealing = sealing
+        self._place = ("completion record", self.call.task, self.call.task_id)
 
     def encode(self, value: Any, dump: DumpResult | None) -> Record:
         """Return the record of the value, the tasks that were sent, and the changes to the workflow."""
@@ -59,10 +65,11 @@ class AtomicRun:
         except Exception as error:  # serializers call user code
             raise EncodeError(format_exception(error)) from error
         require_fit(len(record.payload), env.results.body_bytes_max, "the result")
-        return record
+        return replace(record, payload=seal(self._sealing, self._place, record.payload))
 
     def replay(self, completion: Record) -> Any:
-        """Restore what `encode` has recorded, and return the value."""
+        """Restore what `encode` has recorded, and return the value. Raises DecodeError if the record is refused."""
+        completion = replace(completion, payload=unseal(self._sealing, self._place, completion.payload))
         meta = decode_record(completion, self._env.accept | {self._env.serializer.content_type})
         value, links = meta.marked_result or meta.result
         self._context.update(children=list(meta.children or ()), **links)
@@ -85,7 +92,8 @@ class AtomicGuard(RunGuard):
         if job is None or (final_state is not None and final_state.error not in _YIELDING_ERRORS):
             return final_state
         needs_value = fields.is_linked or not builder.ignored
-        atomic_run = AtomicRun(builder.env, builder.run, Receipt(job.key, job.attempt), needs_value)
+        receipt = Receipt(job.key, job.attempt)
+        atomic_run = AtomicRun(builder.env, builder.run, receipt, needs_value, sealing_of(self._task.app.conf))
         builder.run.atomic = atomic_run
         if final_state is None:
             return None

@@ -35,7 +35,7 @@ All keys are in the state store. The feature has no SQL table of its own.
 | ``durable-of:TASK:ID`` | The `Journal` of a task of another name with the same id. | The same. |
 | ``page:NAME:JOURNAL_KEY`` | Older entries of that journal, by key. | 90 days, renewed by a write after 30. |
 | ``durable-call:CALL:MEMBER`` | The `MemberOutcome` of one member of a call. | 120 days. |
-| ``durable-call:DIGEST:offer`` | The `CallOffer` of a call that stays in its run. | 30 days. |
+| ``durable-offer:DIGEST`` | The `CallOffer` of a call that stays in its run. | 30 days. |
 | ``j``, start time, digest | The id and name of a task, as a sorted key. | From its first suspension to its end. |
 | ``k``, digest, the key above | The same, under each call in whose name it runs. | The same. |
 

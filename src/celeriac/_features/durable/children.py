@@ -23,7 +23,7 @@ from celeriac._core.model.call import RequestFields
 from celeriac._core.model.cancel_scope import decode_scope
 from celeriac._core.model.canvas import Group, Node, tasks_of
 from celeriac._core.model.durable import Caller
-from celeriac._core.model.errors import CeleriacError, ChordError, DecodeError, JournalMismatch
+from celeriac._core.model.errors import CeleriacError, ChordError, DecodeError, JournalLost, JournalMismatch
 from celeriac._core.model.ids import is_derived, new_id, new_seed
 from celeriac._core.model.message import Message
 from celeriac._core.model.result_handle import tuple_if_handle
@@ -309,7 +309,10 @@ class WorkflowCall(WaitCall):
         if self.run.is_eager:
             return [self._eager_outcomes()[sent_call.id, member] for member in range(len(sent_call.task_ids))]
         read = partial(self._writer.use_store, partial(read_outcomes, self._app, sent_call))
-        outcomes: list[MemberOutcome | None] = await self._driver.do_io(read)
+        try:
+            outcomes: list[MemberOutcome | None] = await self._driver.do_io(read)
+        except JournalLost as error:  # the body must not take it for the error of a member
+            self._writer.fail(JournalLost, self.key, error)
         if until_at is None or not rules.is_due(until_at, self.run.now()):
             return outcomes
         return [outcome if outcome is not None and outcome.at <= until_at else None for outcome in outcomes]

@@ -145,7 +145,7 @@ class EventCall(WaitCall):
         return True
 
     def _refusal_of(self, error: Exception) -> str:
-        if self._writer.stored.is_encrypted:  # a validator may quote the value
+        if self._writer.stored.encrypts:  # a validator may quote the value
             return "its value does not fit"
         return str(error)[:_REFUSAL_CHARS_MAX] or type(error).__name__
 

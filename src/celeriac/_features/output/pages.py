@@ -6,6 +6,8 @@ page.
 
 The keys of the pages do not contain the task's id, but a random name that ``stream:ID`` holds. That name expires before
 the pages do. If the id is used again later, its stream gets a new name, and no remaining page of the old one joins it.
+
+A page is sealed for its task and its number. One that is refused appears as a gap.
 """
 
 from __future__ import annotations
@@ -17,16 +19,21 @@ import msgspec
 from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
+from celeriac._client.sealed_kv import warn_of_refusal
+from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.sealing import Place, require_key, seal, unseal
 from celeriac._features.output.lifetimes import open_lifetime_s
 from celeriac._features.output.rules import Page, ScopeAttempt, Section, ValueOrigin
+from celeriac._settings.serializers import sealing_of
 
 NEEDED_BY = "an output stream"
 _PAGE_OVERHEAD_BYTES = 100
 """About what a store needs for a key."""
 _KEYS_PER_REQUEST = 256
 _NAME_BYTES = 10
+_UNREADABLE = Page(gap="unreadable")
 
 
 class Pages:
@@ -34,6 +41,7 @@ class Pages:
 
     def __init__(self, memory: list[bytes]) -> None:
         self._memory = memory
+        self._is_encrypted = False
         self._count = 0
         """The number of pages that this object has passed."""
         self._last: Page | None = None
@@ -51,6 +59,7 @@ class Pages:
 
     def append(self, page: Page, bytes_max: int, ttl_s: float | None) -> None:
         """Add a page unless the stream is full. After an error, a call with the same page does not add it twice."""
+        page = replace(page, is_encrypted=page.is_encrypted or self._is_encrypted)
         page_bytes = len(msgspec.msgpack.encode(page)) + _PAGE_OVERHEAD_BYTES
         while self._last is None or self._last.gap != "limit":
             stream_bytes = page_bytes + (0 if self._last is None else self._last.stream_bytes)
@@ -58,7 +67,7 @@ class Pages:
                 page, stream_bytes=stream_bytes, gap="limit" if stream_bytes > bytes_max else page.gap
             )
             data = msgspec.msgpack.encode(placed_page)
-            if self._add(data, ttl_s) or self._get([self._count])[0] == data:
+            if self._add(data, ttl_s, is_encrypted=page.is_encrypted) or self._get([self._count])[0] == data:
                 self._count += 1
                 self._last = placed_page
                 return
@@ -96,8 +105,8 @@ class Pages:
         page_count = len(self._memory)
         return [self._memory[number] if number < page_count else None for number in numbers]
 
-    def _add(self, data: bytes, ttl_s: float | None) -> bool:
-        del ttl_s
+    def _add(self, data: bytes, ttl_s: float | None, *, is_encrypted: bool) -> bool:
+        del ttl_s, is_encrypted
         is_free = len(self._memory) == self._count
         if is_free:
             self._memory.append(data)
@@ -107,11 +116,13 @@ class Pages:
 class StoredPages(Pages):
     """The pages in the state store. All methods raise the store's errors."""
 
-    def __init__(self, app: AppLike, task_id: str) -> None:
+    def __init__(self, app: AppLike, task_id: str, *, is_encrypted: bool = False) -> None:
         super().__init__([])
+        self._is_encrypted = is_encrypted
         self._app = app
         self._key = _name_key(task_id)
         self._name: bytes | None = None
+        self._last_read = b""
 
     @property
     def _store(self) -> AtomicKvStore:
@@ -136,12 +147,29 @@ class StoredPages(Pages):
     def _get(self, numbers: Sequence[int]) -> Sequence[bytes | None]:
         if self._read_name() is None:
             return [None] * len(numbers)
-        return self._store.get_many([self._page_key(number) for number in numbers])
+        pages = self._store.get_many([self._page_key(number) for number in numbers])
+        return [*map(self._opened, numbers, pages)]
 
-    def _add(self, data: bytes, ttl_s: float | None) -> bool:
+    def _opened(self, number: int, stored: bytes | None) -> bytes | None:
+        if stored is None:
+            return None
+        self._last_read = stored
+        try:
+            return unseal(sealing_of(self._app.conf), self._place(number), stored)
+        except DecodeError as error:
+            warn_of_refusal(self._page_key(number), error)
+            return msgspec.msgpack.encode(_UNREADABLE)
+
+    def _place(self, number: int) -> Place:
+        return "output stream", self._key, self._page_key(number)
+
+    def _add(self, data: bytes, ttl_s: float | None, *, is_encrypted: bool) -> bool:
         while self._read_name() is None:
             self._store.add_if_absent(self._key, os.urandom(_NAME_BYTES), ttl_s)
-        return self._store.add_if_absent(self._page_key(self._count), data, ttl_s)
+        sealing = sealing_of(self._app.conf, is_encrypted)
+        place = self._place(self._count)
+        require_key(sealing, place, self._last_read)
+        return self._store.add_if_absent(self._page_key(self._count), seal(sealing, place, data), ttl_s)
 
     def _read_name(self) -> bytes | None:
         if self._name is None:
@@ -178,4 +206,4 @@ def _decode(data: bytes) -> Page:
     try:
         return msgspec.msgpack.decode(data, type=Page)
     except msgspec.MsgspecError:
-        return Page(gap="unreadable")
+        return _UNREADABLE

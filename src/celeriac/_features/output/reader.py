@@ -17,11 +17,9 @@ from celeriac._core.model import states
 from celeriac._core.model.errors import BackendUnavailable, BrokerUnavailable, DecodeError
 from celeriac._core.model.hidden import ENCRYPTED_TEXT
 from celeriac._core.model.streams import StreamEvent
-from celeriac._core.wire.encrypted_results import check_clear_result
-from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac._core.wire.serialization.serializers import load_body
 from celeriac._features.output.pages import Pages
-from celeriac._features.output.rules import EventBuilder
+from celeriac._features.output.rules import EventBuilder, Page
 from celeriac.result.in_tasks import waiting
 
 _OUTAGE_S_MAX = 60.0
@@ -89,7 +87,7 @@ class StreamReader:
         self._pages = pages
         self._results = results
         self._read_state = read_state
-        self._accept = frozenset({*accept, ENCRYPTED})
+        self._accept = accept
         self._after = after
         self._decrypts = decrypts
         self._builder = EventBuilder(self._decode)
@@ -144,12 +142,10 @@ class StreamReader:
         self._events = []
         return events
 
-    def _decode(self, data: bytes, content_type: str) -> tuple[Any, object]:
-        if content_type != ENCRYPTED:
-            check_clear_result(self._accept)
-        elif not self._decrypts:
-            return ENCRYPTED_TEXT, ENCRYPTED_TEXT
-        values = load_body(data, content_type, accept=self._accept)
+    def _decode(self, data: bytes, page: Page) -> Any:
+        if page.is_encrypted and not self._decrypts:
+            return ENCRYPTED_TEXT
+        values = load_body(data, page.content_type, accept=self._accept)
         if not isinstance(values, Sequence) or len(values) != 1:
             raise DecodeError("the emitted value is malformed")
-        return values[0], repr(values) if content_type == ENCRYPTED else data  # no two tokens are equal
+        return values[0]

@@ -63,6 +63,8 @@ class Page(Struct, frozen=True, array_like=True):
     """The reason why values are missing after this page, if any are."""
     stream_bytes: int = 0
     """The size of the stream up to and including this page."""
+    is_encrypted: bool = False
+    """Whether the page is encrypted in the store."""
 
 
 def digest(*parts: object) -> bytes:
@@ -70,8 +72,8 @@ def digest(*parts: object) -> bytes:
     return hashlib.blake2b(ascii(parts).encode(), digest_size=8).digest()
 
 
-Decode = Callable[[bytes, str], tuple[Any, object]]
-"""Returns a value and its fingerprint, given its data and content type. Equal values have equal fingerprints."""
+Decode = Callable[[bytes, Page], Any]
+"""Returns a value, given its data and its page."""
 
 
 class _Scope(Struct):
@@ -126,7 +128,7 @@ class EventBuilder:
             if not section.values:
                 events += self._discard(section.origin, _Scope.withdraw)
             for data in section.values:
-                events += self._events_of_value(section.origin, data, page.content_type)
+                events += self._events_of_value(section.origin, data, page)
         if not page.is_open:
             self._open_writers.pop(page.writer, None)
         elif events:
@@ -143,18 +145,17 @@ class EventBuilder:
             return []
         return [StreamEvent(self._offset, "gap", "unfinished")]  # after a retry, the next offset is another event's
 
-    def _events_of_value(self, origin: ValueOrigin, data: bytes, content_type: str) -> Iterator[StreamEvent]:
+    def _events_of_value(self, origin: ValueOrigin, data: bytes, page: Page) -> Iterator[StreamEvent]:
         is_readable = True
         try:
-            value, fingerprint = self._decode(data, content_type)
+            value = self._decode(data, page)
         except (DecodeError, SecurityError):
             is_readable = False
             value = "unreadable"
-            fingerprint = data
         scopes = [(self._scopes[attempt.scope], attempt) for attempt in origin.attempts]
-        if any(scope.ignores(attempt, fingerprint) for scope, attempt in scopes):
+        if any(scope.ignores(attempt, data) for scope, attempt in scopes):
             return
-        yield from self._discard(origin, partial(_Scope.enter, fingerprint=fingerprint))
+        yield from self._discard(origin, partial(_Scope.enter, fingerprint=data))
         offset = self._next_offset()
         for scope, attempt in scopes:
             scope.offsets.setdefault(attempt.position, []).append(offset)

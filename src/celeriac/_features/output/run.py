@@ -35,7 +35,7 @@ from celeriac._features.output.lifetimes import open_lifetime_s
 from celeriac._features.output.pages import NEEDED_BY, Pages, StoredPages
 from celeriac._features.output.rules import ScopeAttempt, ValueOrigin, digest
 from celeriac._features.output.writers import TOKEN_BYTES, BufferedWriter, StateWriter, StreamWriter
-from celeriac._settings.serializers import result_serializer
+from celeriac._settings.serializers import value_serializer
 
 _ATTEMPT_WAIT_S = 2.0
 """How long the outcome of a run waits for the withdrawal of the earlier attempt, if the store is silent."""
@@ -98,7 +98,7 @@ class RunOutput:
 
     @cached_property
     def _serializer(self) -> Serializer:
-        return result_serializer(self._app.conf, hides_all(self._run.context) or is_encrypted_run(self._run))
+        return value_serializer(self._app.conf)
 
     def emit(self, task_id: str, value: Any) -> None:
         """Implement `celeriac.emit`."""
@@ -122,7 +122,8 @@ class RunOutput:
         if owner is not None and owner.eager_pages is not None:
             return Pages(owner.eager_pages)
         self._app._celeriac.state_store.require(NEEDED_BY)
-        return StoredPages(self._app, task_id)
+        is_encrypted = hides_all(self._run.context) or is_encrypted_run(self._run)
+        return StoredPages(self._app, task_id, is_encrypted=is_encrypted)
 
     def origin(self, task_id: str) -> ValueOrigin | None:
         """Return the origin of a value that is being emitted, or None if an earlier run has stored it."""

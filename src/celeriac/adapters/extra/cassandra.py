@@ -26,7 +26,7 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.facts import BackendFacts
 from celeriac._core.model.message import Record
 from celeriac._core.model.states import FAILURE, READY_STATES, SUCCESS
-from celeriac._core.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
+from celeriac._core.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record, join_fields
 from celeriac._core.wire.serialization.registry import find_serializer
 from celeriac._core.wire.serialization.serializers import JSON
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
@@ -216,7 +216,7 @@ class CassandraBackend(AtomicKeyValueBackend):
         try:
             meta = {"status": row.status} | {name: self._loads(bytes(getattr(row, name) or b"")) for name in _BLOBS}
             meta |= {"task_id": task_id, "date_done": _done_at(row).isoformat() if row.status in READY_STATES else None}
-            return Record(task_id, row.status, self._serializer.dumps(meta), content_type=self._serializer.content_type)
+            return join_fields(task_id, row.status, meta, self._serializer)
         except CeleriacError:
             return Record(task_id, FAILURE, b"")  # decoding it reports the problem, so that callers stop waiting
 

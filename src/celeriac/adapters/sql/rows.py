@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Any
 
@@ -17,7 +18,7 @@ from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Record
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.states import READY_STATES
-from celeriac._core.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
+from celeriac._core.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record, join_fields, may_be_split
 from celeriac._core.wire.result_formats import ResultFormats, built_in_type
 from celeriac._core.wire.serialization.compression import compress
 from celeriac._core.wire.serialization.exception_pickles import keep_carried_record
@@ -39,10 +40,10 @@ _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 def columns_of(record: Record) -> dict[str, Any]:
     """Return the values of the columns that describe a record's outcome. Absent fields are left out."""
-    try:
-        return _split(record)
-    except (CeleriacError, LookupError, TypeError, ValueError, AttributeError):
-        return {"result": b"%b%b\0%b" % (_UNSPLIT, record.content_type.encode(), record.payload)}
+    with suppress(CeleriacError, LookupError, TypeError, ValueError, AttributeError):
+        if may_be_split(record.content_type):
+            return _split(record)
+    return {"result": b"%b%b\0%b" % (_UNSPLIT, record.content_type.encode(), record.payload)}
 
 
 def done_at(record: Record) -> float | None:
@@ -123,7 +124,7 @@ def record_of(record_id: str, state: str, row: Mapping[Any, Any], formats: Resul
         for each in serializers.values():
             require_accepted(each.content_type, formats.accepted)
         values = {name: keep_carried_record(serializers[name].loads(data)) for name, data in encoded.items()}
-        return Record(record_id, state, serializer.dumps(_join_decoded(meta, values)), content_type=content_type)
+        return join_fields(record_id, state, _join_decoded(meta, values), serializer)
     except (CeleriacError, LookupError, TypeError, AttributeError):
         # Empty for JSON, because a result that looks like a record must not be taken for one.
         payload = b"" if content_type == JSON.content_type else result

@@ -24,8 +24,9 @@ from celeriac._core.model import states
 from celeriac._core.model.errors import BackendError
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.introspection import signature_of
+from celeriac._core.wire.sealing import seal, unseal
 from celeriac._core.wire.serialization.serializers import JSON
-from celeriac._settings.serializers import app_serializer
+from celeriac._settings.serializers import sealing_of
 from celeriac._state import get_current_app
 from celeriac.app.decorators import shared_task
 from celeriac.app.task import Task
@@ -179,9 +180,10 @@ def _save(app: AppLike, task_id: str, fields: Mapping[str, Any]) -> None:
         delay_s = max((fields["run_after"] or 0) - timezone.now().timestamp(), 0)
         store = app._celeriac.result_consumer.keys()
         hidden = app.tasks[fields["path"]]._celeriac.policy.hidden
-        serializer = app_serializer(app.conf, "encrypted") if hidden and hidden.is_all else JSON
+        sealing = sealing_of(app.conf, is_encrypted=hidden is not None and hidden.is_all)
+        value = seal(sealing, ("Django task", task_id), JSON.dumps(fields))
         with _with_messages(app):
-            store.set(f"django-task:{task_id}", serializer.dumps(fields), ttl_s and ttl_s + delay_s)
+            store.set(f"django-task:{task_id}", value, ttl_s and ttl_s + delay_s)
 
 
 def _load(app: AppLike, task_id: str) -> Any:
@@ -190,7 +192,7 @@ def _load(app: AppLike, task_id: str) -> Any:
         (value,) = store.get_many([f"django-task:{task_id}"])
     if value is None:
         return None
-    return (JSON if value.startswith(b"{") else app_serializer(app.conf, "encrypted")).loads(value)
+    return JSON.loads(unseal(sealing_of(app.conf), ("Django task", task_id), value))
 
 
 def _with_messages(app: AppLike) -> AbstractContextManager[None]:

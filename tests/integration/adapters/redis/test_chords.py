@@ -130,7 +130,7 @@ def send(outsider, task, args, task_id, group_id, index, body):
 
 
 def entry(task_id, value, state="SUCCESS"):
-    return encode_part(task_id, state, value, JSON).decode()
+    return encode_part("", task_id, state, value, JSON).decode()
 
 
 def captured_parts(outsider, name):

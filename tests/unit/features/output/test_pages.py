@@ -16,7 +16,7 @@ def test_a_write_whose_reply_was_lost_is_not_added_again():
 
 
 def test_a_run_that_has_lost_its_lease_does_not_disturb_its_successor():
-    builder = EventBuilder(lambda data, _: (data, data))
+    builder = EventBuilder(lambda data, _: data)
     pages = [page_of(b"1", b"old"), page_of(b"2", b"new"), page_of(b"1", b"late"), page_of(b"2", b"more")]
     events = [event for page in pages for event in builder.events_of(page)]
     assert [event.discarded or event.value for event in events] == [b"old", (1,), b"new", b"more"]

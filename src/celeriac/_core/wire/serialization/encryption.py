@@ -61,21 +61,36 @@ class EncryptedSerializer:
 
     def dumps(self, value: Any) -> bytes:
         """Serialize and encrypt a value, or raise `EncodeError` naming the offending element."""
-        if self._fernet is None:
-            raise EncodeError(f"cannot encrypt: {NO_KEYS}")
-        token: bytes = self._fernet.encrypt(_JSON.dumps(value))
-        return token
+        return self.encrypt(_JSON.dumps(value))
 
     def loads(self, data: bytes) -> Any:
         """Decrypt and deserialize a value, or raise a `DecodeError` that quotes nothing of it."""
+        return load_decrypted(self.decrypt(data))
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Return a Fernet token, which is ASCII. Raises EncodeError without keys."""
+        if self._fernet is None:
+            raise EncodeError(f"cannot encrypt: {NO_KEYS}")
+        token: bytes = self._fernet.encrypt(data)
+        return token
+
+    def decrypt(self, token: bytes) -> bytes:
+        """Return the data in a token. Raises DecodeError."""
         if self._fernet is None:
             raise DecodeError(f"cannot decrypt: {NO_KEYS}")
         try:
-            return _JSON.loads(self._fernet.decrypt(bytes(data)))
+            data: bytes = self._fernet.decrypt(bytes(token))
         except self._invalid:
             raise DecodeError("no key in encryption_keys decrypts it: its key is missing, or it was changed") from None
-        except DecodeError:
-            raise DecodeError("it was decrypted, but holds a value that cannot be decoded here") from None
+        return data
+
+
+def load_decrypted(data: bytes) -> Any:
+    """Deserialize JSON that has been decrypted, or raise a `DecodeError` that quotes nothing of it."""
+    try:
+        return _JSON.loads(data)
+    except DecodeError:
+        raise DecodeError("it was decrypted, but holds a value that cannot be decoded here") from None
 
 
 WITHOUT_KEYS = EncryptedSerializer()

@@ -1,7 +1,7 @@
 """Message signing in the format of Celery's ``auth`` serializer.
 
 Only the body is signed. `celeriac._core.wire.serialization.signed_headers` copies the headers into it. The same key signs the values
-that are stored now and sent later (`SignedSerializer.sign_stored`).
+that are stored now and sent later (`celeriac._core.wire.sealing`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping
 from datetime import datetime, timezone
 from typing import Any
 
-from msgspec import Struct, msgpack
+from msgspec import Struct
 
 from celeriac._core.model.errors import (
     CeleriacWarning,
@@ -142,7 +142,7 @@ class SignedSerializer:
         self._key = key
         self._own = own
         self._trusted = trusted
-        self._inner = serializer_named(inner)
+        self.inner = serializer_named(inner)
         self._accept = frozenset(accept) | {inner}
         self.requires_signed_headers = requires_signed_headers
         hashes = _library("hazmat.primitives.hashes")
@@ -156,7 +156,7 @@ class SignedSerializer:
 
     def dumps(self, value: Any) -> bytes:
         """Serialize and sign a value, or raise `EncodeError` naming the offending element."""
-        inner = self._inner
+        inner = self.inner
         body = inner.dumps(value)
         kind = inner.content_type.encode("ascii")
         charset = inner.content_encoding.encode("ascii")
@@ -179,13 +179,13 @@ class SignedSerializer:
         self._verify(_SEPARATOR.join(parts[:2]), body, "the body: the message was changed in transit")
         return load_body(body, kind, charset, accept=self._accept)
 
-    def sign_stored(self, *facts: str | bytes | float) -> bytes:
-        """Return the signature of a stored value. `facts` are its purpose, its place and its content."""
-        return self._sign(_STORED + msgpack.encode(facts))
+    def sign_stored(self, data: bytes) -> bytes:
+        """Return the signature of a stored value, which has no line break."""
+        return self._sign(_STORED + data)
 
-    def verify_stored(self, signature: bytes, *facts: str | bytes | float) -> None:
-        """Raise SignatureError unless a trusted, unexpired signer made `signature` with `sign_stored` for these facts."""
-        self._verify(signature, _STORED + msgpack.encode(facts), "the stored value: it was changed or moved")
+    def verify_stored(self, signature: bytes, data: bytes) -> None:
+        """Raise SignatureError unless a trusted, unexpired signer made `signature` with `sign_stored` for this data."""
+        self._verify(signature, _STORED + data, "the stored value: it was changed or moved")
 
     def _sign(self, data: bytes) -> bytes:
         signature = self._key.sign(data, self._padding, self._hash)
@@ -216,3 +216,9 @@ def current_signer() -> SignedSerializer | None:
     """Return the signer that `app.setup_security` has set up for this process, or None."""
     found = SERIALIZERS.get(SignedSerializer.name)
     return found if isinstance(found, SignedSerializer) else None
+
+
+def signs_strictly() -> bool:
+    """Return whether this process signs, and has declared with `security_signed_headers` that no Celery process remains."""
+    signer = current_signer()
+    return signer is not None and signer.requires_signed_headers

@@ -20,19 +20,22 @@ from msgspec import Struct
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.durable import Caller
-from celeriac._core.model.errors import BackendError, EncodeError, TaskRevokedError
+from celeriac._core.model.errors import BackendError, DecodeError, EncodeError, JournalLost, TaskRevokedError
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.states import REVOKED
 from celeriac._core.runtime.batches import batched
+from celeriac._core.wire.sealing import seal, unseal
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, find_stored, wake_if_due
 from celeriac._features.durable.rules import Payload, SentCall
+from celeriac._settings.serializers import sealing_of
 
 GROUP_WAIT_S_MAX = 3 * rules.JOURNAL_S
 """The longest wait for a group. Its first outcome must not expire before its last one arrives."""
 _OUTCOME_S = GROUP_WAIT_S_MAX + rules.JOURNAL_S
 _KEYS_PER_READ = 500
 _SAMPLE_FIRST = 8
+_PURPOSE = "outcome of a called task"
 
 
 class MemberOutcome(Struct, frozen=True, gc=False, array_like=True):
@@ -52,31 +55,28 @@ def deliver_outcome(app: AppLike, caller: Caller, value: Any, *, is_error: bool,
         BackendUnavailable: The state store cannot be reached.
         BrokerUnavailable: The task could not be woken.
     """
-    codec = StoredJournal(app, caller.task_id, is_encrypted=is_encrypted)
+    codec = StoredJournal(app, caller.task_id)
     try:
         payload = codec.encode(value)
     except EncodeError as error:  # the caller must not wait for ever
         payload = codec.encode_error(error)
         is_error = True
-    store = _store_of(app)
-    _put(
-        store,
-        _key(caller.call_id, caller.member),
-        MemberOutcome(app._celeriac.times.wall(), caller.attempt, payload, is_error),
-    )
-    if caller.size == 1 or _are_all_present(store, caller):
+    outcome = MemberOutcome(app._celeriac.times.wall(), caller.attempt, payload, is_error)
+    _put(app, _key(caller.call_id, caller.member), outcome, is_encrypted=is_encrypted)
+    if caller.size == 1 or _are_all_present(_store_of(app), caller):
         stored = find_stored(app, caller.task_id, caller.task)
         stored.change(partial(rules.with_call_ended, key=caller.key, call_id=caller.call_id))
         wake_if_due(stored)
 
 
-def _put(store: AtomicKvStore, key: str, outcome: MemberOutcome) -> None:
+def _put(app: AppLike, key: str, outcome: MemberOutcome, *, is_encrypted: bool = False) -> None:
     """Store an outcome, unless the member has a value or an error of this or a later attempt."""
-    data = msgspec.msgpack.encode(outcome)
+    store = _store_of(app)
+    data = seal(sealing_of(app.conf, is_encrypted), (_PURPOSE, key), msgspec.msgpack.encode(outcome))
     old_data = None
     while not store.compare_and_set(key, old_data, data, _OUTCOME_S):
         (old_data,) = store.get_many([key])
-        old_outcome = _decode(old_data)
+        old_outcome = _readable_outcome(app, key, old_data)
         if old_outcome is not None and (
             not old_outcome.is_error or (outcome.is_error and old_outcome.attempt >= outcome.attempt)
         ):
@@ -97,11 +97,16 @@ def _are_all_present(store: AtomicKvStore, caller: Caller) -> bool:
 
 
 def read_outcomes(app: AppLike, sent_call: SentCall) -> list[MemberOutcome | None]:
-    """Return the outcome of each member, or None while its latest attempt has not ended. Raises BackendUnavailable."""
+    """Return the outcome of each member, or None while its latest attempt has not ended.
+
+    Raises:
+        BackendUnavailable: The state store cannot be reached.
+        JournalLost: An outcome is refused.
+    """
     store = _store_of(app)
     outcomes: list[MemberOutcome | None] = []
     for batch in batched(_keys(sent_call), _KEYS_PER_READ):
-        outcomes += map(_decode, store.get_many(batch))
+        outcomes += map(partial(_decode, app), batch, store.get_many(batch))
     for member, attempt in sent_call.attempts.items():
         outcome = outcomes[member]
         if outcome is not None and outcome.is_error and outcome.attempt < attempt:
@@ -121,7 +126,7 @@ def resume_member(app: AppLike, caller: Caller) -> None:
     store = _store_of(app)
     key = _key(caller.call_id, caller.member)
     (data,) = store.get_many([key])
-    old_outcome = _decode(data)
+    old_outcome = _readable_outcome(app, key, data)
     if old_outcome is not None and old_outcome.is_error and old_outcome.attempt == caller.attempt:
         store.compare_and_set(key, data, None, None)
 
@@ -144,7 +149,7 @@ def recover_call(stored: StoredJournal, key: str) -> None:
             payload = stored.encode_error(TaskRevokedError("revoked"))
             attempt = sent_call.attempts.get(member, 0)
             outcome = MemberOutcome(app._celeriac.times.wall(), attempt, payload, is_error=True)  # noqa: PLW2901
-            _put(_store_of(app), _key(sent_call.id, member), outcome)
+            _put(app, _key(sent_call.id, member), outcome)
         if outcome is None:
             return
     stored.change(partial(rules.with_call_ended, key=key, call_id=sent_call.id))
@@ -170,7 +175,7 @@ def offer_id_of(sent_call: SentCall) -> str:
 
 def offer_key(offer_id: str) -> str:
     """Return the key of a call's `CallOffer`."""
-    return f"durable-call:{offer_id}:offer"
+    return f"durable-offer:{offer_id}"
 
 
 def _key(call_id: str, member: int) -> str:
@@ -181,5 +186,16 @@ def _keys(sent_call: SentCall) -> list[str]:
     return [_key(sent_call.id, member) for member in range(len(sent_call.task_ids))]
 
 
-def _decode(data: bytes | None) -> MemberOutcome | None:
-    return None if data is None else msgspec.msgpack.decode(data, type=MemberOutcome)
+def _readable_outcome(app: AppLike, key: str, data: bytes | None) -> MemberOutcome | None:
+    with suppress(JournalLost):
+        return _decode(app, key, data)
+    return None
+
+
+def _decode(app: AppLike, key: str, data: bytes | None) -> MemberOutcome | None:
+    if data is None:
+        return None
+    try:
+        return msgspec.msgpack.decode(unseal(sealing_of(app.conf), (_PURPOSE, key), data), type=MemberOutcome)
+    except (DecodeError, msgspec.MsgspecError) as error:
+        raise JournalLost(f"the {_PURPOSE} in the state store cannot be read: {error}") from None

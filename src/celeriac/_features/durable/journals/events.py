@@ -24,9 +24,14 @@ from celeriac._core.model.errors import EncodeError
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.internal_tasks import ServedTask
 from celeriac._core.wire.codec.codec import mark_models
+from celeriac._core.wire.sealing import seal, unseal
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, find_stored, wake_if_due
 from celeriac._features.durable.rules import Event, Journal
+from celeriac._settings.serializers import sealing_of
+
+_PLACE = ("event",)
+"""That of an event in a message, which need not be encrypted itself. The sealed data names the recipient."""
 
 
 def notify(app: AppLike, recipient: Recipient, name: str, value: Any, *, key: str | None = None) -> bool:
@@ -76,7 +81,8 @@ def _send_as_message(stored: StoredJournal, recipient: Recipient, event: Event) 
     if rules.with_event(stored.journal, event) is None:
         return False
     app = stored.app
-    event_text = base64.b64encode(msgspec.msgpack.encode((recipient, event))).decode("ascii")
+    sealed = seal(sealing_of(app.conf, stored.encrypts), _PLACE, msgspec.msgpack.encode((recipient, event)))
+    event_text = base64.b64encode(sealed).decode("ascii")
     options: dict[str, Any] = {"queue": stored.journal.queue or recipient.queue or _queue_of(app, recipient.task)}
     options["headers"] = ServedTask(stored.journal.task or recipient.task or "").as_headers()
     if app._celeriac.producer.facts().lanes == "ordered":  # or two children could add a task's events in either order
@@ -98,5 +104,6 @@ def _queue_of(app: AppLike, task: str | None) -> str:
 
 def deliver_event(app: AppLike, event_text: str) -> None:
     """Add an event that was sent in a transaction. Idempotent."""
-    recipient, event = msgspec.msgpack.decode(base64.b64decode(event_text), type=tuple[Recipient, Event])
+    data = unseal(sealing_of(app.conf), _PLACE, base64.b64decode(event_text))
+    recipient, event = msgspec.msgpack.decode(data, type=tuple[Recipient, Event])
     _add(find_stored(app, recipient.task_id, recipient.task), recipient, event)

@@ -83,8 +83,9 @@ def scan_index(app: AppLike, after: bytes = INDEX_PREFIX, limit: int = 500) -> l
 
 def read_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
     """Return the journals of the unfinished tasks by key, and remove the other entries. Raises like `scan_index`."""
-    journals = unfinished_journals(app, entries)
-    stale_entries = [entry for entry in entries if entry.key not in journals]
+    unreadable_ids: set[str] = set()  # such as those of another app, with other keys
+    journals = _unfinished_journals(app, entries, unreadable_ids)
+    stale_entries = [entry for entry in entries if entry.key not in journals and entry.task_id not in unreadable_ids]
     if stale_entries:
         with suppress(BackendError):  # the store may be read-only for this process
             _required_index(app).write_sorted({}, delete=[entry.key for entry in stale_entries])
@@ -96,8 +97,14 @@ def read_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, St
 
 def unfinished_journals(app: AppLike, entries: Sequence[IndexEntry]) -> dict[bytes, StoredJournal]:
     """Like `read_journals`, without a write."""
+    return _unfinished_journals(app, entries, set())
+
+
+def _unfinished_journals(
+    app: AppLike, entries: Sequence[IndexEntry], unreadable: set[str]
+) -> dict[bytes, StoredJournal]:
     keys = {entry.key for entry in entries}
-    journals = journals_of(app, [*{entry.task_id for entry in entries}])
+    journals = journals_of(app, [*{entry.task_id for entry in entries}], unreadable)
     journals_by_key = {index_key(stored): stored for stored in journals if stored.journal.is_unfinished}
     return {key: stored for key, stored in journals_by_key.items() if key in keys}
 

@@ -14,11 +14,16 @@ give one id to several tasks:
   replacements that have led to it. A durable replacement takes over the journal of the task that it replaces. Its
   higher nesting shows that the recorded steps are not its own, so it starts without them.
 
+A journal is sealed as a whole, because its deadlines and the order of its entries decide as much as its values do. A
+page is not signed: it would outlive its signer's certificate. Its name is its digest instead, which the journal's
+signature covers.
+
 An eager run or a plain call has a journal too, but only in memory (`UnstoredJournal`).
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
@@ -45,21 +50,24 @@ from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore, Serializer
 from celeriac._core.model.shield import shielded
 from celeriac._core.runtime.batches import batched
+from celeriac._core.wire import sealing
 from celeriac._core.wire.codec.codec import Dump
 from celeriac._core.wire.exceptions import caught_error_record
 from celeriac._core.wire.headers import decode_mapping, encode_mapping
+from celeriac._core.wire.sealing import Place, Sealing, seal, unseal
 from celeriac._core.wire.serialization.serializers import is_pickle, load_body
 from celeriac._features.durable import rules
 from celeriac._features.durable.rules import Journal, Payload, RecordedStep, Revocation
 from celeriac._settings import Settings
 from celeriac._settings.adapters import result_formats
-from celeriac._settings.serializers import result_serializer
+from celeriac._settings.serializers import sealing_of, value_formats, value_serializer
 
 _CONFLICTS_MAX = 10_000
 """The limit on attempts of one change. Each conflict means that another process has succeeded."""
 _PAGE_S = 3 * rules.JOURNAL_S
 """The lifetime of a page. It is renewed after a third of this, so it outlasts its journal."""
 
+_DIGEST_BYTES = 16
 _KEYS_PER_READ = 500
 _PAGES_PER_RENEWAL = 50
 
@@ -82,13 +90,17 @@ def _journal_settings(conf: Settings) -> _JournalSettings:
     return _JournalSettings(
         result_expires_s=conf.seconds("result_expires"),
         value_bytes_max=conf["task_body_bytes_max"],
-        accepted=frozenset({*formats.accepted, formats.written, "encrypted"}),
+        accepted=frozenset({*formats.accepted, formats.written}),
     )
 
 
 def journal_key(task_id: str, task: str = "") -> str:
     """Return the key of the first journal of an id or, with `task`, that of a further task with the same id."""
     return f"durable-of:{task}:{task_id}" if task else f"durable:{task_id}"
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=_DIGEST_BYTES).hexdigest()
 
 
 class StoredJournal:
@@ -103,23 +115,25 @@ class StoredJournal:
         task_id: The task's id.
         further_task: The task's name if it is a further task, or an empty string for the first journal of the id. A
             caller that does not know which it is uses `find_stored`.
-        is_encrypted: Whether to encrypt values if the app has keys. That is the default, because the sender of an event
-            may not know whether the task is encrypted.
+        is_encrypted: Whether the task is encrypted, if the caller knows that. See `encrypts`.
 
     Raises:
-        ImproperlyConfigured: From any method that reads or writes, if there is no state store.
+        ImproperlyConfigured: From any method that reads or writes, if there is no state store, or if this process has
+            no key to decrypt or to sign the journal with.
         BackendUnavailable: From those methods, if the store cannot be reached.
     """
 
-    def __init__(self, app: AppLike, task_id: str, further_task: str = "", *, is_encrypted: bool = True) -> None:
+    def __init__(self, app: AppLike, task_id: str, further_task: str = "", *, is_encrypted: bool | None = None) -> None:
         self.app = app
         self.task_id = task_id
         self.journal = Journal()
         """The journal as it was last read or written."""
         self.steps: dict[str, RecordedStep] = {}
         """The steps of the journal, and of its pages that have been read or written, in the order of their records."""
-        self.is_encrypted = is_encrypted
+        self._is_task_encrypted = is_encrypted
         self._key = journal_key(task_id, further_task)
+        self._place: Place = ("journal of the durable task", self._key)
+        self._sealing = sealing_of(app.conf)
         self._data: bytes | None = None
         self._is_read = False
         self._known_pages: set[str] = set()
@@ -134,11 +148,30 @@ class StoredJournal:
 
     @cached_property
     def _serializer(self) -> Serializer:
-        return result_serializer(self.app.conf, self.is_encrypted)
+        return value_serializer(self.app.conf)
+
+    @cached_property
+    def _accepted(self) -> frozenset[str]:
+        return value_formats(self.app.conf, self._settings.accepted)
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether the journal was encrypted when it was last read or written."""
+        return self._data is not None and sealing.is_encrypted(self._data)
+
+    @property
+    def encrypts(self) -> bool:
+        """Whether the next write is encrypted, if the app has keys.
+
+        The first run decides that. The sender of an earlier event cannot know whether the call is encrypted, and assumes it.
+        """
+        if self.journal.owner is None:
+            return self._is_task_encrypted is not False
+        return self._is_task_encrypted or self.is_encrypted
 
     def of_further_task(self, task: str) -> StoredJournal:
         """Return the journal of another task with the same id."""
-        return StoredJournal(self.app, self.task_id, task, is_encrypted=self.is_encrypted)
+        return StoredJournal(self.app, self.task_id, task, is_encrypted=self._is_task_encrypted)
 
     def read(self) -> bool:
         """Read the journal, and return whether it exists. Raises JournalLost if it is malformed."""
@@ -149,19 +182,18 @@ class StoredJournal:
     def read_revocation(self) -> Revocation:
         """Read whether the task is revoked. This leaves the copy as it is, so any thread may call it."""
         (data,) = self._store.get_many([self._key])
-        journal: Journal = Journal() if data is None else self._decoded(_decode_journal, data)
-        return journal.revocation
+        return self._journal_in(data).revocation
 
     def adopt(self, data: bytes | None) -> None:
         """Load the journal from data that was already read. Raises JournalLost if it is malformed."""
-        self._remember(Journal() if data is None else self._decoded(_decode_journal, data), data)
+        self._remember(self._journal_in(data), data)
 
     def read_pages(self, start: int = 0) -> None:
         """Add the steps of unread pages, from the index `start`, to `steps`. Raises JournalLost if a page is missing."""
         if self._known_pages.issuperset(self.journal.pages):
             return
         pages = [page for page in self.journal.pages[start:] if page not in self._known_pages]
-        page_steps = [self._decoded(_decode_page, data) for data in self._read_pages(pages)]
+        page_steps = [*map(self._steps_in, pages, self._read_pages(pages))]
         if page_steps:
             self.steps = {name: step for steps in (*page_steps, self.steps) for name, step in steps.items()}
         self._known_pages.update(pages)
@@ -186,8 +218,11 @@ class StoredJournal:
         """Replace the journal, unless another process has changed it. Return whether it was replaced."""
         old_journal = self.journal
         steps = journal.steps
-        journal = self._paged(journal)
-        data = _encode(journal)
+        if self._data is not None:
+            sealing.require_key(self._sealing, self._place, self._data)
+        own_sealing = sealing_of(self.app.conf, self.encrypts) if self._sealing.keys.ring else self._sealing
+        journal = self._paged(journal, own_sealing)
+        data = seal(own_sealing, self._place, _encode(journal))
         result_expires_s = self._settings.result_expires_s
         if not self._store.compare_and_set(self._key, self._data, data, rules.lifetime_s(journal, result_expires_s)):
             return False
@@ -211,7 +246,7 @@ class StoredJournal:
         for batch in batched(pages, _PAGES_PER_RENEWAL):
             self._store.renew_many([self._page_key(page) for page in batch], keep_s)
 
-    def _paged(self, journal: Journal) -> Journal:
+    def _paged(self, journal: Journal, own_sealing: Sealing) -> Journal:
         """Renew old pages, and move the journal's steps to a new page if they have become large."""
         now = self.app._celeriac.times.wall()
         if journal.pages and now - journal.pages_at > rules.JOURNAL_S:
@@ -219,12 +254,21 @@ class StoredJournal:
             journal = replace(journal, pages_at=now)
         if not rules.needs_page(journal):
             return journal
-        page = rules.next_page(journal)
+        return rules.with_page(journal, self._write_page(journal, own_sealing), now)
+
+    def _write_page(self, journal: Journal, own_sealing: Sealing) -> str:
+        """Store the steps of a journal as a page, and return its name."""
         data = _encode(journal.steps)
+        unsigned = replace(own_sealing, signs=False)
+        if own_sealing.signs:
+            page = _digest(data)
+            self._store.set(self._page_key(page), seal(unsigned, (*self._place, page), data), _PAGE_S)
+            return page
+        page = rules.next_page(journal)
         # The name is taken if an earlier write has failed, or if another run has been writing too.
-        while not self._store.add_if_absent(self._page_key(page), data, _PAGE_S):
+        while not self._store.add_if_absent(self._page_key(page), seal(unsigned, (*self._place, page), data), _PAGE_S):
             page = new_id()[-12:]
-        return rules.with_page(journal, page, now)
+        return page
 
     def _read_pages(self, pages: Sequence[str]) -> list[bytes]:
         contents = self._store.get_many([self._page_key(page) for page in pages]) if pages else ()
@@ -243,11 +287,23 @@ class StoredJournal:
         self._data = data
         self.steps.update(journal.steps)
 
-    def _decoded(self, decode: Callable[[bytes], Any], data: bytes) -> Any:
+    def _journal_in(self, stored: bytes | None) -> Journal:
+        if stored is None:
+            return Journal()
         try:
-            return decode(data)
-        except msgspec.MsgspecError as error:
+            return _decode_journal(unseal(self._sealing, self._place, stored))
+        except (DecodeError, msgspec.MsgspecError) as error:
+            sealing.require_key(self._sealing, self._place, stored)
             raise JournalLost(f"{self._key} in the state store cannot be read: {error}") from None
+
+    def _steps_in(self, page: str, stored: bytes) -> dict[str, RecordedStep]:
+        try:
+            data = unseal(replace(self._sealing, signs=False), (*self._place, page), stored)
+            if self._sealing.signs and _digest(data) != page:
+                raise DecodeError("it was changed or moved")
+            return _decode_page(data)
+        except (DecodeError, msgspec.MsgspecError) as error:
+            raise JournalLost(f"a page of {self._key} in the state store cannot be read: {error}") from None
 
     def encode(self, value: Any, dump: Dump | None = None) -> Payload:
         """Encode a value with the result serializer. Raises EncodeError, also if the value is too large."""
@@ -270,7 +326,7 @@ class StoredJournal:
         """Decode a value, accepting the formats of results. Raises DecodeError."""
         if payload is None:
             return None
-        values = load_body(payload.data, payload.content_type, accept=self._settings.accepted)
+        values = load_body(payload.data, payload.content_type, accept=self._accepted)
         if not isinstance(values, (list, tuple)) or len(values) != 1:
             raise DecodeError("the recorded value is malformed")
         return values[0]
@@ -320,21 +376,20 @@ class JournalCopy(UnstoredJournal):
         self.steps = dict(stored.steps)
 
 
-def find_stored(app: AppLike, task_id: str, task: str | None = None, *, is_encrypted: bool = True) -> StoredJournal:
+def find_stored(app: AppLike, task_id: str, task: str | None = None) -> StoredJournal:
     """Read and return the journal of a task, which is empty if there is none.
 
     Args:
         app: The app whose state store has it.
         task_id: The task's id.
         task: Its name, if known. If it is None and several tasks share the id, the latest unfinished one is used.
-        is_encrypted: See `StoredJournal`.
 
     Raises:
         ImproperlyConfigured: There is no state store.
         BackendUnavailable: The store cannot be reached.
         JournalLost: The journal is malformed.
     """
-    first_journal = StoredJournal(app, task_id, is_encrypted=is_encrypted)
+    first_journal = StoredJournal(app, task_id)
     first_journal.read()
     journal = first_journal.journal
     if task is None:
@@ -358,8 +413,18 @@ def unfinished_journal(app: AppLike, task_id: str) -> StoredJournal | None:
     return next((stored for stored in journals_of(app, [task_id]) if stored.journal.is_unfinished), None)
 
 
-def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[StoredJournal]:
-    """Yield the readable journals that exist for these ids, without their pages. Raises BackendUnavailable."""
+def journals_of(app: AppLike, task_ids: Sequence[str], unreadable: set[str] | None = None) -> Iterator[StoredJournal]:
+    """Yield the readable journals that exist for these ids, without their pages.
+
+    Args:
+        app: The app whose state store has them.
+        task_ids: The ids.
+        unreadable: Receives the ids of the other journals that exist. Give it if they may be those of another app.
+
+    Raises:
+        BackendUnavailable: The store cannot be reached.
+        ImproperlyConfigured: Without `unreadable`, if a journal is encrypted and this process has no keys.
+    """
     try:
         store = app._celeriac.state_store.open("a durable task")
     except BackendUnavailable:
@@ -371,11 +436,18 @@ def journals_of(app: AppLike, task_ids: Sequence[str]) -> Iterator[StoredJournal
         for task_id, data in zip(batch, store.get_many(keys), strict=True):
             if data is None:
                 continue
-            with suppress(JournalLost):  # the next run reports it
+            try:
                 first_journal = StoredJournal(app, task_id)
                 first_journal.adopt(data)
                 yield first_journal
                 yield from _further_journals(first_journal)
+            except (JournalLost, ImproperlyConfigured) as error:
+                if isinstance(error, BackendUnavailable):
+                    raise
+                if unreadable is not None:
+                    unreadable.add(task_id)
+                elif not isinstance(error, JournalLost):  # the next run reports a loss
+                    raise
 
 
 def new_copy(continuation: Message) -> Message:

@@ -11,15 +11,14 @@ from msgspec import Struct
 from celeriac._client.hidden import hidden_of
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import CeleriacError, JournalLost
-from celeriac._core.model.hidden import ENCRYPTED_TEXT, HiddenArguments
+from celeriac._core.model.hidden import ALL_HIDDEN, ENCRYPTED_TEXT, HiddenArguments
 from celeriac._core.model.introspection import signature_of
 from celeriac._core.model.iso import moment_at
 from celeriac._core.model.message import Message
 from celeriac._core.wire.saferepr import saferepr
-from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac._core.wire.serialization.serializers import load_body
 from celeriac._features.durable import rules
-from celeriac._features.durable.journals.store import find_stored
+from celeriac._features.durable.journals.store import StoredJournal, find_stored
 from celeriac._features.durable.rules import Journal, OpenStep, Payload, RecordedStep, StepKind, StepOutcome
 
 _SHOWN_IDS_MAX = 100
@@ -97,7 +96,7 @@ class JournalView(Struct, frozen=True):
 
 
 class _Texts(Struct, frozen=True):
-    """Turns the values of one task into bounded text, without decrypting or unpickling them."""
+    """Turns the values of one task into bounded text, without showing encrypted ones or unpickling any."""
 
     is_wanted: bool
     placeholder: str | None = None
@@ -114,8 +113,6 @@ class _Texts(Struct, frozen=True):
     ) -> str | None:
         if payload is None or not self.is_wanted:
             return None
-        if payload.content_type == ENCRYPTED:
-            return ENCRYPTED_TEXT
         if self.placeholder is not None:
             return self.placeholder
         if self.hidden is not None and self.hidden.has_name(name):
@@ -144,7 +141,11 @@ def _error_text(record: Any) -> str:
     return f"{record['exc_type']}({args})"[:_TEXT_CHARS_MAX]
 
 
-def _texts_of(app: AppLike, task: str, *, is_wanted: bool) -> _Texts:
+def _texts_of(stored: StoredJournal, *, is_wanted: bool) -> _Texts:
+    if stored.is_encrypted:
+        return _Texts(is_wanted, ENCRYPTED_TEXT, ALL_HIDDEN)
+    app = stored.app
+    task = stored.journal.task
     hidden = hidden_of(app, task) if is_wanted else None
     if hidden is None:
         return _Texts(is_wanted)
@@ -173,7 +174,7 @@ def read_journal(app: AppLike, task_id: str, *, with_texts: bool = False) -> Jou
         return None
     with suppress(JournalLost):  # the values have expired with the result, or the next run reports the loss
         stored.read_pages()
-    texts = _texts_of(app, journal.task, is_wanted=with_texts)
+    texts = _texts_of(stored, is_wanted=with_texts)
     entries = {key: _recorded_entry(key, step, texts) for key, step in stored.steps.items() if step.kind != "done"}
     entries |= {key: _open_entry(journal, key, progress, texts) for key, progress in journal.open_steps.items()}
     wait = journal.wait

@@ -17,7 +17,7 @@ import msgspec
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Record
 from celeriac._core.model.states import FAILURE, READY_STATES
-from celeriac._core.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record
+from celeriac._core.wire.records import COMPRESSED_MARK, SAVED_GROUP, decompress_record, join_fields
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac._core.wire.serialization.registry import find_serializer
 from celeriac._core.wire.serialization.serializers import JSON
@@ -103,6 +103,6 @@ def to_record(record_id: str, document: Mapping[str, Any], formats: ResultFormat
         if record_id.startswith(SAVED_GROUP):
             meta = {"result": [[document["_id"], None], [[[each, None], None] for each in meta["result"]]]}
         state = str(meta.get("status", FAILURE))
-        return Record(record_id, state, serializer.dumps(meta), content_type=serializer.content_type)
+        return join_fields(record_id, state, meta, serializer)
     except (CeleriacError, LookupError, TypeError):
         return Record(record_id, FAILURE, b"")  # decoding it reports the problem, so that callers stop waiting

@@ -1,0 +1,104 @@
+"""The state store of an app that signs or encrypts, which seals the values of `SEALED_FAMILIES` for their keys."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator, Sequence
+
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.model.ports import AtomicKvStore, Broker
+from celeriac._core.model.ports.markers import ScopeCheck
+from celeriac._core.model.state_keys import SEALED_FAMILIES
+from celeriac._core.runtime.throttle import LogThrottle
+from celeriac._core.wire.sealing import Place, Sealing, seal, unseal
+
+log = logging.getLogger("celeriac.client")
+
+_warnings = LogThrottle(1, 60.0)
+
+
+def warn_of_refusal(key: str, error: DecodeError) -> None:
+    """Log that a stored value is left out, at most once a minute. The cause is often a missing key or certificate."""
+    if _warnings.allow(time.monotonic()):
+        log.warning("Ignored %r in the state store: %s", key, error, extra={"action": "stored_value_refused"})
+
+
+class SealedKv(AtomicKvStore):
+    """Keys whose users see only plain values.
+
+    A value that is refused counts as absent, because whoever has written it could as well have deleted it.
+    """
+
+    def __init__(self, kv: AtomicKvStore, sealing: Sealing) -> None:
+        self._kv = kv
+        self._sealing = sealing
+
+    def _sealed(self, key: str, value: bytes) -> bytes:
+        return seal(self._sealing, _place(key), value) if key.startswith(SEALED_FAMILIES) else value
+
+    def _opened(self, key: str, stored: bytes | None) -> bytes | None:
+        if stored is None or not key.startswith(SEALED_FAMILIES):
+            return stored
+        try:
+            return unseal(self._sealing, _place(key), stored)
+        except DecodeError as error:
+            warn_of_refusal(key, error)
+            return None
+
+    def get_many(self, keys: Sequence[str]) -> Sequence[bytes | None]:
+        """See `KvStore.get_many`."""
+        return [self._opened(key, stored) for key, stored in zip(keys, self._kv.get_many(keys), strict=True)]
+
+    def set(self, key: str, value: bytes, ttl_s: float | None) -> None:
+        """See `KvStore.set`."""
+        self._kv.set(key, self._sealed(key, value), ttl_s)
+
+    def set_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> None:
+        """See `KvStore.set_many`."""
+        self._kv.set_many([(key, self._sealed(key, value)) for key, value in entries], ttl_s)
+
+    def add_if_absent(self, key: str, value: bytes, ttl_s: float | None) -> bool:
+        """See `AtomicKvStore.add_if_absent`."""
+        if key.startswith(SEALED_FAMILIES):
+            return self.compare_and_set(key, None, value, ttl_s)
+        return self._kv.add_if_absent(key, value, ttl_s)
+
+    def compare_and_set(self, key: str, old: bytes | None, new: bytes | None, ttl_s: float | None) -> bool:
+        """See `AtomicKvStore.compare_and_set`. A sealed value is read first, because its bytes cannot be predicted."""
+        if not key.startswith(SEALED_FAMILIES):
+            return self._kv.compare_and_set(key, old, new, ttl_s)
+        (stored,) = self._kv.get_many([key])
+        if self._opened(key, stored) != old:
+            return False
+        if new == old:  # other bytes would make the comparison of a concurrent change fail
+            return self._kv.compare_and_set(key, stored, stored, ttl_s)
+        return self._kv.compare_and_set(key, stored, None if new is None else self._sealed(key, new), ttl_s)
+
+    def renew_many(self, keys: Sequence[str], ttl_s: float) -> None:
+        """See `KvStore.renew_many`."""
+        self._kv.renew_many(keys, ttl_s)
+
+    def delete_many(self, keys: Sequence[str]) -> None:
+        """See `KvStore.delete_many`."""
+        self._kv.delete_many(keys)
+
+    def incr(self, key: str, by: int, ttl_s: float | None) -> int:
+        """See `AtomicKvStore.incr`. No counter is sealed."""
+        return self._kv.incr(key, by, ttl_s)
+
+    def scan(self, prefix: str) -> Iterator[str]:
+        """See `KvStore.scan`."""
+        return self._kv.scan(prefix)
+
+    def unscoped(self) -> AtomicKvStore:
+        """Return the keys of all brokers, with their values as they are stored."""
+        return self._kv.unscoped()
+
+    def check_scope(self, broker: Broker | None) -> ScopeCheck:
+        """See `AtomicKvStore.check_scope`."""
+        return self._kv.check_scope(broker)
+
+
+def _place(key: str) -> Place:
+    return "stored value", key

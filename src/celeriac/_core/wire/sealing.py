@@ -1,0 +1,117 @@
+r"""Sealing stored values, so that someone without a key can neither change them nor move them (ADR 93).
+
+A worker signs or encrypts the messages that it builds from stored values, such as the next step after a recorded one.
+Whoever could write those values could therefore have a call of their choice run. So `seal` binds a value to its *place*,
+and `unseal` returns it only for the same place.
+
+| Form | Bytes |
+|---|---|
+| plain | the data, unchanged |
+| encrypted | `ENCRYPTED_PREFIX`, and a Fernet token of the place and the data |
+| signed | ``\xc1signed``, a space, the signature of the place and the rest, a line break, and one of the forms above |
+
+The byte that begins both prefixes begins no JSON, MessagePack or pickle.
+"""
+
+from __future__ import annotations
+
+import json
+
+from msgspec import Struct
+
+from celeriac._core.model.errors import DecodeError, ImproperlyConfigured
+from celeriac._core.wire.serialization.encryption import WITHOUT_KEYS, EncryptedSerializer
+from celeriac._core.wire.serialization.signing import current_signer
+
+ENCRYPTED_PREFIX = b"\xc1encrypted "
+_SIGNED_PREFIX = b"\xc1signed "
+
+Place = tuple[str | int | float, ...]
+"""The purpose of a value, followed by what tells it from the others of that purpose, such as a task's id and a name."""
+
+
+class Sealing(Struct, frozen=True, kw_only=True):
+    """How a value is sealed, and what is accepted. The default leaves values as they are."""
+
+    signs: bool = False
+    """Whether values are signed, and unsigned ones are refused. The key is that of the process."""
+    encrypts: bool = False
+    requires_encryption: bool = False
+    keys: EncryptedSerializer = WITHOUT_KEYS
+
+
+def seal(sealing: Sealing, place: Place, data: bytes) -> bytes:
+    """Return the bytes to store. Sealing the same data twice gives different bytes.
+
+    Raises:
+        ImproperlyConfigured: The value has to be signed, and this process has no key.
+    """
+    if sealing.encrypts:
+        data = ENCRYPTED_PREFIX + sealing.keys.encrypt(_encode_place(place) + data)
+    if not sealing.signs:
+        return data
+    signer = current_signer()
+    if signer is None:
+        raise _no_signing_key(place)
+    return b"%b%b\n%b" % (_SIGNED_PREFIX, signer.sign_stored(_encode_place(place) + data), data)
+
+
+def unseal(sealing: Sealing, place: Place, stored: bytes) -> bytes:
+    """Return the data of a stored value.
+
+    A process without a signing key reads a signed value unverified. It can show it, but it cannot sign anything.
+
+    Raises:
+        SignatureError: The signature is missing, is not trusted, or was made for other data or another place.
+        DecodeError: No key decrypts the value, it was encrypted for another place, or it lacks the required encryption.
+    """
+    signature, data = _split_signature(stored)
+    if sealing.signs and (signer := current_signer()) is not None:
+        signer.verify_stored(signature, _encode_place(place) + data)
+    if not data.startswith(ENCRYPTED_PREFIX):
+        if sealing.requires_encryption:
+            raise not_encrypted(place)
+        return data
+    data = sealing.keys.decrypt(data.removeprefix(ENCRYPTED_PREFIX))
+    encoded_place = _encode_place(place)
+    if not data.startswith(encoded_place):
+        raise DecodeError(f"the encrypted {place[0]} belongs to another task, name or state")
+    return data.removeprefix(encoded_place)
+
+
+def is_encrypted(stored: bytes) -> bool:
+    """Return whether a stored value has the encrypted form. Nothing is verified."""
+    _, data = _split_signature(stored)
+    return data.startswith(ENCRYPTED_PREFIX)
+
+
+def require_key(sealing: Sealing, place: Place, stored: bytes) -> None:
+    """Raise ImproperlyConfigured unless this process could seal a value as a stored one is sealed.
+
+    Call it before you replace or continue that value, which the holders of the key would otherwise refuse from then on.
+    """
+    if stored.startswith(_SIGNED_PREFIX) and not (sealing.signs and current_signer()):
+        raise _no_signing_key(place)
+    if sealing.keys is WITHOUT_KEYS and is_encrypted(stored):
+        raise ImproperlyConfigured(f"the {place[0]} is encrypted; give this process the setting encryption_keys")
+
+
+def not_encrypted(place: Place) -> DecodeError:
+    """Return the error for a value that lacks the required encryption."""
+    return DecodeError(f"the {place[0]} is not encrypted, which the setting result_require_encryption refuses")
+
+
+def _no_signing_key(place: Place) -> ImproperlyConfigured:
+    return ImproperlyConfigured(f"the {place[0]} has to be signed; call app.setup_security() with a trusted key first")
+
+
+def _split_signature(stored: bytes) -> tuple[bytes, bytes]:
+    if not stored.startswith(_SIGNED_PREFIX):
+        return b"", stored
+    signature, _, data = stored.removeprefix(_SIGNED_PREFIX).partition(b"\n")
+    return signature, data
+
+
+def _encode_place(place: Place) -> bytes:
+    """Return a JSON array, of which none begins with another."""
+    return json.dumps(place).encode("ascii")
