@@ -53,6 +53,14 @@ from cryptography.fernet import Fernet
 from shop import app, job
 app.conf.update(task_serializer="encrypted", encryption_keys=[Fernet.generate_key()])
 assert job.get_result(job.enqueue("planted").id).args == ["planted"]
+
+import pytest
+from celeriac.exceptions import DecodeError
+first, second = job.enqueue("first").id, job.enqueue("second").id
+store = app._celeriac.result_consumer.keys()
+store.set(f"django-task:{second}", *store.get_many([f"django-task:{first}"]), None)
+with pytest.raises(DecodeError, match="belongs to another task"):
+    job.get_result(second)
 """
     with SampleProject(PROJECT, tmp_path) as site:
         site.run("-c", program)

@@ -34,7 +34,7 @@ Encrypted tasks
 
 The keys belong to an app, and `_settings/serializers.py` binds them to the serializer in `serialization/encryption.py`
 (ADR 54). The data of a task also appears outside its own message. `_client/encrypted_calls.py` therefore extends the
-encryption to its workflow, and `encrypted_results.py` to its result.
+encryption to its workflow, and `encrypted_results.py` to its result. `sealing.py` signs and encrypts stored values.
 
 Logs, events and displays must not reveal that data either. Any code that shows or stores the data of a task must first
 ask `hides_all` (`_core/model/hidden.py`), as `shown_error` in `exceptions.py` does.

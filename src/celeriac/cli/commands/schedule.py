@@ -208,7 +208,7 @@ def remove(invocation: Invocation, /, name: str) -> None:
 @click.argument("names", nargs=-1, metavar="[NAME]...")
 @click.pass_obj
 def sign(invocation: Invocation, /, names: Sequence[str]) -> None:
-    """Show stored periodic tasks, and sign those that you confirm."""
+    """Show stored periodic tasks, and sign or encrypt those that you confirm."""
 
     def approve(name: str, fields: str, refusal: str | None) -> bool:
         if names and name not in names:

@@ -15,7 +15,7 @@ def page(value, **fields):
 def decode(data, _content_type):
     if not data:
         raise DecodeError("empty")
-    return data, data
+    return data
 
 
 @pytest.mark.parametrize(
