@@ -5,6 +5,7 @@ from __future__ import annotations
 import pkgutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any, Literal, get_args
 
 from msgspec import Struct
@@ -31,8 +32,25 @@ _ABSENT = object()
 POINTS: tuple[Point, ...] = get_args(Point)
 
 
-class SandboxKill(SystemExit):
+class SandboxKill(BaseException):
     """Simulates `kill -9` inside a task body. The run counts as crashed even if the body catches it."""
+
+
+class _ExitingKill(SandboxKill, SystemExit):
+    """A kill that asyncio raises out of its event loop, so that it ends the whole run from any subtask."""
+
+
+kill_coroutine: ContextVar[Callable[[], None] | None] = ContextVar("celeriac_kill_coroutine", default=None)
+"""In a run on the event loop of a test, which has to keep running: raises `SandboxKill` in the run's main coroutine."""
+
+
+def begin_kill(reason: str = "killed in the sandbox") -> SandboxKill:
+    """Begin to end the current run, also from a subtask or a thread, and return the exception to raise there."""
+    kill = kill_coroutine.get()
+    if kill is None:
+        return _ExitingKill(reason)
+    kill()
+    return SandboxKill(reason)
 
 
 class _CrashRule(Struct, eq=False):
@@ -98,7 +116,7 @@ class CrashInjector:
     def kill(self) -> None:
         """Kill the simulated process that runs the current task body."""
         self._killed = True
-        raise SandboxKill("killed in the sandbox")
+        raise begin_kill()
 
     def pop_killed(self) -> bool:
         """Return whether a body was killed since the last call, even if it caught the exception."""

@@ -16,7 +16,9 @@ from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
+from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine
 from celeriac._core.runtime.event_loop import borrowed_loop, running_loop
+from celeriac.testing.crashes import SandboxKill, kill_coroutine
 
 R = TypeVar("R")
 
@@ -104,11 +106,19 @@ class AwaitingLoop:
         return context_with(None).run(run_elsewhere, coroutine) if outcome.cancelled() else outcome.result()
 
     def _start(self, body: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        task = asyncio.Task(body(), loop=self.loop)
+        main: Any = InterruptibleCoroutine(body())  # asyncio accepts it as a coroutine; the type stubs do not
+        kill_coroutine.set(partial(self._kill, main))
+        task = asyncio.Task(main, loop=self.loop)
+        main.task = task
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         if self.is_cancelled:
             self.loop.call_soon(task.cancel)
+
+    def _kill(self, main: InterruptibleCoroutine) -> None:
+        """Interrupt the main coroutine of a run, which may not be awaiting the subtask or thread that calls this."""
+        if running_loop() is not self.loop or asyncio.current_task() is not main.task:
+            self.loop.call_soon_threadsafe(main.break_in, SandboxKill("killed in the sandbox"))
 
     def _cancel_tasks(self) -> None:
         for task in self._tasks:

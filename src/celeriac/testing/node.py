@@ -50,7 +50,7 @@ from celeriac._features.batches.buffer import (
     value_of,
 )
 from celeriac.adapters.memory.broker import MemoryBroker
-from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
+from celeriac.testing.crashes import CrashInjector, Point, SandboxKill, begin_kill
 from celeriac.worker.child.execute import JobSlot
 from celeriac.worker.child.main import make_env
 from celeriac.worker.config import WorkerConfig
@@ -260,6 +260,8 @@ class SandboxNode:
         error = child.pending_interrupt
         if error is not None and not child.slot.postponement_s(error):
             child.pending_interrupt = None
+            if isinstance(error, SandboxKill):
+                error = begin_kill()
             child.slot.break_in(error)
         if limits := child.step_limits():
             limits.raise_if_due()

@@ -47,7 +47,7 @@ from celeriac.operations import Operations
 from celeriac.result import AsyncResult
 from celeriac.testing.broker import LEASE_S, BrokerHooks, SandboxBroker, SandboxProducer
 from celeriac.testing.clock import SandboxClock
-from celeriac.testing.crashes import CrashInjector, Point, SandboxKill
+from celeriac.testing.crashes import CrashInjector, Point, begin_kill
 from celeriac.testing.loops import AwaitingLoop, blocking_the_loop, context_with, holding
 from celeriac.testing.node import SandboxNode, SandboxResources
 from celeriac.testing.sent import MessageMatcher, SandboxRun, SentMessage
@@ -605,7 +605,7 @@ class Sandbox:
         if node.is_dead:
             self._discard_node(node)
             if self._depth:
-                raise SandboxKill("killed in the sandbox, with the worker that ran it")
+                raise begin_kill("killed in the sandbox, with the worker that ran it")
         return moved
 
     def _discard_node(self, node: SandboxNode) -> None:

@@ -163,3 +163,63 @@ def test_a_task_that_never_ends_does_not_hang_the_test(app, action):
         assert len(sandbox.ran) == 1
 
     asyncio.run(test())
+
+
+async def in_gather(*coroutines):
+    await asyncio.gather(*coroutines)
+
+
+async def despite_errors(*coroutines):
+    await asyncio.gather(*coroutines, return_exceptions=True)
+
+
+async def in_wait(*coroutines):
+    await asyncio.wait([asyncio.create_task(coroutine) for coroutine in coroutines])
+
+
+async def in_task_group(*coroutines):
+    async with asyncio.TaskGroup() as subtasks:
+        for coroutine in coroutines:
+            subtasks.create_task(coroutine)
+
+
+TOGETHER = [in_gather, despite_errors, in_wait, *([in_task_group] if hasattr(asyncio, "TaskGroup") else [])]
+
+
+@pytest.mark.parametrize("is_awaited", [True, False])
+@pytest.mark.parametrize("place", ["subtask", "thread", "step"])
+@pytest.mark.parametrize("together", TOGETHER)
+def test_a_crash_in_a_subtask_only_restarts_the_task(app, together, place, is_awaited):
+    events = []
+
+    async def crash(is_first):
+        if place == "step":
+            await durable.astep("one", asyncio.sleep, 0)
+        elif is_first and place == "thread":
+            await asyncio.to_thread(sandbox.kill)
+        elif is_first:
+            sandbox.kill()
+
+    async def sibling(is_first):
+        try:
+            await asyncio.sleep(3600 * is_first)
+        finally:
+            events.append("sibling ended")
+
+    @app.task(durable=place == "step", on_failure=lambda *_: events.append("failed"))
+    async def agent():
+        is_first = not events
+        events.append("started")
+        await together(sibling(is_first), crash(is_first))
+        events.append("finished")
+
+    with Sandbox(app) as sandbox:
+        if place == "step":
+            sandbox.crash_at("after_record", agent, step="one")
+        agent.delay()
+        if is_awaited:
+            asyncio.run(sandbox.adrain())
+        else:
+            sandbox.drain()
+    assert [run.state for run in sandbox.ran] == ["CRASHED", "SUCCESS"]
+    assert events == ["started", "sibling ended", "started", "sibling ended", "finished"]
