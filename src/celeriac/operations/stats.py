@@ -72,6 +72,8 @@ class RunStats(Struct, frozen=True, kw_only=True):
     """The CPU time of all runs together."""
     memory_growth_bytes: int | None
     """By how much all runs together have left their processes larger."""
+    loop_blocked_s: float = 0.0
+    """For how long the task has blocked its event loop, in whole seconds of each stall. It is not split by value."""
     split_by: str | None = None
     """The parameters of the task's `stats_by` or `fair_by`."""
 
@@ -99,9 +101,9 @@ class TaskStats(Struct, frozen=True, kw_only=True):
 
 
 class Outlier(Struct, frozen=True, kw_only=True):
-    """A value whose runs are far slower than the others of their task, or a task that keeps growing its processes."""
+    """A value whose runs are far slower than the others, or a task that keeps memory or blocks its event loop."""
 
-    kind: Literal["slow_value", "memory_growth"]
+    kind: Literal["slow_value", "memory_growth", "blocked_loop"]
     task: str
     stats: RunStats
     """Those of the value, or of the task."""
@@ -148,7 +150,7 @@ class StatsOperations:
         )
 
     def outliers(self, period: Period = "1h") -> Sequence[Outlier]:
-        """Find the slowest value of each task, and the tasks that keep growing their processes.
+        """Find the slowest value of each task, and the tasks that keep growing their processes or block their loop.
 
         A value is slow if the median of at least five runs is five times that of the other values, and 50 ms more. A
         task grows if five runs have, and its runs have kept 20 MB, not counting the first in each process. One
@@ -159,6 +161,8 @@ class StatsOperations:
         found = [_slow_value(name, tasks[name], self._sum(period, name)) for name in split[:_OUTLIER_TASKS_MAX]]
         growing = _growing(tasks)
         found += [Outlier(kind="memory_growth", task=each.name, stats=each) for each in _sorted(growing, "memory")]
+        blocking = [each for each in _sorted(tasks, "time") if each.loop_blocked_s]
+        found += [Outlier(kind="blocked_loop", task=each.name, stats=each) for each in blocking]
         return [each for each in found if each is not None]
 
     def _read(self, period: Period, starts: Sequence[int], task: str | None = None) -> Iterable[SummaryTable]:
@@ -204,6 +208,7 @@ def _stats_of(name: str, summary: Summary) -> RunStats:
         run_total_s=summary.run_total_s,
         cpu_s=summary.cpu_s if summary.cpu_runs else None,
         memory_growth_bytes=summary.growth_bytes if summary.memory_runs else None,
+        loop_blocked_s=summary.loop_blocked_s,
         split_by=summary.split_by or None,
     )
 

@@ -14,7 +14,7 @@ from celeriac._core.model.extras import pip_command
 from celeriac._core.model.message import Head
 from celeriac._core.model.policy import EnginePolicy, TaskPolicy
 from celeriac._core.pools.pool import HostedPool
-from celeriac._core.wire.ipc import OverMemoryFrame
+from celeriac._core.wire.ipc import LoopBlockedFrame, OverMemoryFrame
 from celeriac.worker.config import WorkerConfig
 
 log = logging.getLogger("celeriac.worker")
@@ -111,6 +111,18 @@ def warn_of_memory(config: WorkerConfig, frame: OverMemoryFrame, last: Head | No
         "(unknown)" if last is None else on_one_line(f"{last.task}[{last.id}]"),
         f" {unlogged} more reports of this were not logged." if unlogged else "",
         extra={"action": "child_over_memory", "data": {"task": None if last is None else last.task}},
+    )
+
+
+def warn_of_blocked_loop(frame: LoopBlockedFrame) -> None:
+    """Log that a coroutine task blocks the event loop of its child."""
+    log.warning(
+        "Task %s has blocked the event loop for over %g s, so the other coroutine tasks of its process cannot run. "
+        'Move the blocking call into `await asyncio.to_thread(...)`, or give the task pool="prefork". '
+        "This is logged once a minute for each task; `celeriac top` shows the total.",
+        on_one_line(f"{frame.task}[{frame.task_id}]"),
+        frame.blocked_s,
+        extra={"action": "event_loop_blocked", "data": {"task": frame.task}},
     )
 
 

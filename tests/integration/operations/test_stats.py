@@ -21,7 +21,7 @@ from support.apps.stats_jobs import LEAK_BYTES
 from support.databases import new_url
 from support.paths import APPS
 from support.servers.ports import free_port
-from support.waiting import WAIT_S
+from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
 
@@ -205,3 +205,20 @@ def test_memory_is_shown_for_each_process_and_the_task_that_crosses_the_limit_is
         assert worker.stop() == 0
         assert re.search(rf"WARNING.* It crossed the limit in task leak\[{task_id}]", worker.output())
         assert app.operations.stats.list() == []
+
+
+def test_a_task_that_blocks_the_event_loop_is_named_once_in_the_log_and_in_top(tmp_path, capsys):
+    with worker_on(tmp_path, f"sqlite:///{tmp_path}/celeriac.db", "-c", "1") as (app, worker):
+        app.send_task("awaits", ["end"])
+        first = app.send_task("blocks_in_subtask", ["next"])
+        eventually(lambda: "has blocked" in worker.output())
+        (tmp_path / "next").touch()
+        second = app.send_task("blocks", ["end"])
+        eventually(lambda: app.operations.stats.get("blocks").total.loop_blocked_s >= 2)
+        for arguments in (["top"], ["top", "blocks"]):
+            assert main(arguments, app=app) == 0
+            assert "blocks has blocked the event loop" in capsys.readouterr().err
+        (tmp_path / "end").touch()
+        assert worker.stop() == 0
+        named = re.findall(r'Task (\S+) has blocked the event loop.*pool="prefork"', worker.output())
+        assert named == [f"blocks_in_subtask[{first.id}]", f"blocks[{second.id}]"]

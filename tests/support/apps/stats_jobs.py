@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from pathlib import Path
 
 from celeriac import Celeriac
 
@@ -67,3 +68,23 @@ def again(self, seconds: float) -> None:
 @app.task(name="empty", ignore_result=True)
 def empty() -> None:
     pass
+
+
+def wait_for_file(path: str) -> None:
+    while not Path(path).exists():
+        time.sleep(0.02)
+
+
+@app.task(name="blocks")
+async def blocks(path: str) -> None:
+    wait_for_file(path)
+
+
+@app.task(name="blocks_in_subtask")
+async def blocks_in_subtask(path: str) -> None:
+    await asyncio.gather(blocks.run(path))
+
+
+@app.task(name="awaits")
+async def awaits(path: str) -> None:
+    await asyncio.to_thread(wait_for_file, path)

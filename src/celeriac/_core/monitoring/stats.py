@@ -47,6 +47,7 @@ class Summary(Struct, array_like=True):
     retries: int = 0
     discarded: dict[str, int] = {}
     """The calls that have ended without a run, by reason."""
+    loop_blocked_s: float = 0.0
 
     def add(self, other: Summary) -> None:
         """Add the runs of another summary, which is not changed."""
@@ -60,6 +61,7 @@ class Summary(Struct, array_like=True):
         _add_counts(self.waits, other.waits)
         self.cpu_runs += other.cpu_runs
         self.cpu_s += other.cpu_s
+        self.loop_blocked_s += other.loop_blocked_s
         self.memory_runs += other.memory_runs
         self.growth_bytes += other.growth_bytes
         self.warmup_bytes += other.warmup_bytes

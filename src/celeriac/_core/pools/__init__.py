@@ -22,5 +22,6 @@ Inspecting a running task
 
 An operator may want to see the log lines and the stack of a task, especially if that task blocks its process. The node
 reads both through `inspection.py`, without disturbing the task (ADR 47). `_core/logs/capture.py` puts the log lines
-into memory that the node can read, and `worker/child/inspection.py` finds the stack.
+into memory that the node can read, and `worker/child/inspection.py` finds the stack. A coroutine that blocks its
+event loop is reported without being asked for (`loop_watch.py`).
 """

@@ -1,7 +1,7 @@
 """The host of the asyncio pool: one event loop on the main thread runs N coroutine tasks concurrently.
 
 Plain functions run on threads of the same child, so that they do not block the loop. A separate thread reads control
-frames, so that they are handled even while a coroutine blocks the loop.
+frames, so that they are handled even while a coroutine blocks the loop. It also reports such a coroutine (`loop_watch.py`).
 """
 
 from __future__ import annotations
@@ -22,12 +22,14 @@ from typing import Any, NamedTuple, Protocol
 from celeriac._core.execution.coroutine_interrupts import InterruptibleCoroutine, is_between_steps
 from celeriac._core.execution.subtasks import track_subtasks
 from celeriac._core.execution.thread_calls import renew_asgiref_executor, track_thread_calls
+from celeriac._core.model.context import Run
 from celeriac._core.model.message import Record
 from celeriac._core.model.run import JobResult
 from celeriac._core.model.shield import Guard, shield
 from celeriac._core.pools.channel import NodeChannel
 from celeriac._core.pools.executor import WAKE_INTERVAL_S, JobRunner, ThreadExecutor
 from celeriac._core.pools.hosts import SOFT_SIGNAL, ChildLimits, Sockets, error_of, pack_done, remove_jobs
+from celeriac._core.pools.loop_watch import SAMPLE_S, LoopWatch
 from celeriac._core.pools.slots import SlotRange, SlotRegistry
 from celeriac._core.runtime.asyncio_internals import drop_ready_callbacks
 from celeriac._core.runtime.event_loop import process_loop
@@ -41,6 +43,7 @@ class AsyncJobRunner(JobRunner, Protocol):
     """A runner of jobs in one slot of the loop, or on one thread."""
 
     on_loop: InterruptibleCoroutine | None
+    run: Run | None
 
     def perform_async(self, job: JobFrame) -> Coroutine[Any, Any, JobResult]:
         """Run one job of a coroutine task. Await it in its own `asyncio.Task`."""
@@ -122,6 +125,7 @@ class AsyncioHost:
         self._context = contextvars.copy_context()
         """The context of the host's own callbacks, so that no run inherits the variables of another."""
         self._thread = threading.get_ident()
+        self._watch = LoopWatch(self._call, self._run_on_loop)
         self._is_copy = False
         self._stops = False
         self._ends_soon = False
@@ -202,8 +206,11 @@ class AsyncioHost:
             self._on_capacity_locked()
 
     def retry_interrupts(self) -> float | None:
-        """Retry pending interrupts, using a signal if a coroutine blocks the loop."""
-        wait_s = self._executor.retry_interrupts()
+        """Report a coroutine that blocks the loop, and retry pending interrupts, with a signal in that case."""
+        if self._registry.running and (report := self._watch.sample(time.monotonic())):
+            self._channel.send_frame(report)
+        retry_s = self._executor.retry_interrupts()
+        wait_s = SAMPLE_S if retry_s is None else min(retry_s, SAMPLE_S)
         if not self._interrupts:
             return wait_s
         self._interrupts = [
@@ -213,6 +220,20 @@ class AsyncioHost:
         if any(now - pending.at >= _BLOCKED_S for pending in self._interrupts):
             signal_main_thread(self._thread, SOFT_SIGNAL)
         return _BLOCKED_S if self._interrupts else wait_s
+
+    def _run_on_loop(self) -> Run | None:
+        """Return the run whose coroutine or subtask the loop is executing."""
+        task = asyncio.current_task(self._loop)
+        if task is None:
+            return None
+        with self._registry.lock:
+            slots = [slot for slot in self._registry.running.values() if isinstance(slot, LoopSlot)]
+        for slot in slots:
+            run = slot.runner.run
+            subtasks = None if run is None else run.subtasks
+            if slot.task is task or (subtasks is not None and task in subtasks.origins):
+                return run
+        return None
 
     # Interrupts, on the loop's thread.
 

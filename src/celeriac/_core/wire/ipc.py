@@ -178,8 +178,18 @@ class OverMemoryFrame(Struct, frozen=True, gc=False, array_like=True, tag="memor
     """The job that has just ended. Its outcome follows."""
 
 
+class LoopBlockedFrame(Struct, frozen=True, gc=False, array_like=True, tag="blocked"):
+    """Child to node: a coroutine task has kept the event loop from running for this long, or this much longer."""
+
+    task: str
+    task_id: str
+    blocked_s: float
+
+
 ToChild = Union[JobsFrame, RecallFrame, ExitFrame, InterruptFrame, ResizeFrame]
-FromChild = Union[ReadyFrame, DoneFrame, RecordFrame, ReturnedFrame, WaitingFrame, ResumedFrame, OverMemoryFrame]
+FromChild = Union[
+    ReadyFrame, DoneFrame, RecordFrame, ReturnedFrame, WaitingFrame, ResumedFrame, OverMemoryFrame, LoopBlockedFrame
+]
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_to_child = msgspec.msgpack.Decoder(ToChild)

@@ -77,7 +77,7 @@ def top(
 
 def _show_task(invocation: Invocation, found: TaskStats, period: Period, wants_json: bool) -> None:
     total = found.total
-    if not (total.runs or total.discarded):
+    if not (total.runs or total.discarded or total.loop_blocked_s):
         hint = f"`{suggest_command('top --period 7d')}` lists the tasks that have run. {_NO_RUNS_HINT}"
         raise CommandError(f"No run of {total.name} is recorded in the last {period}.", hint)
     if wants_json:
@@ -89,6 +89,8 @@ def _show_task(invocation: Invocation, found: TaskStats, period: Period, wants_j
     else:
         _print_table(invocation, total.split_by, [replace(total, name="(all)"), *found.values])
     _print_discarded([total])
+    if total.loop_blocked_s:
+        click.echo(one_line(_describe_blocking(total)), err=True)
 
 
 def _print_discarded(tasks: Sequence[RunStats]) -> None:
@@ -122,11 +124,20 @@ def _print_table(invocation: Invocation, title: str, rows: Sequence[RunStats]) -
 
 def _describe(outlier: Outlier) -> str:
     stats = outlier.stats
+    if outlier.kind == "blocked_loop":
+        return _describe_blocking(stats)
     if outlier.kind == "memory_growth":
         return f"{outlier.task} has kept {(stats.memory_growth_bytes or 0) / 2**20:,.0f} MB in {stats.runs:,} runs."
     return (
         f"{outlier.task} is slow for {outlier.split_by}={stats.name}: {_duration(stats.run_p50_s)} a run, "
         f"against {_duration(outlier.usual_p50_s)} for the others."
+    )
+
+
+def _describe_blocking(stats: RunStats) -> str:
+    return (
+        f"{stats.name} has blocked the event loop for {_duration(stats.loop_blocked_s)}; "
+        'use asyncio.to_thread or pool="prefork".'
     )
 
 

@@ -54,6 +54,7 @@ from celeriac._core.wire.ipc import (
     DoneFrame,
     FromChild,
     JobFrame,
+    LoopBlockedFrame,
     OverMemoryFrame,
     ReadyFrame,
     RecordFrame,
@@ -68,7 +69,7 @@ from celeriac.worker.control.responder import ControlRequest
 from celeriac.worker.control.revoked import RevokedTasks, SetQueues, StampsRevoked
 from celeriac.worker.control.service import ControlService
 from celeriac.worker.health import NodeStatus, pools_without_child
-from celeriac.worker.log import log_engine_message, warn_of_memory
+from celeriac.worker.log import log_engine_message, warn_of_blocked_loop, warn_of_memory
 from celeriac.worker.node.committer import UNAVAILABLE_ERRORS
 from celeriac.worker.node.consumer import Arrived, BrokerConsumer, Committed
 from celeriac.worker.node.context import NodeContext
@@ -88,6 +89,7 @@ _STEPS_MAX = 64
 """Maximum engine steps per turn, so that reading from children is not starved."""
 _WAIT_MAX_S = 5.0
 _START_ATTEMPTS_MAX = 3
+_BLOCKED_WARNING_INTERVAL_S = 60.0
 _MEMORY_WARNING_INTERVAL_S = 60.0
 
 
@@ -145,6 +147,9 @@ class Node:
         self._start_failures = _StartFailures()
         self._on_pools_ready = on_pools_ready
         self._is_starting = True
+        self._blocked_warnings: dict[str, LogThrottle] = defaultdict(
+            lambda: LogThrottle(1, _BLOCKED_WARNING_INTERVAL_S)
+        )
         self._memory_warnings: dict[str | None, LogThrottle] = defaultdict(
             lambda: LogThrottle(1, _MEMORY_WARNING_INTERVAL_S)
         )
@@ -415,6 +420,9 @@ class Node:
             events.append(ev.JobWaiting(child, frame.seq))
         elif isinstance(frame, ResumedFrame):
             events.append(ev.JobResumed(child, frame.seq))
+        elif isinstance(frame, LoopBlockedFrame):
+            if self._blocked_warnings[frame.task].allow(self._clock.monotonic()):
+                warn_of_blocked_loop(frame)
         elif isinstance(frame, OverMemoryFrame):
             self._warn_of_memory(frame, in_flight.get(frame.seq))
         else:

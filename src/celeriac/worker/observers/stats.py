@@ -25,7 +25,7 @@ from celeriac._core.monitoring.history.stats import StatsWriter
 from celeriac._core.monitoring.queue_age import wait_of
 from celeriac._core.monitoring.stats import Summary, SummaryTable, add_durations, total_of
 from celeriac._core.runtime.throttle import LogOnce
-from celeriac._core.wire.ipc import DoneFrame, FromChild
+from celeriac._core.wire.ipc import DoneFrame, FromChild, LoopBlockedFrame
 from celeriac.worker.config import WorkerApp, WorkerConfig
 from celeriac.worker.node.run_counter import is_at_fault
 from celeriac.worker.observers.base import NodeObserver
@@ -111,12 +111,14 @@ class StatsRecorder(NodeObserver):
             self._thread.join(_STOP_S)
 
     def on_frames(self, frames: Sequence[FromChild], in_flight: Mapping[int, InFlightJob]) -> None:
-        """Collect the runs that have ended."""
+        """Collect the runs that have ended, and the time for which tasks have blocked the event loop."""
         now = time.time()
         with self._lock:
             collected = self._collected
             for frame in frames:
                 if type(frame) is not DoneFrame:
+                    if type(frame) is LoopBlockedFrame:
+                        collected[frame.task][None].summary.loop_blocked_s += frame.blocked_s
                     continue
                 job = in_flight.get(frame.seq)
                 if job is None or job.is_failure_path or frame.state == SKIPPED:

@@ -30,12 +30,14 @@ function statsTable(page, first, rows, sort) {
   return h("div.scroll.dense", table([first, ...columns], rows, (row) => row.name));
 }
 
-/** Notices that lead to the slow values and to the tasks that keep memory. */
+/** Notices that lead to the slow values and to the tasks that keep memory or block their event loop. */
 export const outliers = (found = [], period) =>
   h("div.stack.outliers", { hidden: !found.length }, found.map(({ kind, task, stats, split_by: by, usual_p50_s: usual }) => {
-    const text = kind === "slow_value"
-      ? [" is slow for ", h("code", `${by}=${stats.name}`), `: ${duration(stats.run_p50_s)} a run, against ${duration(usual)} for the others. `]
-      : ` has kept ${bytes(stats.memory_growth_bytes)} of memory in ${count(stats.runs, "run")}. `;
+    const text = {
+      slow_value: () => [" is slow for ", h("code", `${by}=${stats.name}`), `: ${duration(stats.run_p50_s)} a run, against ${duration(usual)} for the others. `],
+      memory_growth: () => ` has kept ${bytes(stats.memory_growth_bytes)} of memory in ${count(stats.runs, "run")}. `,
+      blocked_loop: () => ` has blocked the event loop for ${duration(stats.loop_blocked_s)}. `,
+    }[kind]();
     return h("div.notice.busy", h("b", task), text, h("a", { href: url("task-stats", { name: task, period }) }, "Details"));
   }));
 
