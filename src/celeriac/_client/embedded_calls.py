@@ -168,6 +168,10 @@ def _dump_map(app: AppLike, map_name: str, kwargs: Mapping[str, Any], serializer
     calls = items if is_starred else [(item,) for item in items]
     if models is None or not calls or not all(isinstance(args, _ARRAYS) for args in calls):
         return kwargs
+    internals = app.tasks[signature["task"]]._celeriac
+    if internals.hides_signature and not signature.get("immutable"):
+        for args in calls:
+            internals.require_unshifted_types([*args, *(signature.get("args") or ())], signature.get("kwargs") or {})
     dumped = [models.dump_arguments(args, {}, serializer)[0] for args in calls]
     unknown = [] if signature.get("immutable") else [None] * len(calls[0])
     own_args, own_kwargs = models.dump_arguments(

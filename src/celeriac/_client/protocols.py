@@ -64,6 +64,10 @@ class TaskInternalsLike(RunnableInternals, Protocol):
         """Raise TypeError if the keys or models of a call cannot be found."""
         ...
 
+    def require_unshifted_types(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Like `require_known_positions`, for the annotations alone."""
+        ...
+
     def require_unshifted_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Like `require_known_positions`, for the positions of the keys alone."""
         ...

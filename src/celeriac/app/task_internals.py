@@ -70,7 +70,7 @@ from celeriac._core.model.durable import COPY_PROPERTY, DurableControl
 from celeriac._core.model.errors import Retry
 from celeriac._core.model.exception_groups import soft_limit_in
 from celeriac._core.model.ids import new_id
-from celeriac._core.model.introspection import passes_arguments_on, signature_of, wrapper_parameters
+from celeriac._core.model.introspection import passes_arguments_on, signature_of, wrapper_keeps_self, wrapper_parameters
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
@@ -173,8 +173,10 @@ class TaskInternals:
             vars(task)["run"] = self._validated_run.__wrapped__
         body = task.run
         function = getattr(body, "__func__", body)
-        is_method = function is not body  # its first parameter is the task, not an argument of the call
-        self.check_arguments = ArgumentCheck(function, task.name, skip_first=is_method)
+        # The first parameter of a method is the task, not an argument of the call.
+        is_method = function is not body and not wrapper_keeps_self(body)
+        is_wrapped = self.batching is None and passes_arguments_on(body)
+        self.check_arguments = ArgumentCheck(function, task.name, skip_first=is_method, is_wrapped=is_wrapped)
         self._apply_pydantic()
         self._choose_body()
         self.hides_signature = self.batching is None and (self._calls_itself or passes_arguments_on(body))
@@ -258,7 +260,7 @@ class TaskInternals:
             self._read_body()
         self._find_kind()
         checks = self.task.app.strict_typing if self.task.typing is None else self.task.typing
-        self.checks_arguments = checks and not self._calls_itself
+        self.checks_arguments = checks and not self._calls_itself and not wrapper_keeps_self(self.task.run)
         self.retried_errors = error_classes(self.task, "autoretry_for")
         self._dont_autoretry_for = error_classes(self.task, "dont_autoretry_for")
         self.task.throws = error_classes(self.task, "throws")
@@ -383,8 +385,12 @@ class TaskInternals:
 
     def check_call_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if `apply_async` would refuse these arguments. An override of it may add others."""
-        if self.checks_arguments and type(self.task).apply_async is self._base.apply_async:
+        if type(self.task).apply_async is not self._base.apply_async:
+            return
+        if self.checks_arguments:
             self.check_arguments(args, kwargs)
+        if self.hides_signature:
+            self.require_unshifted_types(args, kwargs)
 
     def needs_position_check(self) -> bool:
         """Return whether `require_known_positions` can refuse a call."""
@@ -396,14 +402,19 @@ class TaskInternals:
 
     def require_known_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if the keys or models of a call cannot be found, as when a supplied argument shifts them."""
-        models = self.models()
-        left_out = self._maybe_supplied(args, kwargs)
-        if left_out and models is not None:
-            missing = self.check_arguments.missing(args, kwargs)
-            if models.may_be_shifted(args, missing, self.resolved().serializer):
-                raise self._unclear_positions(left_out)
+        self.require_unshifted_types(args, kwargs)
         self.require_unshifted_keys(args, kwargs)
         self._require_key_values(args, kwargs)
+
+    def require_unshifted_types(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Raise TypeError if a call shows that a decorator would give one of its values a neighbour's annotation."""
+        left_out = self._maybe_supplied(args, kwargs)
+        if not left_out or (models := self.models()) is None:
+            return
+        missing = self.check_arguments.missing(args, kwargs)
+        shifts = range(-len(self._consumed), len(left_out) - len(self._consumed) + 1)
+        if models.may_be_shifted(args, missing, shifts, self.resolved().serializer):
+            raise self._unclear_positions(left_out)
 
     def require_unshifted_keys(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if a supplied argument may shift the keys of a call that is about to be sent.

@@ -27,6 +27,7 @@ from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, apply_partial,
 from celeriac._core.model.chords import HeaderResult
 from celeriac._core.model.errors import CeleriacError, DecodeError, ImproperlyConfigured, SecurityError
 from celeriac._core.model.hidden import ENCRYPTED_TEXT, hides_all
+from celeriac._core.model.introspection import wrapper_keeps_self
 from celeriac._core.model.message import Depth, Message, WaitingState
 from celeriac._core.model.ports.transfer import StoredChord
 from celeriac._core.model.states import REVOKED
@@ -300,12 +301,12 @@ class _Check:
 
 def _problem_of_arguments(task: TaskLike, call: Leaf, *, builds_models: bool) -> _Problem | None:
     function = getattr(task.run, "__func__", task.run)
+    is_method = hasattr(task.run, "__func__") and not wrapper_keeps_self(task.run)
     try:
-        ArgumentCheck(function, task.name, skip_first=hasattr(task.run, "__func__"))(call.args, call.kwargs)
+        ArgumentCheck(function, task.name, skip_first=is_method)(call.args, call.kwargs)
     except TypeError as error:
-        doubt = (
-            "a decorator, a hook or __call__ may change the arguments" if task._celeriac.may_change_arguments else ""
-        )
+        may_run = task._celeriac.may_change_arguments or (task._celeriac.hides_signature and not call.args)
+        doubt = "a decorator, a hook or __call__ may change the arguments" if may_run else ""
         return _Problem(str(error), doubt)
     models = task._celeriac.models()
     if models is not None and builds_models and all(argument is not _RESULT for argument in call.args):

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.introspection import signature_of
+from celeriac._core.model.introspection import signature_of, wrapper_keeps_self
 
 MASK = "********"
 ENCRYPTED_TEXT = "<encrypted>"
@@ -47,6 +47,9 @@ class HiddenArguments(Struct, frozen=True):
                     rest_from = index
                 elif _matches(pattern, one.name) and one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD}:
                     positions.append(index)
+        if function is not None and wrapper_keeps_self(function):  # a secret must not depend on a parameter's name
+            positions += [index - 1 for index in positions if index]
+            rest_from = rest_from and rest_from - 1
         return cls(pattern, tuple(positions), rest_from)
 
     def has_name(self, name: object) -> bool:

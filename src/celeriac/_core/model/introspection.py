@@ -11,12 +11,12 @@ from typing import Any
 
 CONVERT_HINTS = "_celeriac_convert_hints"
 """The attribute of a wrapper with a function that derives its types from those of the function that it wraps."""
+_BOUND_NAMES = ("self", "task", "cls", "")
 
 if sys.version_info >= (3, 14):
     import annotationlib
 
-    def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-        """Return the signature without evaluating annotations. Raises like `inspect.signature`."""
+    def _signature(function: Callable[..., Any]) -> inspect.Signature:
         return inspect.signature(
             function, follow_wrapped=_is_variadic(function), annotation_format=annotationlib.Format.STRING
         )
@@ -29,12 +29,37 @@ if sys.version_info >= (3, 14):
 
 else:
 
-    def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-        """Return the signature without evaluating annotations. Raises like `inspect.signature`."""
+    def _signature(function: Callable[..., Any]) -> inspect.Signature:
         return inspect.signature(function, follow_wrapped=_is_variadic(function))
 
     def _annotations(owner: Any) -> dict[str, Any]:
         return inspect.get_annotations(owner)
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature without evaluating annotations. Raises like `inspect.signature`."""
+    return _signature(_method_in(function).__func__ if wrapper_keeps_self(function) else function)
+
+
+def wrapper_keeps_self(function: Callable[..., Any]) -> bool:
+    """Return whether a bound method is a wrapper, such as ``(task, *args)``, of a function that does not take the task.
+
+    The function takes it if its first parameter has the same name as the wrapper's, or a usual one such as ``self``.
+    """
+    if not hasattr(function, "__wrapped__"):
+        return False
+    method = _method_in(function)
+    if type(method) is not MethodType or not passes_arguments_on(method):
+        return False
+    wrappers: list[Any] = []
+    declared = _positional_names(inspect.unwrap(method, stop=wrappers.append))
+    taken = [name for wrapper in wrappers for name in _positional_names(wrapper)[:1]]
+    return bool(taken) and not any(name in taken or name.rpartition("_")[2] in _BOUND_NAMES for name in declared[:1])
+
+
+def _method_in(function: Callable[..., Any]) -> Any:
+    """Return the bound method that a function is or wraps, or else the innermost function."""
+    return inspect.unwrap(function, stop=inspect.ismethod)
 
 
 def passes_arguments_on(function: Callable[..., Any]) -> bool:

@@ -365,9 +365,13 @@ class ArgumentCheck:
         function: The function that the worker will call.
         name: The task name, for error messages.
         skip_first: Whether the first parameter is the bound task.
+        is_wrapped: Whether a decorator may supply the parameters that a call by keyword leaves out.
     """
 
-    def __init__(self, function: Callable[..., Any], name: str, skip_first: bool = False) -> None:
+    def __init__(
+        self, function: Callable[..., Any], name: str, skip_first: bool = False, *, is_wrapped: bool = False
+    ) -> None:
+        self._is_wrapped = is_wrapped
         self._function = function
         self._name = name
         self._skip = int(skip_first)
@@ -407,13 +411,12 @@ class ArgumentCheck:
 
     def _check_fully(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         signature = self._signature
+        bind = signature.bind_partial if self._is_wrapped and not args else signature.bind
         try:
-            signature.bind(*args, **kwargs)
+            bind(*args, **kwargs)
         except TypeError as exc:
             is_option = not CALL_OPTIONS.isdisjoint(kwargs.keys() - signature.parameters.keys())
             hint = "; options of the call are for apply_async()" if is_option else self._bind_hint(args, kwargs)
-            if not hint and passes_arguments_on(self._function):
-                hint = "; if a decorator adds or removes arguments, give the task typing=False"
             raise TypeError(f"{self._name}{signature}: {exc}{hint}") from None
 
     def left_out(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
@@ -437,13 +440,18 @@ class ArgumentCheck:
         ]
 
     def _bind_hint(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """Return a hint if the call would fit with the opposite value of the option `bind`."""
+        """Return a hint if the call would fit with the opposite value of the option `bind`, or through a decorator."""
         signature = signature_of(self._function)
         first = next(iter(signature.parameters), "")
-        if self._skip and first not in {"self", "task"} and _fits(signature, args, kwargs):
-            return f"; with bind=True the first parameter ({first or 'there is none'}) gets the task, so add `self`"
         if not self._skip and first == "self" and _fits(signature, (None, *args), kwargs):
             return "; a task gets `self` only with bind=True"
+        if passes_arguments_on(self._function):
+            return (
+                "; if a decorator supplies arguments, pass the others by keyword, and if it removes some, "
+                "give the task typing=False"
+            )
+        if self._skip and first not in {"self", "task"} and _fits(signature, args, kwargs):
+            return f"; with bind=True the first parameter ({first or 'there is none'}) gets the task, so add `self`"
         return ""
 
 

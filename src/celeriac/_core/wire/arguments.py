@@ -168,16 +168,22 @@ class TaskModels:
         self.has_parameters = bool(codecs)
         self._by_name: dict[str, _Parameter | None] = {}
         self._by_position: list[_Parameter | None] = []
+        self._annotations: list[Any] = []
+        """Those of the parameters that take positional arguments, also the ones that need no conversion."""
         self._var_positional: _Parameter | None = None
         self._var_keyword: _Parameter | None = None
+        self._is_variadic = False
         if codecs:
             for declared in list(signature_of(function).parameters.values())[int(skip_first) :]:
                 self._add(declared, codecs.get(declared.name))
+                if declared.kind not in (declared.KEYWORD_ONLY, declared.VAR_KEYWORD):
+                    self._annotations.append(hints.get(declared.name))
 
     def _add(self, declared: inspect.Parameter, codec: Codec | None) -> None:
         parameter = None if codec is None else _Parameter(declared.name, codec, declared.default is None)
         if declared.kind is declared.VAR_POSITIONAL:
             self._var_positional = parameter
+            self._is_variadic = True
         elif declared.kind is declared.VAR_KEYWORD:
             self._var_keyword = parameter
         else:
@@ -224,14 +230,52 @@ class TaskModels:
 
         return self._converted(args, kwargs, dump)
 
-    def may_be_shifted(self, args: Sequence[Any], missing: Sequence[str], serializer: Serializer) -> bool:
-        """Return whether a call leaves out a parameter for a model, or has a model in the position of another."""
-        if self._stays_plain:
+    def may_be_shifted(
+        self, args: Sequence[Any], missing: Sequence[str], shifts: range, serializer: Serializer
+    ) -> bool:
+        """Return whether a call shows that its positional values are not for the parameters in their positions.
+
+        A call that is complete and fits the annotations shows nothing. It is what a decorator that only passes arguments
+        on gets, also in plain form from a stored schedule or an earlier step, so it has to be accepted.
+
+        Args:
+            args: The positional arguments.
+            missing: The required parameters that the call leaves out.
+            shifts: By how many positions a decorator could move the values to the right.
+            serializer: The task's serializer.
+        """
+        if self._stays_plain or not self.has_parameters or is_pickle(serializer):
             return False
-        is_left_out = any(self._by_name.get(name) for name in missing)
         others = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
-        is_misplaced = holds_model(others) or (not self._only_models and self._is_meant_for_later_parameter(args))
-        return self.has_parameters and not is_pickle(serializer) and (is_left_out or is_misplaced)
+        if any(self._by_name.get(name) for name in missing) or holds_model(others):
+            return True
+        if self._only_models:
+            return False
+        if self._is_meant_for_later_parameter(args):
+            return True
+        if not self._changes_a_type(args) or (not missing and self._fits(args, 0)):
+            return False
+        return any(self._fits(args, shift) for shift in shifts if shift)
+
+    def _changes_a_type(self, args: Sequence[Any]) -> bool:
+        """Return whether a value may arrive with another type. A model does not count, because it validates its data."""
+        for value, parameter in zip(args, self._by_position, strict=False):
+            if parameter is None or value is None or parameter.codec.is_enforced:
+                continue
+            if not parameter.codec.names_class_of(value):
+                return True
+        return False
+
+    def _fits(self, args: Sequence[Any], shift: int) -> bool:
+        """Return whether the values fit the annotations if they are moved to the right. None fits everything."""
+        last = len(self._annotations) - 1
+        for position, value in enumerate(args, shift):
+            if position > last and not self._is_variadic:
+                return False
+            codec = None if position < 0 else codec_of(self._annotations[min(position, last)])
+            if codec is not None and value is not None and not codec.fits(value):
+                return False
+        return True
 
     def _is_meant_for_later_parameter(self, args: Sequence[Any]) -> bool:
         """Return whether a value has the class of a later parameter, while the one in its position has no codec."""

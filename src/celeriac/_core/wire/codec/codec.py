@@ -45,6 +45,14 @@ class Codec:
         """Return whether the annotation names a class of the value that JSON does not keep, such as an enum."""
         return any(part in type(value).__mro__ and changes_in_json(part) for part in parts_of(self._annotation))
 
+    def fits(self, value: Any) -> bool:
+        """Return whether a value has the annotated type, or is its plain form."""
+        try:
+            self.load(value)
+        except ValueError:
+            return self.names_class_of(value)
+        return True
+
     def load(self, data: Any) -> Any:
         """Give deserialized data the annotated type. Raises ValueError if it does not fit."""
         try:
