@@ -140,10 +140,12 @@ def decode_head(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> H
     )
 
 
-def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> RequestFields:
+def decode_request(
+    message: Message, accept: Collection[str] = ACCEPT_DEFAULT, decompressed_max: int | None = None
+) -> RequestFields:
     """Decode the whole message. May raise `DecodeError` or `ContentDisallowed`."""
     check_readable(message)
-    fields, body = _read(message, accept)
+    fields, body = _read(message, accept, decompressed_max)
     time_limit_s, soft_time_limit_s = fields.timelimit or (None, None)
     args, kwargs = check_arguments(body.get("args"), body.get("kwargs"))
     check_links(body)

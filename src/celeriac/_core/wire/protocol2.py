@@ -418,16 +418,22 @@ def _standard_headers(data: bytes) -> HeaderFields:
     return parse_headers_lenient(decode_mapping("headers", data))
 
 
-def decode_request(message: Message, accept: Collection[str] = ACCEPT_DEFAULT) -> RequestFields:
+def decode_request(
+    message: Message, accept: Collection[str] = ACCEPT_DEFAULT, decompressed_max: int | None = None
+) -> RequestFields:
     """Decode the whole message, including its body. May raise `DecodeError` or `ContentDisallowed`."""
     fields, custom = _decode_headers(message.headers)
     if fields.task is None:
-        return protocol1.decode_request(message, accept)
+        return protocol1.decode_request(message, accept, decompressed_max)
     compression = fields.compression or None
     if BY_CONTENT_TYPE.get(message.content_type) is JSON and "json" in accept and message.content_encoding == "utf-8":
-        body: Any = decode(message.body if compression is None else decompress(message.body, compression))
+        body: Any = decode(
+            message.body if compression is None else decompress(message.body, compression, decompressed_max)
+        )
     else:
-        body = load_body(message.body, message.content_type, message.content_encoding, compression, accept)
+        body = load_body(
+            message.body, message.content_type, message.content_encoding, compression, accept, decompressed_max
+        )
     if isinstance(body, dict):
         if "args" not in body:
             raise DecodeError("body is a mapping without 'args'; protocol 2 expects [args, kwargs, links]")

@@ -55,6 +55,8 @@ _TEXT_CHARS_MAX = 2048
 _ERROR_CHARS_MAX = 300
 _NO_STEPS: Sequence[WorkflowStep] = ()
 _STEPS_MAX = 200
+_DECOMPRESSED_BYTES_MAX = 1024 * 1024
+"""The workflow of a larger compressed body is not read, because decoded data can take 25 times its size in the node."""
 _NO_SUMMARY = OutcomeSummary()
 
 
@@ -261,8 +263,8 @@ class HistoryRecorder(NodeObserver):
 
     def _decode(self, message: Message | None) -> RequestFields | None:
         try:
-            return None if message is None else decode_request(message, self._accept)
-        except CeleriacError:  # pickled, stored as a blob, or invalid
+            return None if message is None else decode_request(message, self._accept, _DECOMPRESSED_BYTES_MAX)
+        except CeleriacError:  # pickled, stored as a blob, too large, or invalid
             return None
 
     def _planned(self, run: TaskRun, request: RequestFields | None) -> Sequence[WorkflowStep]:

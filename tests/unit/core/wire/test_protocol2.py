@@ -312,9 +312,21 @@ def test_protocol_1_is_written_with_compression_and_read_back():
     assert written.eta_at == datetime(2030, 1, 1, tzinfo=timezone.utc).timestamp()
 
 
+@pytest.mark.parametrize("protocol", [protocol1, protocol2])
+def test_a_reader_may_lower_the_limit_of_decompression(protocol):
+    message = protocol.encode_call(call(args=("x" * 5000,), compression="zlib"))
+    with pytest.raises(DecodeError, match="more than 1000 bytes"):
+        protocol2.decode_request(message, decompressed_max=1000)
+
+
+def test_a_body_that_nobody_would_decompress_is_not_sent():
+    with pytest.raises(EncodeError, match="turn compression off"):
+        protocol2.encode_call(call(args=("x" * 32 * 2**20,), compression="zlib"))
+
+
 def test_a_bomb_in_the_body_is_refused(monkeypatch):
-    monkeypatch.setattr("celeriac._core.wire.serialization.compression.DECOMPRESSED_BYTES_MAX", 1000)
     bomb = protocol2.encode_call(call(args=("x" * 5000,), compression="zlib"))
+    monkeypatch.setattr("celeriac._core.wire.serialization.compression.DECOMPRESSED_BYTES_MAX", 1000)
     with pytest.raises(DecodeError, match="more than 1000 bytes"):
         protocol2.decode_request(bomb)
 

@@ -17,7 +17,7 @@ from msgspec import Struct
 from celeriac._core.model.errors import DecodeError, EncodeError, MissingDependency
 from celeriac._core.model.extras import install_command
 
-DECOMPRESSED_BYTES_MAX = 256 * 1024 * 1024
+DECOMPRESSED_BYTES_MAX = 32 * 1024 * 1024
 """Maximum size of a decompressed body. Without a limit, a few kilobytes could exhaust memory."""
 
 _LZMA_MEMORY_BYTES_MAX = 128 * 1024 * 1024
@@ -201,8 +201,13 @@ def compress(data: bytes, method: str) -> tuple[bytes, str]:
     """Compress data and return it with the MIME type for the ``compression`` header.
 
     Raises:
-        EncodeError: The method is unknown, is not installed, or failed.
+        EncodeError: The method is unknown, is not installed, or failed, or no reader would decompress that much.
     """
+    if len(data) > DECOMPRESSED_BYTES_MAX:
+        raise EncodeError(
+            f"compression: {len(data)} bytes exceed the {DECOMPRESSED_BYTES_MAX} that a reader decompresses; "
+            "turn compression off, and set task_blob_store for bodies of this size"
+        )
     found = get_compression(method)
     try:
         return found.compress(data), found.content_type
