@@ -23,7 +23,7 @@ from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import BlobStore, Clock, KvStore
 from celeriac._core.model.urls import mask_url
 from celeriac._settings import Settings
-from celeriac._settings.adapters import make_store
+from celeriac._settings.adapters import blob_folder, make_store
 from celeriac.adapters.registry import open_blob_folder
 
 BLOB_PREFIX = "celeriac-blob-"
@@ -189,9 +189,6 @@ def _decode_reference(encoded: bytes) -> BlobReference:
     return typed_reference
 
 
-_FOLDER = "file://"
-
-
 def blob_bytes_min(conf: Settings) -> int | None:
     """Return the size in bytes from which bodies go to the blob store, or None if offloading is off.
 
@@ -225,10 +222,8 @@ def make_blobs(conf: Settings) -> BlobOffloader:
     keep_s = conf.seconds("task_blob_expires_s") or 1.0
 
     def open_store() -> BlobStore:
-        if "://" not in location or location.startswith(_FOLDER):
-            path = location.removeprefix(_FOLDER)
-            has_drive = os.path.splitdrive(path[1:])[0].endswith(":")  # file:///C:/blobs
-            return open_blob_folder(conf.resolve_path(path[1:] if has_drive else path), clock)
+        if (folder := blob_folder(conf)) is not None:
+            return open_blob_folder(folder, clock)
         backend = make_store(conf, location)
         if backend is None or backend.kv is None:
             raise ImproperlyConfigured(

@@ -190,6 +190,16 @@ def database_file(address: str, base_dir: str = "") -> str | None:
     return os.path.abspath(os.path.join(base_dir, url.path))  # noqa: PTH100, PTH118 - symbolic links stay as named
 
 
+def blob_folder(conf: Settings) -> str | None:
+    """Return the path of `task_blob_store` if that is a directory."""
+    location = str(conf["task_blob_store"] or "")
+    if not location or ("://" in location and not location.startswith("file://")):
+        return None
+    path = location.removeprefix("file://")
+    has_drive = os.path.splitdrive(path[1:])[0].endswith(":")  # file:///C:/blobs
+    return conf.resolve_path(path[1:] if has_drive else path)
+
+
 def backend_url(conf: Settings) -> Any:
     """Return the result backend URL. It defaults to the broker's URL if the broker can store results."""
     backend = conf["result_backend"]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 from contextlib import closing
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 import pytest
@@ -245,3 +247,17 @@ def test_queue_arguments_that_work_differently_are_reported_on_rabbitmq(tmp_path
 def test_a_name_that_only_the_compatibility_package_has_is_reported_with_that_advice(tmp_path):
     write(tmp_path, shop="from celeriac.utils import get_full_cls_name  # error: install the compatibility package")
     assert_marked_lines(tmp_path, doctor(tmp_path, "-A shop doctor --json", 1))
+
+
+def test_stores_that_all_users_can_read_get_a_note():
+    with TemporaryDirectory(dir="/tmp") as name:  # the folders of pytest are private
+        folder = Path(name).resolve()
+        write(folder, shop="import celeriac\napp = celeriac.Celeriac(broker='sqlite:///q.db', task_blob_store='blobs')")
+        (folder / "q.db").touch()
+        (folder / "blobs").mkdir()
+        for path in folder.iterdir():
+            path.chmod(0o755)
+        assert "every user" not in doctor(folder, "-A shop doctor -t 0")
+        folder.chmod(0o755)
+        named = re.findall(r"note: every user .* in (\S+);", doctor(folder, "-A shop doctor -t 0"))
+        assert named == [f"{folder}/blobs", f"{folder}/q.db"]

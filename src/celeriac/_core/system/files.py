@@ -26,6 +26,7 @@ write_at = _side.write_at
 anonymous_file = _side.anonymous_file
 descriptor_count = _side.descriptor_count
 is_range_locked = _side.is_range_locked
+is_world_readable = _side.is_world_readable
 lock_range = _side.lock_range
 open_for_appending = _side.open_for_appending
 open_or_create = _side.open_or_create

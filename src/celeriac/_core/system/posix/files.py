@@ -11,9 +11,11 @@ from __future__ import annotations
 import fcntl
 import os
 import select
+import stat
 import struct
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from typing import TypeVar
 
 from celeriac._core.system.posix.proc import IS_LINUX
@@ -120,3 +122,10 @@ def wait_for_pipe(fd: int, timeout_s: float) -> bool:
 def descriptor_count() -> int:
     """Return the number of this process's open descriptors."""
     return len(os.listdir("/dev/fd"))
+
+
+def is_world_readable(path: str) -> bool:
+    """Return whether every user of this machine can reach and read a file or a directory. Raises OSError."""
+    real = Path(path).resolve()
+    is_reachable = all(folder.stat().st_mode & stat.S_IXOTH for folder in real.parents)
+    return is_reachable and bool(real.stat().st_mode & stat.S_IROTH)

@@ -148,3 +148,9 @@ def wait_for_pipe(fd: int, timeout_s: float) -> bool:
 def descriptor_count() -> int:
     """Return 0. The number of handles would include those that the system opens and closes at any time."""
     return 0
+
+
+def is_world_readable(path: str) -> bool:
+    """Return False. Access control lists decide that here, and they are not read."""
+    del path
+    return False

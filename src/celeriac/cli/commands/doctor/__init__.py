@@ -116,6 +116,7 @@ def _check(
     from celeriac.cli.commands.doctor.alembic_checks import check_alembic
     from celeriac.cli.commands.doctor.app_checks import Loaded, check_servers, check_settings
     from celeriac.cli.commands.doctor.definition_checks import check_definitions, check_sender, check_start
+    from celeriac.cli.commands.doctor.file_checks import check_file_modes
     from celeriac.cli.commands.doctor.loaded_checks import check_loaded
     from celeriac.cli.commands.doctor.option_checks import check_options, check_values
     from celeriac.cli.commands.doctor.release_checks import check_release
@@ -144,6 +145,7 @@ def _check(
         yield Finding("note", "app", f"computed settings, servers and queues were not checked: {reason}")
     elif not no_servers:
         later += check_servers(loaded.app, loaded.tasks, source, timeout_s)
+        later += check_file_modes(loaded.app.conf)
         if _can_read_work(loaded, later):
             with cwd_in_path():
                 later += check_start(loaded.app, loaded.tasks)
