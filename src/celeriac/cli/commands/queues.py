@@ -18,7 +18,7 @@ from celeriac.cli.failure import EXIT_UNAVAILABLE, CommandError
 from celeriac.cli.hand_back import run_hand_back
 from celeriac.cli.invocation import Invocation, load_app, load_tasks, suggest_command
 from celeriac.cli.output import as_data
-from celeriac.cli.output.text import counted
+from celeriac.cli.output.text import counted, without_controls
 from celeriac.operations import DeadLetterFilter, NotFound, Operations, QueueCounts, WaitingFilter
 
 if TYPE_CHECKING:
@@ -394,7 +394,7 @@ def dead(invocation: Invocation, /, **params: Any) -> int:
         return 0
     if params["wants_ids"]:
         for dead_letter in shown:
-            click.echo(dead_letter.message.id)
+            click.echo(without_controls(dead_letter.message.id))
         return 0
     if not shown:
         click.echo("No dead letters." if selection == DeadLetterFilter() else "No matching dead letters.")

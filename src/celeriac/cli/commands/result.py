@@ -27,6 +27,7 @@ from celeriac.cli.output.outcome import (
     read_result,
     reason_for_delay,
 )
+from celeriac.cli.output.text import without_controls
 
 if TYPE_CHECKING:
     from celeriac.app.base import Celeriac
@@ -57,7 +58,7 @@ Exit code: 0 success, 1 the task failed, 75 there is no result (yet), 130 stoppe
     "--wait", "wait_s", type=click.FloatRange(min=0), metavar="SECONDS", help="Wait this long for the result."
 )
 @click.option("-f", "--follow", is_flag=True, help="Print each state, or a progress bar, until the task finishes.")
-@click.option("--json", "wants_json", is_flag=True, help="Print the result as a JSON object.")
+@click.option("--json", "wants_json", is_flag=True, help="Print a JSON object, which also keeps control characters.")
 @click.pass_obj
 def result(invocation: Invocation, /, **params: Any) -> int:
     """Print the return value or the error of the task ID."""
@@ -119,7 +120,7 @@ def _follow(handle: AsyncResult[Any], wait_s: float | None, wants_json: bool) ->
         has_bar = redraws and progress is not None
         if has_bar:
             line = line[: shutil.get_terminal_size().columns - 1]  # a wrapped line could not be redrawn
-        click.echo(clear + line, err=True, nl=not has_bar, color=redraws)
+        click.echo(clear + without_controls(line), err=True, nl=not has_bar, color=redraws)
 
     def on_message(meta: dict[str, Any]) -> None:
         nonlocal last_state
@@ -161,5 +162,8 @@ def _explain_dead_letter(app: Celeriac, answer: ResultSnapshot) -> None:
             click.echo(reason, err=True)
         return
     state = "parked" if dead_letter.parked else "a dead letter"
-    click.echo(f"The task is {state} in the queue {dead_letter.message.queue}: {dead_letter.reason}", err=True)
+    click.echo(
+        without_controls(f"The task is {state} in the queue {dead_letter.message.queue}: {dead_letter.reason}"),
+        err=True,
+    )
     click.echo(f"Retry it with: {suggest_command(f'retry {answer.id}')}", err=True)

@@ -15,6 +15,7 @@ from celeriac._core.model.states import PENDING, READY_STATES, SUCCESS
 from celeriac.cli.failure import EXIT_FAILED, EXIT_NOT_YET
 from celeriac.cli.invocation import suggest_command
 from celeriac.cli.output.as_data import dump
+from celeriac.cli.output.text import without_controls
 from celeriac.result.diagnosis import Diagnosis
 
 if TYPE_CHECKING:
@@ -62,20 +63,20 @@ def read_result(result: AsyncResult[Any], wait_s: float | None = None) -> Result
 def reason_for_delay(result: AsyncResult[Any]) -> str:
     """Return a sentence that says why the task has no result yet, or an empty string if that is not known."""
     reason = Diagnosis(result.app, (result.id,), destination=result.destination)(_DIAGNOSIS_WAIT_S)
-    return reason and f"{reason[0].upper()}{reason[1:]}."
+    return reason and without_controls(f"{reason[0].upper()}{reason[1:]}.")
 
 
 def print_result(answer: ResultSnapshot, with_traceback: bool) -> None:
     """Print the result as text: a value to standard output, everything else to standard error."""
     if answer.state == SUCCESS:
-        click.echo(answer.value if isinstance(answer.value, str) else repr(answer.value))
+        click.echo(without_controls(answer.value if isinstance(answer.value, str) else repr(answer.value)))
         return
     if with_traceback and answer.traceback:
-        click.echo(answer.traceback.rstrip("\n"))
+        click.echo(without_controls(answer.traceback.rstrip("\n")))
     if answer.state not in READY_STATES:
-        click.echo(_format_not_ready(answer), err=True)
+        click.echo(without_controls(_format_not_ready(answer)), err=True)
         return
-    click.echo(f"{answer.state}: {_format_error(answer.value)}", err=True)
+    click.echo(without_controls(f"{answer.state}: {_format_error(answer.value)}"), err=True)
     if answer.traceback and not with_traceback:
         click.echo(f"To see the traceback: {suggest_command(f'result {answer.id} --traceback')}", err=True)
 

@@ -14,7 +14,7 @@ from rich.text import Text
 from celeriac._core.model.requirements import Resource
 from celeriac.cli.invocation import Invocation
 from celeriac.cli.output.fitting import FittedTable, UncroppedConsole
-from celeriac.cli.output.text import counted, one_line
+from celeriac.cli.output.text import counted, one_line, without_controls
 from celeriac.operations import DeadTask, FailureGroup, QueueCounts, QueueLane, QueueStats, TaskMessage, WaitingTask
 
 _MINUTE_S = 60
@@ -118,7 +118,7 @@ def show_counts(
 
 def shorten(name: str) -> str:
     """Shorten a name to fit a column."""
-    return name if len(name) <= _NAME_MAX else f"{name[: _NAME_MAX - 3]}..."
+    return without_controls(name if len(name) <= _NAME_MAX else f"{name[: _NAME_MAX - 3]}...")
 
 
 def show_waiting(display: Display, waiting: Sequence[WaitingTask]) -> None:
@@ -127,7 +127,7 @@ def show_waiting(display: Display, waiting: Sequence[WaitingTask]) -> None:
     for one in waiting:
         message = one.message
         rows.add_row(
-            Text(message.id, no_wrap=True),
+            Text(one_line(message.id), no_wrap=True),
             Text(_call(message)),
             Text(_state(one, display.now)),
             Text("?" if one.sent_at is None else f"{format_duration(max(0, display.now - one.sent_at))} ago"),
@@ -156,7 +156,7 @@ def _call(message: TaskMessage) -> str:
     text = message.arguments
     if len(text) > _ARGUMENTS_MAX:
         text = f"{text[:_ARGUMENTS_MAX]}..."
-    return f"{message.task}{text}"
+    return without_controls(f"{message.task}{text}")
 
 
 def _state(one: WaitingTask, now: float) -> str:
@@ -172,7 +172,7 @@ def show_dead_letters(display: Display, dead_letters: Iterable[DeadTask]) -> Non
     for dead_letter in dead_letters:
         message = dead_letter.message
         head = Text()
-        head.append(message.id, style="bold")
+        head.append(one_line(message.id), style="bold")
         head.append(f"  {_call(message)}")
         tail = [shorten(message.queue), f"{format_duration(display.now - dead_letter.buried_at)} ago"]
         if dead_letter.worker:

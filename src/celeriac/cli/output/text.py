@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
+_CONTROLS = re.compile(r"(?!\t|\r?\n)[\x00-\x1f\x7f-\x9f]")
+
 
 def counted(count: int, noun: str, plural: str = "") -> str:
     """Return a count with its noun, such as ``1 message`` or ``1,024 messages``."""
@@ -12,3 +16,8 @@ def one_line(text: str, chars_max: int = 300) -> str:
     """Return the start of task data as one line, without the characters that control a terminal."""
     shown = "".join(each if each.isprintable() else " " for each in text[:chars_max])
     return shown if len(text) <= chars_max else f"{shown}..."
+
+
+def without_controls(text: str) -> str:
+    """Return task data in full, with its lines and tabs, but without the other characters that control a terminal."""
+    return _CONTROLS.sub(" ", text)
