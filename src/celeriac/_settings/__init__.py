@@ -24,11 +24,12 @@ from typing import Any, TypeVar
 
 from celeriac._core.model.errors import ImproperlyConfigured
 from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.rules.censor import censor
 from celeriac._settings.default_broker import is_used_part
 from celeriac._settings.defaults import ENVIRONMENT, OLD_NAMES, SETTINGS
 from celeriac._settings.harmless import is_harmless
 from celeriac._settings.near_misses import describe_ineffective, find_near_misses
-from celeriac._settings.validate import censor, check_name, checked_value
+from celeriac._settings.validate import check_name, checked_value
 
 _LOAD_S_MAX = 30.0
 """The longest wait for another thread to load the configuration. Threads that import each other's modules would

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from celeriac._core.model.urls import mask_url
-from celeriac._settings.validate import censor
+from celeriac._core.rules.censor import censor
 
 _TYPED = re.compile(r"\((?P<type>[a-z]+)\)(?P<value>.*)", re.DOTALL)
 

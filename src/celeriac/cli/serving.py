@@ -27,7 +27,7 @@ def server_options(default_port: int) -> Callable[[_Command], _Command]:
             "--password",
             "token",
             metavar="SECRET",
-            help="Secret that clients must send. Required unless --host is a loopback address.",
+            help="Secret that clients must send. Required, with 16 characters or more, unless --host is a loopback address.",
         ),
         click.option(
             "--allow-host", metavar="NAME", multiple=True, help="Host name that clients use. May be repeated."

@@ -6,8 +6,10 @@ import base64
 import hmac
 import ipaddress
 import json
+import logging
 import re
 import socket
+import time
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -15,6 +17,9 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
+from celeriac._core.runtime.throttle import LogThrottle
+
+log = logging.getLogger("celeriac.web")
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
@@ -34,6 +39,9 @@ _RESPONSE_HEADERS = (
 )
 """Added to every response that does not set them itself."""
 
+_TOKEN_CHARS_MIN = 16
+_REFUSAL_LOGS_MAX = 10
+_REFUSAL_WINDOW_S = 60.0
 _SHUTDOWN_TIMEOUT_S = 2  # requests that wait for a result must not delay the exit
 
 
@@ -239,6 +247,7 @@ class AccessMiddleware:
     def __init__(self, app: AsgiApp, access: Access | None = None) -> None:
         self.app = app
         self.access = access or Access()
+        self._refusal_logs = LogThrottle(_REFUSAL_LOGS_MAX, _REFUSAL_WINDOW_S)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Handle one connection."""
@@ -261,7 +270,23 @@ class AccessMiddleware:
             scope["celeriac.access"] = self.access
             await self.app(scope, receive, send_with_headers)
         except RequestError as error:
+            # A browser's first request has no credentials, and is no attempt to log in.
+            if error.field == "Authorization" and b"authorization" in dict(scope["headers"]):
+                self._log_refused_login(scope)
             await _send_error(send_with_headers, error)
+
+    def _log_refused_login(self, scope: Scope) -> None:
+        now = time.monotonic()
+        if not self._refusal_logs.allow(now):
+            return
+        address, _ = scope.get("client") or ("a Unix socket", None)
+        unlogged = self._refusal_logs.pop_suppressed(now)
+        log.warning(
+            "A login from %r was refused, because its token is wrong.%s",
+            address,
+            f" {unlogged} more were not logged." if unlogged else "",
+            extra={"action": "login_refused"},
+        )
 
 
 async def _send_error(send: Send, error: RequestError) -> None:
@@ -356,7 +381,8 @@ def serve(
         on_listening: Called with the server's URL once connections are accepted.
 
     Raises:
-        ImproperlyConfigured: `host` is not a loopback address and there is no login, or it cannot be bound.
+        ImproperlyConfigured: `host` is not a loopback address and there is no login or a token has fewer than 16
+            characters, or it cannot be bound.
     """
     import uvicorn
 
@@ -364,6 +390,12 @@ def serve(
         raise ImproperlyConfigured(
             f"--host {host} can be reached from other machines, so it needs a token; set --token or --password"
         )
+    for option, secret in (("--token", access.token), ("--metrics-token", access.metrics_token)):
+        if secret is not None and len(secret) < _TOKEN_CHARS_MIN and not is_loopback(host):
+            raise ImproperlyConfigured(
+                f"--host {host} can be reached from other machines, so {option} needs at least {_TOKEN_CHARS_MIN} "
+                "characters; use a random one, as from `openssl rand -hex 16`"
+            )
     ipv6 = ":" in host
     try:
         listener = socket.create_server((host, port), family=socket.AF_INET6 if ipv6 else socket.AF_INET)

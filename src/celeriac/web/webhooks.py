@@ -8,20 +8,20 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import socket
 import ssl
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
-from fnmatch import fnmatchcase
 from functools import cache
 from typing import Any, cast
 
 import httpx
 
 from celeriac import __version__
-from celeriac._core.model.errors import CeleriacError, SecurityError
+from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured, SecurityError
 from celeriac._core.runtime.background import run_within
 from celeriac._core.wire.saferepr import saferepr
 from celeriac._settings.defaults import SETTINGS
@@ -45,6 +45,7 @@ __all__ = [
 ]
 
 _METHODS = ("GET", "POST", "PUT", "PATCH", "DELETE")
+_HOST_ENTRY = re.compile(r"\*|(\*[.:])?[^*?]*")
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _TRY_AGAIN = (408, 429)
 """The status codes below 500 after which a request is repeated."""
@@ -122,6 +123,7 @@ class HttpDispatch:
 
         Raises:
             HostNotAllowed: The host is not in `webhook_allowed_hosts`.
+            ImproperlyConfigured: That setting has an invalid pattern.
             WebhookUnavailable: The connection failed or timed out, or the HTTP status is 408, 429 or at least 500.
             RemoteExecuteError: The server reported a failure, with any HTTP status.
             InvalidResponseError: The response has another format, or is larger than `webhook_response_bytes_max`.
@@ -245,8 +247,15 @@ def _without_secrets(url: object) -> str:
 def _check_host(url: httpx.URL, allowed: Iterable[str]) -> None:
     host = f"[{url.host}]" if ":" in url.host else url.host
     address = f"{host}:{url.port or _DEFAULT_PORTS[url.scheme]}"
-    patterns = [entry.lower().replace("[", "[[]") for entry in allowed]
-    if not any(fnmatchcase(name, pattern) for pattern in patterns for name in (host, address)):
+    entries = [entry.lower() for entry in allowed]
+    for entry in entries:
+        if not _HOST_ENTRY.fullmatch(entry):
+            raise ImproperlyConfigured(
+                f"setting webhook_allowed_hosts: {entry!r} may have a wildcard only as its first label, as in "
+                "*.example.com; list addresses one by one, and leave out the port to allow all ports"
+            )
+    suffixes = tuple(entry[1:] for entry in entries if entry.startswith("*"))
+    if not any(name in entries or name.endswith(suffixes) for name in (host, address)):
         raise HostNotAllowed(f"{address} is not in the setting webhook_allowed_hosts; add it there")
 
 

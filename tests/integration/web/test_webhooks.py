@@ -11,7 +11,8 @@ import traceback
 import pytest
 
 from celeriac import Celeriac
-from celeriac.exceptions import SecurityError
+from celeriac.exceptions import ImproperlyConfigured, SecurityError
+from celeriac.worker.control.snapshot import registered_lines
 from integration.web.conftest import WAIT_S
 from support.waiting import eventually
 
@@ -204,3 +205,19 @@ app.conf.imports = ["celeriac.web.webhooks"]
 print("celery.task.http.dispatch" in app._celeriac.load_tasks())
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["False", "True"]
+
+
+@pytest.mark.parametrize("entry", ["10.0.*", "*example.test", "10.*.example.test", "10.0.?.example.test"])
+def test_a_wildcard_may_only_be_the_first_label(webhooks, entry):
+    app = Celeriac(broker="memory://", set_as_current=False, webhook_allowed_hosts=[entry])
+    with pytest.raises(ImproperlyConfigured, match="only as its first label"):
+        webhooks.HttpDispatch("http://10.0.x.example.test", "GET", {}, app=app).dispatch()
+
+
+def test_the_list_of_registered_tasks_hides_secrets(webhooks):
+    hook = webhooks.WebhookTask()
+    vars(hook).update(url="https://example.com/hunter2", http_headers={"Cookie": "hunter2"})
+    vars(hook).update(api_key="hunter2", routing_key="hooks")
+    (line,) = registered_lines({"hook": hook}, ["routing_key", "url", "http_headers", "api_key", "__dict__"], False)
+    assert line.startswith("hook [routing_key=hooks url=***")
+    assert "hunter2" not in line

@@ -119,3 +119,26 @@ def test_an_outside_address_needs_a_token(host):
 def test_invalid_access_rules_are_refused(options, message):
     with pytest.raises(ImproperlyConfigured, match=message):
         Access(**options)
+
+
+@pytest.mark.parametrize("access", [Access(token="x" * 15), Access(token="x" * 16, metrics_token="y" * 15)])
+def test_an_outside_address_needs_long_tokens(access):
+    option = "--metrics-token" if access.metrics_token else "--token"
+    with pytest.raises(ImproperlyConfigured, match=f"{option} needs at least 16"):
+        serve(Starlette(), REMOTE, access=access)
+
+
+def test_wrong_tokens_are_logged_with_a_limit_and_without_their_text(caplog):
+    ask(TOKEN)
+    ask(TOKEN, auth=("ann", "s3cret"))
+    assert "refused" not in caplog.text
+
+    async def guess():
+        transport = httpx.ASGITransport(AccessMiddleware(Starlette(), TOKEN), client=(REMOTE, 4000))
+        async with httpx.AsyncClient(transport=transport) as http:
+            for _ in range(12):
+                await http.get("http://localhost/", headers={"authorization": "Bearer hunter2"})
+
+    asyncio.run(guess())
+    assert caplog.text.count(f"A login from '{REMOTE}' was refused") == 10
+    assert "hunter2" not in caplog.text

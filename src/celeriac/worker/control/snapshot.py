@@ -20,6 +20,7 @@ from celeriac._core.model.message import Delivery, Head, Message, PeekedMessage,
 from celeriac._core.model.policy import EnginePolicy
 from celeriac._core.model.urls import parse_url
 from celeriac._core.monitoring.queue_age import ready_at
+from celeriac._core.rules.censor import censor_attribute
 
 SHOWN_MAX = 2000
 """The maximum number of tasks listed per category, so that frequent requests do not cost megabytes."""
@@ -279,10 +280,12 @@ _BUILT_IN = ("celery.", "celeriac.")
 
 
 def registered_lines(tasks: Mapping[str, Any], items: Iterable[str], builtins: bool) -> Iterator[str]:
-    """Yield each task name with those of the requested attributes that are set."""
+    """Yield each task name with those of the requested attributes that are set. Secrets are masked."""
     shown = tuple(items) or _TASK_ITEMS
     for name in sorted(tasks):
         if builtins or not name.startswith(_BUILT_IN):
             values = ((item, getattr(tasks[name], item, None)) for item in shown)
-            attributes = " ".join(f"{item}={value}" for item, value in values if value is not None)
+            attributes = " ".join(
+                f"{item}={censor_attribute(item, value)}" for item, value in values if value is not None
+            )
             yield f"{name} [{attributes}]" if attributes else name

@@ -1,0 +1,69 @@
+"""Masking of the secrets in settings and in the attributes of tasks, for display."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from celeriac._core.model.urls import mask_url, may_hold_password
+from celeriac._core.rules.options import with_reprs
+
+_SECRET = re.compile(
+    r"API|TOKEN|KEY|SECRET|PASS|PWD|AUTHORIZATION|CREDENTIALS|PROFANITIES_LIST|SIGNATURE|DATABASE|BEAT_DBURI",
+    re.IGNORECASE,
+)
+_PASSWORD = re.compile(r"PASSWORD|SECRET|ENCRYPTION_(?:DIGEST_)?KEY|WEBHOOK_URL", re.IGNORECASE)
+_CONNECTION = re.compile(r"(URL|URI|DSN|BACKEND|STORE|OPTIONS|SSL)$", re.IGNORECASE)
+_STARS = "********"
+_WEBHOOK_ATTRIBUTES = ("url", "http_headers")
+"""A webhook's token may be in any part of its URL, and in a header of any name."""
+
+
+def censor(name: str, value: Any, hides_arguments: bool = False) -> Any:
+    """Return the value of a setting for display, with secrets and the passwords in URLs replaced by asterisks."""
+    if hides_arguments and name in {"args", "kwargs"}:  # of a schedule, whose task's parameters are not known here
+        return _STARS
+    if isinstance(value, Mapping):
+        return _censor_mapping(name, value, hides_arguments)
+    if isinstance(value, (list, tuple, set, frozenset)):
+        return [censor(name, item) for item in value]
+    if not value or isinstance(value, (bool, type)):
+        return value
+    if _PASSWORD.search(name) or (isinstance(value, (str, bytes)) and _SECRET.search(name)):
+        return _STARS
+    return _censor_url(value, is_connection=bool(_CONNECTION.search(name)))
+
+
+def _censor_mapping(name: str, mapping: Mapping[Any, Any], hides_arguments: bool) -> dict[Any, Any]:
+    within = f"{name} " if _PASSWORD.search(name) else ""  # all that a mapping of secrets holds is secret
+    censored = {}
+    for key, item in with_reprs(mapping).items():
+        shown_key = censor("", key) if isinstance(key, str) else key
+        censored[shown_key] = censor(f"{within}{key}", item, hides_arguments)
+    return censored
+
+
+def _censor_url(value: Any, *, is_connection: bool) -> Any:
+    """Mask the password in a URL, also in a malformed one, an object that stands for one, and options given as text."""
+    text = str(value)
+    if is_connection and "://" not in text and _PASSWORD.search(text):
+        return _STARS
+    forms = (text,) if isinstance(value, str) else (text, repr(value))
+    for shown in forms:
+        if is_connection or may_hold_password(shown):
+            masked = mask_url(shown)
+            if masked != shown:
+                return masked
+    return value
+
+
+def censor_attribute(name: str, value: Any) -> Any:
+    """Like `censor`, for an attribute of a task."""
+    if name == "routing_key":  # only its name looks like that of a secret
+        return value
+    if name in _WEBHOOK_ATTRIBUTES:
+        return _STARS
+    if isinstance(value, Mapping):  # such as ``__dict__``
+        value = {key: _STARS if key in _WEBHOOK_ATTRIBUTES else item for key, item in value.items()}
+    return censor(name, value)
