@@ -126,12 +126,16 @@ def test_the_examples_console_serves_only_metrics_and_its_probe(tmp_path):
     changes = {"proj": "counted_jobs", "--host=0.0.0.0": "--host=127.1", "--port=5555": "--port=0"}
     command = [sys.executable, "-m", *(changes.get(word, word) for word in container["command"])]
     shutil.copy(APPS / "counted_jobs.py", tmp_path)
-    variables = {**os.environ, "COUNTED_BROKER": f"sqlite:///{tmp_path}/q.db", container["env"][1]["name"]: "scrape"}
+    variables = {
+        **os.environ,
+        "COUNTED_BROKER": f"sqlite:///{tmp_path}/q.db",
+        container["env"][1]["name"]: "scrape" * 3,
+    }
     with subprocess.Popen(command, cwd=tmp_path, env=variables, stderr=subprocess.PIPE, text=True) as process:
         try:
             (port,) = re.findall(r"Console at .*:(\d+)", process.stderr.readline())
             with httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=WAIT_S) as client:
-                bearer = {"authorization": "Bearer scrape"}
+                bearer = {"authorization": "Bearer " + "scrape" * 3}
                 assert scrape(client, host="proj-metrics", **bearer)["celeriac_queue_messages mail ready"] == 0
                 assert client.get(container["livenessProbe"]["httpGet"]["path"]).status_code == 200
                 assert [client.get("/api/queues", headers=each).status_code for each in ({}, bearer)] == [401, 401]
