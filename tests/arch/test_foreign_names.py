@@ -22,6 +22,7 @@ NOT_FOREIGN = {
     "": "_app _celeriac _has_no_run dump_result on_started",
     "_state.py": "_resolve",
     "adapters/": "_deleted _doc _etag _id _id_sequence _primary_term _rev _scroll_id _seq_no _source _x",
+    "_client/retry.py": "_begins_round _is_store_down",
     "adapters/amqp/": "holds_claims",
     "adapters/base/": "_calling",
     "adapters/simple/": "_ack _calling _check_visible _count _end_search _move _peek _purge _receive _translating",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
@@ -19,11 +20,23 @@ from celeriac._core.limits.lanes import ORDER
 from celeriac._core.model.call import Call, RequestFields
 from celeriac._core.model.context import Context, Run, amend_fields, get_current_run
 from celeriac._core.model.durable import DurableControl, RetryTerms
-from celeriac._core.model.errors import BrokerRejected, EncodeError, Reject, Retry
+from celeriac._core.model.errors import (
+    BackendError,
+    BrokerRejected,
+    EncodeError,
+    ImproperlyConfigured,
+    OperationalError,
+    Reject,
+    Retry,
+)
 from celeriac._core.model.hidden import ALL_HIDDEN, HiddenArguments, hides_all
 from celeriac._core.model.introspection import signature_of
+from celeriac._core.model.retry_rounds import ROUND_HEADER, grant_key, is_granted, round_of
+from celeriac._core.model.shield import shielded
+from celeriac._core.model.ticks import TICK_HEADER
 from celeriac._core.model.tolerance import follows_celery, warn_no_effect
 from celeriac._core.rules.prepare import prepare_retry
+from celeriac._core.runtime.off_loop import call_with_queries
 from celeriac._core.wire.protocol2 import encode_call
 from celeriac._core.wire.saferepr import saferepr
 from celeriac._core.wire.serialization.serializers import by_content_type
@@ -48,10 +61,53 @@ def durable_run_of(request: Context) -> DurableControl | None:
 def retry_terms_of(task: Any, max_retries: int | None) -> RetryTerms:
     """Return the terms of a retry of the whole task. A given `max_retries` also holds for the run's automatic retry."""
     request = task.request
-    if max_retries is None:
-        return RetryTerms(request.retries, task.max_retries, task.default_retry_delay)
-    request.update(_max_retries=max_retries)
-    return RetryTerms(request.retries, max_retries, task.default_retry_delay)
+    if max_retries is not None:
+        request.update(_max_retries=max_retries)
+    limit = task.max_retries if max_retries is None else max_retries
+    return RetryTerms(counted_retries(task, limit), limit, task.default_retry_delay)
+
+
+def counted_retries(task: TaskLike, limit: int | None) -> int:
+    """Return how many retries count against a limit: those of the request, or none if it begins a new round.
+
+    Only a run that has no retries left reads the state store, and only once. See `celeriac._core.model.retry_rounds`.
+    """
+    request = task.request
+    if not limit or request.retries < limit:
+        return request.retries
+    if "_begins_round" not in vars(request):
+        request.update(_begins_round=_has_grant(task, request))
+    return 0 if vars(request)["_begins_round"] else request.retries
+
+
+@shielded  # a time limit must not leave the shared connection in the middle of a request
+def _has_grant(task: TaskLike, request: Context) -> bool:
+    """Return whether an operator has retried the request's message. If that is unknown, the task fails as it would have."""
+    fields = request.fields
+    # Protocol 1 may lose the header of the round, and the same grant would then match again and again.
+    if fields is None or fields.protocol == 1 or request.is_eager or "_is_store_down" in vars(request):
+        return False
+    try:
+        return is_granted(fields, call_with_queries(partial(_read_grant, task, fields.id)))
+    except (BackendError, OperationalError) as error:
+        text = "Task %s[%s] has used up its retries, and the state store cannot tell whether it was retried by hand: %s"
+        log.warning(text, fields.task, fields.id, error, extra={"action": "retry_grant_unread"})
+    except ImproperlyConfigured:
+        pass  # without a state store there are no grants
+    return False
+
+
+def _read_grant(task: TaskLike, task_id: str) -> bytes | None:
+    return task.app._celeriac.state_store.open("retries").get_many([grant_key(task_id)])[0]
+
+
+def _with_own_headers(call: Call, fields: RequestFields, *, begins_round: bool) -> Call:
+    """Give a retry its round and the mark of its periodic run, even if the task has replaced the headers."""
+    own = {name: fields.headers[name] for name in (TICK_HEADER, ROUND_HEADER) if name in fields.headers}
+    if begins_round:
+        own[ROUND_HEADER] = round_of(fields) + 1
+        call = replace(call, retries=1)
+    return replace(call, headers={**call.headers, **own}) if own else call
 
 
 def collect_retry(
@@ -75,6 +131,8 @@ def collect_retry(
         return
     if run is None:
         raise RuntimeError(f"{task.name}: retry() can only be used in a task run by a worker or by apply()")
+    received = fields
+    begins_round = vars(request).get("_begins_round", False)
     fields = amend_fields(fields, request)
     if task._celeriac.is_durable:  # it has begun, and may have had effects
         fields = replace(fields, expires=None)
@@ -89,6 +147,7 @@ def collect_retry(
             kwargs=fields.kwargs if kwargs is None else kwargs,
             now=task.app._celeriac.times.wall(),
         )
+        call = _with_own_headers(call, received, begins_round=begins_round)
         call = _with_id(task, call, fields, options.get("task_id"))
         if (models := task._celeriac.models()) is not None:
             dumped_args, dumped_kwargs = models.dump_arguments(call.args, call.kwargs, call.serializer)
@@ -97,6 +156,7 @@ def collect_retry(
             call = with_hidden(hidden, call)
         if has_publish_receivers() and not request.is_eager:
             call, on_published = before_publish(task.app, call, fields.protocol, options.get("retry_policy"))
+            call = _with_own_headers(call, received, begins_round=begins_round)  # a receiver may have removed them
             on_published()  # now, while the run is current; the message is committed with its outcome
         policy = without_secret(task._celeriac.policy) if request.is_eager else task._celeriac.policy
         call = with_retry_lane(policy, call, fields.lane)

@@ -50,7 +50,7 @@ from celeriac._client.options import (
 )
 from celeriac._client.overrides import with_declared_options
 from celeriac._client.resolved import ResolvedOptions
-from celeriac._client.retry import raise_original
+from celeriac._client.retry import counted_retries, raise_original
 from celeriac._client.seeds import read_id_secret
 from celeriac._core.limits.definitions import limit_costs
 from celeriac._core.limits.keys import argument_values, may_be_shifted
@@ -627,14 +627,16 @@ class TaskInternals:
 
         options = dict(self.task.retry_kwargs or {})
         request = self.task.request
-        if self.task.retry_backoff and "eta" not in options:
-            chance = random.random() if self.task.retry_jitter else None
-            options["countdown"] = backoff_s(
-                float(self.task.retry_backoff), request.retries, self.task.retry_backoff_max, chance
-            )
         requested_max_retries = request.get("_max_retries")
         if requested_max_retries is not None:
             options["max_retries"] = requested_max_retries
+        if self.task.retry_backoff and "eta" not in options:
+            chance = random.random() if self.task.retry_jitter else None
+            limit = options.get("max_retries")
+            retries = counted_retries(self.task, self.task.max_retries if limit is None else limit)
+            options["countdown"] = backoff_s(
+                float(self.task.retry_backoff), retries, self.task.retry_backoff_max, chance
+            )
         try:
             return self.task.retry(exc=error, **options)  # an override or a mock expects only these arguments
         except Retry as again:

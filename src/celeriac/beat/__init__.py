@@ -16,6 +16,11 @@ Any number of schedulers may run at the same time, so that none is a single poin
 If a scheduler dies before it has recorded what it sent, the next one sends those runs again. The worker therefore drops
 a run that was sent twice (`worker/child/ticks.py`). It also drops a run that must not overlap with an earlier one,
 which holds a key while it runs. A run that is killed cannot free its key, so `worker/node/overlaps.py` does that.
+A run that waits for its retry, or is suspended, holds a second key. No process renews that one, so it expires soon
+after the run should have gone on.
+
+Each run carries its id, its due time and the name of its key in one header (`_core/model/ticks.py`), which its retries
+keep and a signature covers.
 """
 
 from celeriac.beat.catalog import EntryInfo, EntryNotFound, Schedules

@@ -14,7 +14,7 @@ from celeriac._core.model.errors import CeleriacError, CeleriacWarning, EncodeEr
 from celeriac._core.model.ids import new_id
 from celeriac._core.wire.serialization.signing import current_signer
 from celeriac.beat.renames import inherited_pauses, record_origin
-from celeriac.beat.scheduler import default_entries, send_entry
+from celeriac.beat.scheduler import default_entries, logger, send_entry
 from celeriac.beat.sharing import RunIndex
 from celeriac.beat.store import (
     LATE_S,
@@ -29,8 +29,9 @@ from celeriac.beat.store import (
     fingerprint_of,
     run_key,
 )
-from celeriac.beat.ticks import tick_options
+from celeriac.beat.ticks import DueRun, tick_options
 from celeriac.result import AsyncResult
+from celeriac.schedules import BaseSchedule
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, coming_runs, fields_of_call, make_entry
 
 _TIMING_FIELDS = ("schedule", "relative", "timezone", "enabled", "task")
@@ -109,7 +110,8 @@ class Schedules:
             name: A name that no other entry has.
             task: A task, its name, or a signature.
             schedule: Seconds, a timedelta, a `crontab` or its string, a `solar`, or a datetime for a single run.
-            replace: Replace a stored entry of that name. Adding the same entry again then changes nothing.
+            replace: Replace a stored entry of that name. Adding the same entry again then changes nothing. A paused
+                entry stays paused, unless `enabled` is among the fields.
             **fields: Further fields, as in `beat_schedule`, such as `args`, `timezone` and `missed`.
 
         Raises:
@@ -122,13 +124,22 @@ class Schedules:
         if replace and declared is None and name not in self._store.entries.read([name]):
             self._skip_if_expired(self._entry(name, None, StoredEntry(encoded, is_override=False, since=0.0)))
 
-        def change(old: StoredEntry | None, _refusal: str | None) -> StoredEntry:
+        def change(old: StoredEntry | None, refusal: str | None) -> StoredEntry:
             is_stored = old is not None and not old.is_override
             if declared is not None or (is_stored and not replace):
                 raise InvalidEntry(
                     f"periodic task {name!r}: name is already taken; edit that entry or use another name"
                 )
-            return self._row(old if is_stored else None, encoded, is_override=False)
+            own = given
+            if refusal is not None:
+                text = (
+                    "Periodic task %r replaces a version whose signature is refused; if that was paused, pause it again"
+                )
+                logger.warning(text, name, extra={"action": "beat.unverified"})
+            elif old is not None and given.get("enabled") is None:
+                enabled = decode_fields(old).get("enabled")
+                own = given if enabled is None else {**given, "enabled": enabled}
+            return self._row(old if is_stored else None, self._encode(name, own, own), is_override=False)
 
         return self._change(name, change)
 
@@ -195,7 +206,8 @@ class Schedules:
     def trigger(self, name: str) -> AsyncResult[Any]:
         """Send an entry's task now and return its result, even if it is paused or no scheduler is running.
 
-        The entry's policy for overlap applies. Its due times and its record of runs do not change.
+        The run's `request.due_at` is the time of this call, and the entry's policy for overlap applies. The entry's due
+        times and its record of runs do not change.
 
         Raises:
             InvalidEntry: The entry is invalid.
@@ -203,7 +215,9 @@ class Schedules:
         """
         entry, stored = self._find_entry(name)
         key = self._runs_of(name).nearest_key(entry, self._store.run_owner(stored))
-        options = tick_options(self._store, entry, key, new_id())
+        zone = getattr(entry.schedule, "tz", None) or BaseSchedule(app=self._app).tz
+        due_at = datetime.fromtimestamp(self._app._celeriac.times.wall(), zone)
+        options = tick_options(self._store, entry, key, DueRun(new_id(), due_at))
         return send_entry(self._app, entry, options, self._app.send_task)
 
     def sign(self, approve: Callable[[str, str, str | None], bool]) -> Sequence[str]:

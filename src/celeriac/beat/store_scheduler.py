@@ -33,6 +33,8 @@ from celeriac._core.model.errors import (
     SchemaTooNew,
 )
 from celeriac._core.model.ids import random_id
+from celeriac._core.model.iso import moment_at
+from celeriac._core.model.ticks import waiting_key
 from celeriac._core.rules.schedule.ticks import plan_ticks
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.throttle import LogOnce
@@ -59,7 +61,7 @@ from celeriac.beat.store import (
     effective_fields,
     fingerprint_of,
 )
-from celeriac.beat.ticks import overlap_key, tick_id, tick_options
+from celeriac.beat.ticks import DueRun, overlap_key, tick_id, tick_options
 from celeriac.result import AsyncResult
 from celeriac.schedules import BaseSchedule, clocked, crontab
 from celeriac.schedules.entries import InvalidEntry, PeriodicEntry, make_entry
@@ -115,7 +117,7 @@ class _Step(Struct):
 
     active: _Active
     cursor: float
-    ids: list[str]
+    runs: list[DueRun]
     keep_s: float
     check_at: float | None
     """When the entry is next looked at, or None for never."""
@@ -500,17 +502,23 @@ class StoreScheduler(Scheduler):
                 text = "Periodic task %r: its schedule raised an error"
                 logger.exception(text, active.entry.name, extra={"action": "beat.entry_failed"})
                 steps.append(_Step(active, active.cursor, [], 0.0, now + _BROKEN_RETRY_S))
-        exclusive = [step for step in steps if step.ids and step.active.entry.overlap == "skip"]
-        keys = [overlap_key(self.store, step.active.entry, step.active.key) for step in exclusive]
-        for step, running in zip(exclusive, self.store.kv().get_many(keys) if keys else (), strict=True):
-            if running is not None:
-                run_id = running.partition(b" ")[0]
+        self._skip_overlapping([step for step in steps if step.runs and step.active.entry.overlap == "skip"])
+        return steps
+
+    def _skip_overlapping(self, steps: Sequence[_Step]) -> None:
+        """Leave out the runs of the entries whose previous run is running, or is waiting to go on."""
+        if not steps:
+            return
+        keys = [overlap_key(self.store, step.active.entry, step.active.key) for step in steps]
+        values = self.store.kv().get_many([*keys, *map(waiting_key, keys)])
+        for step, running, waiting in zip(steps, values[: len(keys)], values[len(keys) :], strict=True):
+            if unfinished := running or waiting:
+                run_id = unfinished.partition(b" ")[0]
                 level = logging.INFO if run_id == step.active.blocked_by else logging.WARNING
                 text = "Periodic task %r is skipped: its run %s has not finished"
                 logger.log(level, text, step.active.entry.name, run_id.decode(), extra={"action": "beat.overlap"})
-                step.ids = []
+                step.runs = []
                 step.active.blocked_by = run_id
-        return steps
 
     def _rewind(self, active: _Active, recorded: float, now: float) -> float:
         """Return the cursor of an entry whose progress lies in the future, and record it."""
@@ -546,7 +554,8 @@ class StoreScheduler(Scheduler):
         # A run can be sent again until the next one replaces it, or for as long as all missed runs are sent.
         catch_up_s = _DAY_S if entry.missed == "all" else 0
         keep_s = inf if check_at is None else 2 * (check_at - plan.cursor) + catch_up_s
-        return _Step(active, plan.cursor, [tick_id(seed, active.key, at) for at in plan.due], keep_s, check_at)
+        runs = [DueRun(tick_id(seed, active.key, at), moment_at(at, active.zone)) for at in plan.due]
+        return _Step(active, plan.cursor, runs, keep_s, check_at)
 
     def _ask(self, active: _Active, now: float, seed: str) -> _Step:
         """Plan an entry whose schedule only answers `is_due`. The id of its run derives from the previous run."""
@@ -556,7 +565,8 @@ class StoreScheduler(Scheduler):
             return _Step(active, active.cursor, [], 0.0, check_at)
         # The schedule has read the clock after `now`, and must not find the same run due again.
         ran_at = self.app._celeriac.times.wall()
-        return _Step(active, ran_at, [tick_id(seed, active.key, active.cursor)], _DAY_S, check_at)
+        run = DueRun(tick_id(seed, active.key, active.cursor), moment_at(ran_at, active.zone))
+        return _Step(active, ran_at, [run], _DAY_S, check_at)
 
     def _record(self, steps: Iterable[_Step], now: float) -> None:
         moved = {step.active.key: step for step in steps if step.cursor != step.active.cursor}
@@ -566,10 +576,10 @@ class StoreScheduler(Scheduler):
             record = record or RunRecord(0.0, step.active.fingerprint, step.active.declared_by)
             if record.cursor >= step.cursor:  # this scheduler has lost its lease, and another one was faster
                 return record
-            if not step.ids:
+            if not step.runs:
                 return replace(record, cursor=step.cursor)
-            count = record.count + len(step.ids)
-            task_id = step.active.entry.task_id or step.ids[-1]
+            count = record.count + len(step.runs)
+            task_id = step.active.entry.task_id or step.runs[-1].id
             return replace(record, cursor=step.cursor, count=count, last_run_at=now, last_task_id=task_id)
 
         if moved:
@@ -591,13 +601,13 @@ class StoreScheduler(Scheduler):
                 except BrokerRejected as exc:
                     text = "Periodic task %r was rejected by the broker: %s"
                     logger.error(text, step.active.entry.name, exc, extra={"action": "beat.not_sent"})
-        if any(step.ids for step in steps):
+        if any(step.runs for step in steps):
             self._report.clear("beat.unavailable")
 
     def _apply(self, step: _Step) -> None:
         entry = step.active.entry
-        for run_id in step.ids:
-            options = tick_options(self.store, entry, step.active.key, run_id, step.keep_s, entry.jitter_s)
+        for run in step.runs:
+            options = tick_options(self.store, entry, step.active.key, run, step.keep_s, entry.jitter_s)
             self._send_error = None
             # Through `apply_entry`, which subclasses and monitoring libraries wrap.
             self.apply_entry(self._as_schedule_entry(step.active, options))

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from hashlib import blake2b
-from typing import Any
+from typing import Any, NamedTuple
 
 from celeriac._client.options import resolve_options_by_name
 from celeriac._core.model.cancel_scope import CancelScope
@@ -17,16 +17,21 @@ KEEP_MIN_S = 3600
 _KEEP_MAX_S = 7 * 86400
 
 
+class DueRun(NamedTuple):
+    """One run that is to be sent."""
+
+    id: str
+    """Workers recognize the copies of the run by it. It is the task id unless the entry has one."""
+    due_at: datetime
+    """In the entry's time zone."""
+
+
 def tick_id(seed: str, run_key: str, due_at: float) -> str:
     """Return the id of a run: a version 7 UUID that starts with `due_at`. `seed` is `ScheduleStore.id_seed`."""
     text = f"{seed}\n{run_key}\n{due_at:.6f}"
     digits = blake2b(text.encode("utf-8", "surrogatepass"), digest_size=9).hexdigest()
     time = f"{max(int(due_at * 1000), 0):012x}"
     return f"{time[:8]}-{time[8:]}-7{digits[:3]}-8{digits[3:6]}-{digits[6:]}"
-
-
-def _due_time_of(run_id: str) -> float:
-    return int(run_id[:8] + run_id[9:13], 16) / 1000
 
 
 def overlap_key(store: ScheduleStore, entry: PeriodicEntry, run_key: str) -> str:
@@ -38,7 +43,7 @@ def tick_options(
     store: ScheduleStore,
     entry: PeriodicEntry,
     run_key: str,
-    run_id: str,
+    run: DueRun,
     keep_s: float = KEEP_MIN_S,
     jitter_s: float = 0.0,
 ) -> dict[str, Any]:
@@ -48,23 +53,24 @@ def tick_options(
         store: The app's schedule store.
         entry: The entry.
         run_key: The key of its record of runs.
-        run_id: The id of the run, by which workers recognize its copies. It is the task id unless the entry has one.
+        run: The id and the due time of the run.
         keep_s: For how many seconds a scheduler might send this run again.
         jitter_s: The longest added delay in seconds. The delay derives from the id, so all copies have the same.
     """
-    options: dict[str, Any] = {**entry.options, "task_id": entry.task_id or run_id}
+    options: dict[str, Any] = {**entry.options, "task_id": entry.task_id or run.id}
     if entry.task_id:  # the revocation of one run must not end the later ones
-        options["cancel_scope"] = CancelScope(_due_time_of(run_id), is_periodic=True).encode()
+        options["cancel_scope"] = CancelScope(run.due_at.timestamp(), is_periodic=True).encode()
     mark = {  # a `TickMark`
-        "id": run_id,
+        "id": run.id,
         "copy": new_id(),
         "keep_s": int(min(max(keep_s, KEEP_MIN_S), _KEEP_MAX_S)),
         "overlap_key": overlap_key(store, entry, run_key),
         "task_id": entry.task_id,
+        "due_at": run.due_at.isoformat(),
     }
     options["headers"] = {**(options.get("headers") or {}), "periodic_task_name": entry.name, TICK_HEADER: mark}
     if jitter_s and options.get("eta") is None:
-        delay_s = jitter_s * int(run_id[-6:], 16) / 16**6
+        delay_s = jitter_s * int(run.id[-6:], 16) / 16**6
         task_options = resolve_options_by_name(store.app, entry.task).send.options
         options["countdown"] = (options.get("countdown") or 0) + delay_s
         expires = options.get("expires", task_options.get("expires"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -15,13 +16,15 @@ from celeriac._core.model.durable import NOTIFY_TASK
 from celeriac._core.model.errors import ContentDisallowed, DecodeError, SecurityError, TaskRevokedError
 from celeriac._core.model.ids import is_derived
 from celeriac._core.model.message import Message
+from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.states import READY_STATES, REVOKED
+from celeriac._core.model.ticks import read_tick_headers, waiting_key
 from celeriac._core.monitoring.history.steps import Successors, successors_of
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.records import encode_failure
 from celeriac._features.durable.journals.messages import DurableMessages, is_durable
 from celeriac._features.durable.rules import called_task_ids
-from celeriac._features.equal_calls.unique import forget_calls
+from celeriac._features.equal_calls.unique import forget_calls, update_state
 from celeriac.operations.connections import Connections
 from celeriac.operations.durable_messages import end_task, fail_call, stop_task
 from celeriac.operations.messages import head_of
@@ -77,6 +80,7 @@ class CallEnder:
             log.warning(_NOT_CLEANED_UP, stored.journal.task, stored.task_id, extra={"action": "durable_deleted"})
             stop_task(stored)
         forget_calls(app, [message.id for message in originals])
+        update_state(app, partial(_end_periodic_runs, originals), "periodic runs count as unfinished for a while")
         self._store_states(originals, live, TaskRevokedError(reason))
         for caller in {caller for message in live for caller in self.successors(message).callers}:
             fail_call(app, caller)
@@ -138,6 +142,14 @@ class CallEnder:
             argsrepr=call.argsrepr,  # these two tell whether the record has to be encrypted
             kwargsrepr=call.kwargsrepr,
         )
+
+
+def _end_periodic_runs(messages: Sequence[Message], store: AtomicKvStore) -> None:
+    """Let the next runs start of the periodic tasks that were waiting for these messages."""
+    for message in messages:
+        mark = read_tick_headers(message.headers).mark
+        if mark is not None and mark.overlap_key and mark.belongs_to(message.id):
+            store.compare_and_set(waiting_key(mark.overlap_key), mark.id.encode(), None, None)
 
 
 def links_key(message: Message) -> tuple[str, bytes]:

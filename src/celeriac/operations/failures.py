@@ -143,7 +143,8 @@ class FailureOperations:
     def retrying(self, selection: Selection) -> BulkAction:
         """Return the action that retries a task id, several ids, or what a filter matches.
 
-        Each task runs once more with its id and its message. It is PENDING until then, and its workflow resumes.
+        Each task runs again with its id and its message. It is PENDING until then, and its workflow resumes. A task
+        that has used up its retries gets them again.
         """
         return RetryLetters(self._connections, self._tasks, selection)
 

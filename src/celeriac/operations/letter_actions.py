@@ -18,11 +18,13 @@ from celeriac._core.model.errors import BackendError, BackendUnavailable, Improp
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.message import DeadLetter
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.retry_rounds import GRANT_KEEP_S, grant_for, grant_key
 from celeriac._core.model.ticks import read_tick_headers
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.batches import batched
 from celeriac._features.durable.journals.store import journals_of
 from celeriac._features.equal_calls.debounce import REPEAT_KEEP_S, superseded_among
+from celeriac._features.equal_calls.unique import update_state
 from celeriac.operations.bulk import (
     STEP_SIZE,
     BulkAction,
@@ -275,12 +277,24 @@ class RetryLetters(LetterAction):
             # Requeuing comes last: what is interrupted before it is still kept, and the next attempt repeats it.
             warnings.update(_warnings(letters, prepare_resume(self._connections, letters, renew), chords))
             self._mark_as_started(letters)
+            self._grant_retries(letters)
             renew()
             with self._marks().sending(letters):
                 return self._connections.admin().revive(_ids_of(letters), until_at=until_at)
 
     def _before_requeue(self, letters: Sequence[DeadLetter]) -> None:
         """Change the tasks that are about to be requeued, while no other process can retry them."""
+
+    def _grant_retries(self, letters: Sequence[DeadLetter]) -> None:
+        """Let the tasks that have used up their retries have them again. A full store does not prevent the retry."""
+        failed = [letter.message for letter in letters if not letter.parked]
+        grants = {grant_key(message.id): grant for message in failed if (grant := grant_for(message))}
+        if grants:
+            update_state(
+                self._connections.app,
+                lambda store: store.set_many([*grants.items()], GRANT_KEEP_S),
+                "the tasks do not get their retries again",
+            )
 
     def _mark_as_started(self, letters: Sequence[DeadLetter]) -> None:
         """Make runs of periodic tasks wait for a run that they would overlap, instead of being skipped."""

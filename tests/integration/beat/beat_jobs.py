@@ -49,6 +49,12 @@ async def hold_async(self, file):
         await asyncio.sleep(0.02)
 
 
+@app.task(bind=True, name="bill", ignore_result=True, max_retries=1)
+def bill(self, file, delay_s):
+    note(file, self.request.due_at.isoformat())
+    raise self.retry(countdown=delay_s)
+
+
 @app.on_after_configure.connect
 def declare(sender, **_):
     if "EVERY_S" in os.environ:

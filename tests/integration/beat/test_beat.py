@@ -8,6 +8,7 @@ import random
 import signal
 import time
 from collections.abc import Iterator
+from datetime import datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from celeriac.beat.store import ScheduleStore, run_key
 from celeriac.beat.ticks import overlap_key
 from celeriac.exceptions import TaskRevokedError
 from celeriac.worker.child.ticks import OVERLAP_LEASE_S
+from support.deploy import url_of
 from support.processes import Process
 from support.reruns import never_rerun
 from support.waiting import SCALE, eventually
@@ -148,6 +150,32 @@ def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
         following.get(timeout=30 * SCALE)
         with never_rerun():
             assert list(dict.fromkeys(here.lines(task))) == [running.id, following.id]
+
+
+@pytest.mark.filterwarnings("ignore:.*not registered")
+@pytest.mark.parametrize(
+    "stores",
+    ["sqlite", "redis", *(pytest.param(name, marks=pytest.mark.proof) for name in ("postgres", "rabbit redis"))],
+)
+def test_a_run_keeps_its_due_time_and_its_turn_through_retries(site, stores, request, tmp_path):
+    here = site(*(url_of(request, store, tmp_path) for store in stores.split()))
+    schedules = here.app.schedules
+    due_at = (here.app.now() - timedelta(days=2)).replace(microsecond=0)
+    schedules.add("missed", "bill", due_at, args=["missed", 0], overlap="skip")
+    schedules.add("slow", "bill", 3600, args=["slow", 3600], overlap="skip")
+    worker = here.start_worker("-B", "-c", "1")
+
+    task_id = eventually(lambda: schedules.get("missed").last_task_id)
+    for _ in range(2):
+        eventually(lambda: here.app.operations.failures.retry(task_id).count)
+    eventually(lambda: here.app.operations.failures.delete(task_id).count)
+    assert [*map(datetime.fromisoformat, here.lines("missed"))] == [due_at] * 6
+
+    schedules.trigger("slow")
+    eventually(lambda: here.lines("slow"))
+    schedules.trigger("slow")  # the only child takes it when the first attempt has ended
+    eventually(lambda: "its previous run has not finished" in worker.output())
+    assert len(here.lines("slow")) == 1
 
 
 @pytest.mark.never_rerun

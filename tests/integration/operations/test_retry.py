@@ -131,9 +131,13 @@ def test_a_retried_task_runs_again_and_get_waits_for_it(request, tmp_path, kind)
         for result in results.values():
             with pytest.raises(KeyError):
                 result.get(WAIT_S)
-        assert operations.failures.retry(results["stubborn"].id).count == 1
+        urls = {name: settings.get(name) for name in ("broker_url", "result_backend")}
+        without_key = f"Celeriac('deploy', **{urls!r}).operations.failures.retry({results['stubborn'].id!r})"
+        subprocess.run(
+            [sys.executable, "-c", f"from celeriac import Celeriac; {without_key}"], check=True, cwd=tmp_path
+        )
         await_failures(app, 3)
-        assert lines(tmp_path / "runs").count("stubborn") == 4  # its retries stay used up
+        assert lines(tmp_path / "runs").count("stubborn") == 6  # it has had its retries again
 
         (tmp_path / "fixed").touch()
         operations.queues.pause("celery")
@@ -144,6 +148,21 @@ def test_a_retried_task_runs_again_and_get_waits_for_it(request, tmp_path, kind)
         assert tasks["shop.unique"].delay("unique").id == results["unique"].id
         operations.queues.resume("celery")
         assert {name: result.get(WAIT_S) for name, result in results.items()} == {name: name for name in results}
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize(("has_store", "runs"), [(True, 6), (False, 4)])
+def test_a_dead_letter_of_rabbitmq_gets_its_retries_again_only_with_a_state_store(request, tmp_path, has_store, runs):
+    settings = {
+        "broker_url": url_of(request, "rabbit", tmp_path),
+        "result_backend": url_of(request, "redis", tmp_path) if has_store else "rpc://",
+        "task_annotations": {"shop.stubborn": {"acks_on_failure": False}, "shop.unique": {"unique_for": None}},
+    }
+    with deployed(tmp_path, **settings) as app:
+        result = app.tasks["shop.stubborn"].delay("stubborn")
+        eventually(lambda: app.operations.failures.retry(result.id).count, WAIT_S)
+        eventually(lambda: app.operations.failures.delete(result.id).count, WAIT_S)
+        assert len(lines(tmp_path / "runs")) == runs
 
 
 @pytest.mark.proof

@@ -283,3 +283,16 @@ def test_a_task_whose_outcome_waits_runs_again_if_its_worker_stops(deploy, store
     site.start_worker("-c", "1")
     result.get(WAIT_S)
     assert site.lines("runs").count("result") == 2
+
+
+@proof
+def test_a_task_that_has_used_up_its_retries_fails_without_waiting_for_the_store(deploy, store):
+    site = deploy("files")
+    start(site, "-c", "1")
+    store.refuse()
+    run(site, "noticed")
+    eventually(lambda: DOWN in site.worker.output())
+    call(site, "give_up", "attempt").delay()
+    eventually(lambda: site.lines("runs").count("attempt") == 2)
+    run(site, "next")
+    assert "whether it was retried by hand" not in site.worker.output()

@@ -43,3 +43,8 @@ def hold(name):
     note(name)
     while not Path(f"{name}.go").exists():
         time.sleep(0.02)
+
+
+@app.task(ignore_result=True, autoretry_for=(KeyError,), max_retries=1, default_retry_delay=0)
+def give_up(name):
+    fail(name)

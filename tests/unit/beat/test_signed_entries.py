@@ -180,3 +180,13 @@ def test_a_process_that_should_sign_but_has_no_key_yet_trusts_nothing(world):
         world.app.conf.task_serializer = "auth"
         with pytest.raises(ImproperlyConfigured, match="setup_security"):
             schedules.resume("added")
+
+
+def test_replacing_an_entry_keeps_only_a_signed_pause_and_warns_of_any_other(world, caplog):
+    schedules = world.app.schedules
+    schedules.add("stored", "note", 1, args=["stored"])
+    schedules.pause("stored")
+    assert not schedules.add("stored", "note", 1, args=["stored"], replace=True).entry.enabled
+    write(world, "stored", replace(row_of(world, "stored"), signature=b""))
+    assert schedules.add("stored", "note", 1, args=["stored"], replace=True).entry.enabled
+    assert "if that was paused, pause it again" in caplog.text

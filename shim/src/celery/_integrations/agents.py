@@ -34,7 +34,7 @@ def _headers_with_nested(source: Any) -> Any:
     """Return ``request.headers``. ddtrace sends its headers inside one named ``headers``, and reads them outside it."""
     headers = source.fields.headers
     nested = headers.get("headers") if headers else None
-    return {**headers, **nested} if isinstance(nested, dict) else headers
+    return {**headers, **nested} if isinstance(nested, dict) else dict(headers)
 
 
 @celeryd_after_setup.connect

@@ -38,6 +38,7 @@ from celeriac._core.model.ports import Clock, TaskTransaction
 from celeriac._core.model.run import Outcome, Runnable
 from celeriac._core.model.shield import Guard
 from celeriac._core.model.streams import OutputControl
+from celeriac._core.model.ticks import due_time_of
 
 
 class RunEnvironment(Struct, frozen=True):
@@ -83,6 +84,9 @@ class Context:
     attempt: int
     """How often this message was started, this run included: 1 for a first run, more after a worker or process was lost.
     A start that may have happened is counted. Each retry is a new message and begins at 1 again."""
+    due_at: datetime | None
+    """When this run of a periodic task was due, in its entry's time zone. It is the same in each retry, and None for
+    other calls."""
     is_eager: bool
     eta: str | None
     """The ETA as an ISO 8601 string. `expires` has the same format."""
@@ -197,6 +201,7 @@ _WITHOUT_MESSAGE: Mapping[str, Any] = {
     "origin": None,
     "retries": 0,
     "attempt": 1,
+    "due_at": None,
     "is_eager": False,
     "eta": None,
     "expires": None,
@@ -376,6 +381,8 @@ _FROM_MESSAGE: Mapping[str, Callable[[RequestSource], Any]] = {
     "fields": lambda source: source.fields,
     # A caller's own header of this name stays readable in `request.headers`.
     "attempt": lambda source: source.attempt,
+    # A program for Celery may have a header of this name, and read it as an attribute.
+    "due_at": lambda source: due_time_of(source.fields) or source.fields.headers.get("due_at"),
     "is_eager": lambda _: False,
     "called_directly": lambda _: False,
     "utc": lambda _: True,
@@ -384,6 +391,8 @@ _FROM_MESSAGE: Mapping[str, Callable[[RequestSource], Any]] = {
     "chain": lambda source: source.fields.chain and list(source.fields.chain),
     "callbacks": lambda source: source.fields.callbacks and list(source.fields.callbacks),
     "errbacks": lambda source: source.fields.errbacks and list(source.fields.errbacks),
+    # Copied, so that a retry keeps Celeriac's own headers even if the task removes them.
+    "headers": lambda source: dict(source.fields.headers),
     "correlation_id": lambda source: source.fields.id,
     "eta": lambda source: _iso(source.fields.eta),
     "expires": lambda source: _iso(source.fields.expires),

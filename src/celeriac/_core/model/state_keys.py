@@ -63,6 +63,7 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "operations:": Owner.BROKER,  # retries of its failures
     "page:": Owner.ID,  # of a journal
     PAUSED_TASKS_KEY: Owner.BROKER,
+    "retry-grant:": Owner.ID,
     SCOPE_PREFIX: Owner.STORE,
     "stats:": Owner.BROKER,
     "stream:": Owner.ID,

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 import msgspec
 from msgspec import Struct, field
+
+from celeriac._core.model.call import RequestFields
+from celeriac._core.model.retry_rounds import ROUND_HEADER
 
 TICK_HEADER = "celeriac_tick"
 
@@ -21,6 +26,8 @@ class TickMark(Struct, frozen=True):
     """The key in the state store that the run holds while it is running, or "" if runs may overlap."""
     task_id: str = ""
     """The task id that an entry gives to all its runs, or ""."""
+    due_at: str = ""
+    """When the run was due, in ISO 8601 with the offset of the entry's time zone. The gateway's tasks have none."""
 
     def belongs_to(self, task_id: str) -> bool:
         """Return whether this marks a task. A task that passes its headers on to other tasks does not mark those."""
@@ -32,11 +39,29 @@ class TickMark(Struct, frozen=True):
         return f"beat-started:{self.id}"
 
 
+def waiting_key(overlap_key: str) -> str:
+    """Return the key that has the id of a run while that waits for its retry or, if it is durable, is suspended."""
+    return f"{overlap_key}:waiting"
+
+
+def due_time_of(fields: RequestFields) -> datetime | None:
+    """Return when a run of a periodic task was due, or None for any other call.
+
+    It reads the decoded message, because only there have the headers been checked against the signature.
+    """
+    try:
+        mark = msgspec.convert(fields.headers[TICK_HEADER], TickMark)
+        return datetime.fromisoformat(mark.due_at) if mark.belongs_to(fields.id) else None
+    except (KeyError, ValueError, msgspec.ValidationError):
+        return None
+
+
 class TickHeaders(Struct):
     """The headers that concern a run of a periodic task."""
 
     mark: TickMark | None = field(default=None, name=TICK_HEADER)
     retries: int | None = 0
+    round: int = field(default=0, name=ROUND_HEADER)
 
 
 _decode_headers = msgspec.json.Decoder(TickHeaders).decode

@@ -63,7 +63,7 @@ def _entry_options(command: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--timezone", metavar="ZONE", help="Time zone, such as Europe/Berlin. [default: the app's]"),
         click.option("--missed", type=click.Choice(["once", "skip", "all"]), help="Runs to send after an outage. [default: once]"),
         click.option("--deadline", "deadline_s", type=cli_params.DURATION, metavar="DURATION", help="Leave out missed runs older than this."),
-        click.option("--overlap", type=click.Choice(["allow", "skip"]), help="Whether a run may start while the last is running."),
+        click.option("--overlap", type=click.Choice(["allow", "skip"]), help="Whether a run may start before the last has finished."),
         click.option("--jitter", "jitter_s", type=cli_params.DURATION, metavar="DURATION", help="Delay each run by up to this."),
         click.option("--expires", type=cli_params.DURATION, metavar="DURATION", help="Discard a run that has not started by then."),
         click.option("--queue", metavar="NAME", help="Send to this queue."),
@@ -139,7 +139,7 @@ def list_entries(invocation: Invocation, /, wants_json: bool) -> None:
 @click.argument("name")
 @click.argument("task")
 @_entry_options
-@click.option("--replace", is_flag=True, help="Replace a stored entry of that name.")
+@click.option("--replace", is_flag=True, help="Replace a stored entry of that name. A paused one stays paused.")
 @click.pass_obj
 def add(invocation: Invocation, /, name: str, task: str, **params: Any) -> None:
     """Add a periodic task to the store."""

@@ -516,7 +516,7 @@ class JobSlot(ExecutionSlot):
 
     def _perform_tick(self, job: JobFrame, final_state: FinalState | None) -> JobResult:
         """Run a job of a periodic task, unless it is a copy or would overlap with the previous run."""
-        guard = TickGuard(self._tasks, job)
+        guard = TickGuard(self._tasks, job, self.env.clock)
         result = None
         try:
             decision = guard.admit(final_state)
@@ -526,7 +526,7 @@ class JobSlot(ExecutionSlot):
             guard.release(result)
 
     async def _perform_tick_async(self, job: JobFrame) -> JobResult:
-        guard = TickGuard(self._tasks, job)
+        guard = TickGuard(self._tasks, job, self.env.clock)
         result = None
         try:
             decision = await run_in_thread(guard.admit, None)
@@ -611,6 +611,8 @@ def _new_builder(task: Runnable, fields: RequestFields, slot: ExecutionSlot, his
     attempt = _attempt_number(policy, history) if history else 1
     source = RequestSource(fields, policy, slot.env.run_environment, redelivered, attempt)
     builder = _builder_of(task, source, slot, fields, fields.ignore_result)
+    if slot.is_store_down:
+        builder.run.context.update(_is_store_down=True)
     if not fields.kwargsrepr and hides_all(fields):
         builder.env = slot.env.encrypting()
         builder.run.log = None

@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import suppress
+from math import inf
 from typing import NamedTuple
 
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
 from celeriac._core.model.durable import COPY_BYTES, TIMER_S_MAX
-from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
-from celeriac._core.model.message import Ack, Release
-from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.errors import BackendError, BackendUnavailable, DecodeError, ImproperlyConfigured
+from celeriac._core.model.message import Ack, Message, Release
+from celeriac._core.model.ports import AtomicKvStore, Clock
 from celeriac._core.model.run import JobResult, OutcomeSummary, Runnable
-from celeriac._core.model.ticks import TICK_HEADER, read_tick_headers
+from celeriac._core.model.ticks import TICK_HEADER, read_tick_headers, waiting_key
 from celeriac._core.wire.ipc import JobFrame
+from celeriac._core.wire.protocol2 import decode_head
 
 TICK_BYTES = TICK_HEADER.encode("ascii")
 """Message headers without these bytes do not belong to a periodic task."""
@@ -23,8 +25,11 @@ TICK_BYTES = TICK_HEADER.encode("ascii")
 OVERLAP_LEASE_S = 10.0
 """For how long an overlap key outlives its worker. The node renews it; see `celeriac.worker.node.overlaps`."""
 _WAIT_S = 5.0
-_SUSPENDED = ":suspended"
-"""The suffix of the key that a durable task holds from its first suspension to its end."""
+_RETRY_LATE_S = 60.0
+"""For how long a retry still counts after it was due. One that has not started by then may have been lost or purged."""
+_RETRY_WAIT_MAX_S = 366 * 86400.0
+"""A bound for the lifetime of a key, because a retry may have any ETA."""
+_DUPLICATE = JobResult(states.IGNORED, Ack(), summary=OutcomeSummary(discard_reason="duplicate"))
 _OVERLAPPED = FinalState(
     states.REVOKED, "TaskRevokedError", ("skipped: the previous run has not finished",), discard_reason="overlapped"
 )
@@ -44,13 +49,16 @@ def overlap_lock(job: JobFrame) -> OverlapLock | None:
     mark = headers.mark
     if mark is None or not mark.belongs_to(job.message.id) or not mark.overlap_key:
         return None
-    return OverlapLock(mark.overlap_key, f"{mark.id} {mark.copy} {headers.retries} {job.attempt}".encode())
+    return OverlapLock(
+        mark.overlap_key, f"{mark.id} {mark.copy} {headers.round} {headers.retries} {job.attempt}".encode()
+    )
 
 
 class TickGuard:
     """The checks around one run of a periodic task. Call `admit` before the run, and `release` after it in any case."""
 
-    def __init__(self, tasks: Mapping[str, Runnable], job: JobFrame) -> None:
+    def __init__(self, tasks: Mapping[str, Runnable], job: JobFrame, clock: Clock) -> None:
+        self._clock = clock
         self._message = job.message
         self._was_started = bool(job.history)
         self._task = tasks.get(job.message.task)
@@ -76,8 +84,8 @@ class TickGuard:
             is_first = kv.add_if_absent(mark.started_key, mark.copy.encode(), mark.keep_s)
             if not (is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)):
                 log_tasks.tick_left_out(message, "a scheduler or a gateway has sent this run twice")
-                return JobResult(states.IGNORED, Ack(), summary=OutcomeSummary(discard_reason="duplicate"))
-            may_run = self._take_lock(kv, is_durable=self._task._celeriac.policy.is_durable)
+                return _DUPLICATE
+            may_run = self._take_lock(kv, mark.id.encode(), is_durable=self._task._celeriac.policy.is_durable)
         except (BackendError, ImproperlyConfigured) as error:
             if final_state is not None:
                 return final_state
@@ -90,18 +98,18 @@ class TickGuard:
         log_tasks.tick_left_out(message, "its previous run has not finished")
         return _OVERLAPPED
 
-    def _take_lock(self, kv: AtomicKvStore, *, is_durable: bool) -> bool:
-        """Take the overlap lock, if the job has one. Return False if another run is in progress or suspended."""
+    def _take_lock(self, kv: AtomicKvStore, run_id: bytes, *, is_durable: bool) -> bool:
+        """Take the overlap lock, if the job has one. Return False if another run is running or waiting."""
         lock = self._lock
         if lock is None:
             return True
         if not _claim(kv, lock.key, lock.value, OVERLAP_LEASE_S):
             return False
         self._held_in = kv
-        if not is_durable:
-            return True
-        (suspended_id,) = kv.get_many([lock.key + _SUSPENDED])
-        return suspended_id in (None, self._message.id.encode())
+        (waiting_id,) = kv.get_many([waiting_key(lock.key)])
+        if waiting_id == run_id and not is_durable:  # from here on the lock counts, which does not outlast a kill
+            kv.compare_and_set(waiting_key(lock.key), run_id, None, None)
+        return waiting_id in (None, run_id)
 
     def _without_store(self, error: Exception, *, can_wait: bool) -> JobResult | None:
         """Return the result that postpones the job after an error of the state store, or None to run it unchecked."""
@@ -113,27 +121,47 @@ class TickGuard:
         return JobResult(states.REJECTED, Release(_WAIT_S))
 
     def release(self, result: JobResult | None) -> None:
-        """Let the next run start, unless this one is a durable task that has not ended."""
-        if (
-            self._lock is not None
-            and self._task is not None
-            and self._task._celeriac.policy.is_durable
-            and result is not None
-        ):
-            key = self._lock.key + _SUSPENDED
-            own_id = self._message.id.encode()
-            is_waiting = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
-            with suppress(BackendError, ImproperlyConfigured):  # runs may then overlap, or the mark expires
-                kv = self._task._celeriac.open_state_store("periodic tasks")
-                if result.state in (states.SUSPENDED, states.RETRY) or (
-                    is_waiting and isinstance(result.verdict, Release)
-                ):
-                    _claim(kv, key, own_id, 2 * TIMER_S_MAX)
-                elif result.state in states.READY_STATES or result.state == states.IGNORED:
-                    kv.compare_and_set(key, own_id, None, None)
-        if self._held_in is not None and self._lock is not None:
+        """Let the next run start, unless this one waits for its retry or is a durable task that has not ended."""
+        lock = self._lock
+        mark = self._headers.mark
+        if lock is None or mark is None or self._task is None:
+            return
+        if result is not None:
+            wait_s = self._wait_s(self._task, result)
+            has_ended = result.state in states.READY_STATES or result.state == states.IGNORED
+            with suppress(BackendError, ImproperlyConfigured):  # runs may then overlap, or the key expires
+                if wait_s > 0:
+                    kv = self._task._celeriac.open_state_store("periodic tasks")
+                    _claim(kv, waiting_key(lock.key), mark.id.encode(), wait_s)
+                elif has_ended and result is not _DUPLICATE:
+                    kv = self._task._celeriac.open_state_store("periodic tasks")
+                    kv.compare_and_set(waiting_key(lock.key), mark.id.encode(), None, None)
+        if self._held_in is not None:  # last, so that a run which goes on always has one of its two keys
             with suppress(BackendError):  # the node tries again
-                self._held_in.compare_and_set(self._lock.key, self._lock.value, None, None)
+                self._held_in.compare_and_set(lock.key, lock.value, None, None)
+
+    def _wait_s(self, task: Runnable, result: JobResult) -> float:
+        """Return for how long the run counts from now although it has left this process, or 0."""
+        if task._celeriac.policy.is_durable:  # its continuations run without the lock
+            is_skipped = result.state == states.SKIPPED and COPY_BYTES in self._message.properties
+            is_early = is_skipped and isinstance(result.verdict, Release)
+            return 2 * TIMER_S_MAX if is_early or result.state in (states.SUSPENDED, states.RETRY) else 0.0
+        # The state does not tell, because with `throw=False` a run that succeeds can have a retry too.
+        now = self._clock.wall()
+        own = (message for message in result.follow_ups if message.id == self._message.id)
+        return max((_time_to_start_s(message, now) for message in own), default=0.0)
+
+
+def _time_to_start_s(message: Message, now: float) -> float:
+    """Return within how many seconds a retry should start, or 0 if it will expire before it is due, or is no retry."""
+    try:
+        head = decode_head(message)
+    except DecodeError:  # protocol 1, in a format that is not decoded here
+        return 0.0
+    due_at = max(message.eta_at or now, now)
+    if not head.retries or (head.expires_at or inf) < due_at:
+        return 0.0
+    return min(due_at - now + _RETRY_LATE_S, _RETRY_WAIT_MAX_S)
 
 
 def _claim(kv: AtomicKvStore, key: str, value: bytes, ttl_s: float) -> bool:

@@ -561,7 +561,8 @@ class Node:
             delivery = job.arrival.delivery
             receipt = delivery.receipt
             key = receipt.key if type(receipt.key) is int else 0
-            if job.is_plain:
+            # A retry may be the last one, and then has to know whether it can ask the state store for more.
+            if job.is_plain and not (job.head.retries and self._consumer.is_store_down):
                 # In the order of the fields, because keywords would double the cost of this loop.
                 ignores = job.head.ignore_result
                 frame = JobFrame(job.seq, key, delivery.message, receipt.attempt, 0, True, ignores, None, needs_summary)
