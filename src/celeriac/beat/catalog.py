@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime, timezone
 from typing import Any, Literal
 
@@ -14,7 +15,7 @@ from celeriac._core.model.errors import CeleriacError, CeleriacWarning, EncodeEr
 from celeriac._core.model.ids import new_id
 from celeriac._core.wire.serialization.signing import current_signer
 from celeriac.beat.renames import inherited_pauses, record_origin
-from celeriac.beat.scheduler import default_entries, logger, send_entry
+from celeriac.beat.scheduler import default_entries, send_entry
 from celeriac.beat.sharing import RunIndex
 from celeriac.beat.store import (
     LATE_S,
@@ -131,13 +132,9 @@ class Schedules:
                     f"periodic task {name!r}: name is already taken; edit that entry or use another name"
                 )
             own = given
-            if refusal is not None:
-                text = (
-                    "Periodic task %r replaces a version whose signature is refused; if that was paused, pause it again"
-                )
-                logger.warning(text, name, extra={"action": "beat.unverified"})
-            elif old is not None and given.get("enabled") is None:
-                enabled = decode_fields(old).get("enabled")
+            if given.get("enabled") is None:
+                earlier = old if refusal is None else self._pause_in_refused(name)
+                enabled = None if earlier is None else decode_fields(earlier).get("enabled")
                 own = given if enabled is None else {**given, "enabled": enabled}
             return self._row(old if is_stored else None, self._encode(name, own, own), is_override=False)
 
@@ -288,6 +285,15 @@ class Schedules:
         if declared is None and (stored is None or stored.is_override):
             raise _not_found(name)
         return declared, stored or self._inherited().get(name)
+
+    def _pause_in_refused(self, name: str) -> StoredEntry | None:
+        """Return a pause unless a refused row shows that it has none. A forger gains nothing by a pause."""
+        row = self._store.entries.read([name]).get(name)
+        plain_row = row and self._store.unverified(name, row)
+        with suppress(Exception):  # anyone may have written the fields
+            if plain_row is not None and decode_fields(plain_row).get("enabled") is not False:
+                return None
+        return PAUSED
 
     def _runs_of(self, name: str) -> RunIndex:
         return RunIndex(self._store.runs.read([name]))

@@ -26,7 +26,7 @@ from celeriac._core.wire.records import RecordHead, decode_record, encode_succes
 from celeriac._core.wire.result_formats import ResultFormats
 from celeriac._core.wire.serialization.registry import SERIALIZERS, enable_insecure_serializers, unregister
 from celeriac.exceptions import CeleriacError, DecodeError, ImproperlyConfigured, JournalLost
-from celeriac.operations import DeadLetterFilter
+from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
 from support.signers import make_signer
 
@@ -50,7 +50,7 @@ VERDICTS = {
     "can drop, delay or repeat a call": {
         *("beat-started:", "id-seed", "identity:", "limit:", "migrate:", "operations:", "paused-tasks", "scope:"),
         *("debounce:", "debounce-call:", "debounce-last:", "debounce-repeat:", "debounce-sent:", "debounce-tickets:"),
-        *("unique-call:", "unique-expiry:", "unique-purge:", "unique-skipped:"),
+        *("retry-grant:", "unique-call:", "unique-expiry:", "unique-purge:", "unique-skipped:"),
     },
     "only shown": {"console:", "history:", "members:", "stats:", "warnings:", "warnings-probe", "workers:"},
 }
@@ -340,7 +340,7 @@ def test_a_durable_task_goes_on_after_a_retry_once_its_values_are_accepted_again
         bank.sandbox.advance(2)
         assert ("durable", "bob", "bob") not in bank.seen
         change(bank, family, lambda value: value)
-        assert bank.app.operations.failures.retry(DeadLetterFilter()).count
+        assert bank.app.operations.failures.retry(FailureFilter()).count
         bank.sandbox.drain()
         assert ("durable", "bob", "bob") in bank.seen
 

@@ -246,11 +246,11 @@ def test_no_planted_secret_can_be_read_anywhere(store, of_worker, tmp_path, requ
 
         assert {name: seen for name, data in found.items() if (seen := readable(data, SECRET[::-1]))} == {}
         found["log"] = worker.output()
-        for secret in (SECRET, NEW):
+        for secret in (SECRET, NEW, SCHEDULED):
             assert {name: seen for name, data in found.items() if (seen := readable(data, secret))} == {}
-        in_store = {name for name, data in found.items() if readable(data, SCHEDULED)}
-        assert all(name.startswith(("store", "q.db")) for name in in_store)
-        assert bool(in_store) == (of_worker is ON)  # so the dumps are complete enough to find something
+        stores = [data for name, data in found.items() if name.startswith(("store", "q.db"))]
+        has_entry_name = any(readable(data, "with arguments") for data in stores)
+        assert has_entry_name == (of_worker is ON)  # so the dumps are complete enough to find something
         for name in ("log", "mail", "events", "history", f"task?id={failed.id}"):  # enough is left to find the fault
             assert all(part in str(found[name]) for part in ("ValueError", "<encrypted>")), name
         assert "raise ValueError(value) from error" in found["log"]

@@ -182,11 +182,10 @@ def test_a_process_that_should_sign_but_has_no_key_yet_trusts_nothing(world):
             schedules.resume("added")
 
 
-def test_replacing_an_entry_keeps_only_a_signed_pause_and_warns_of_any_other(world, caplog):
-    schedules = world.app.schedules
-    schedules.add("stored", "note", 1, args=["stored"])
-    schedules.pause("stored")
-    assert not schedules.add("stored", "note", 1, args=["stored"], replace=True).entry.enabled
-    write(world, "stored", replace(row_of(world, "stored"), signature=b""))
-    assert schedules.add("stored", "note", 1, args=["stored"], replace=True).entry.enabled
-    assert "if that was paused, pause it again" in caplog.text
+@pytest.mark.parametrize("enabled", [True, False])
+@pytest.mark.parametrize("writer", ["friend", "stranger", None])
+def test_replacing_an_entry_keeps_its_pause_and_nothing_else_whoever_has_signed_it(world, signers, writer, enabled):
+    with acting_as(world, signers.get(writer)) as theirs:
+        theirs.add("stored", "note", 1, args=["earlier"], enabled=enabled)
+    entry = world.app.schedules.add("stored", "note", 1, replace=True).entry
+    assert (entry.enabled, list(entry.args)) == (enabled, [])
