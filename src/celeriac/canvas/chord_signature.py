@@ -163,17 +163,18 @@ class chord(Composite[R], node=Chord):  # noqa: N801 - Celery's public name
         return made
 
     def _is_header(self) -> bool:
-        return self.body is None
+        body = self.body
+        return body is None or (isinstance(body, chain) and not body.tasks)
 
     def _as_steps(self) -> list[Signature[Any]]:
-        return self._without_options()._header_group()._as_steps() if self.body is None else [self]
+        return self._without_options()._header_group()._as_steps() if self._is_header() else [self]
 
     def _followed_by(self, other: Signature[Any], app: AppLike | None) -> Signature[Any]:
-        if self.body is not None and isinstance(other, (chain, group)):
+        if not self._is_header() and isinstance(other, (chain, group)):
             return super()._followed_by(other, app)
         made = self._without_options()
         made._app = app
-        made.body = other if made.body is None else made.body._followed_by(other, app)
+        made.body = other if made.body is None or made._is_header() else made.body._followed_by(other, app)
         return made
 
     def _without_options(self) -> chord[Any]:

@@ -465,7 +465,7 @@ def _flattened(members: Iterable[Signature[Any]]) -> list[Signature[Any]]:
 def _join_steps(parts: list[Signature[Any]], app: AppLike | None) -> list[Signature[Any]]:
     """Return the steps of ``chain(*parts)``. As in Celery, all but the last are copies, and empty ones are left out."""
     if len(parts) <= 1:
-        return Signature._list_class(parts)
+        return Signature._list_class(part for part in parts if not part._is_empty())
     *earlier, last = parts
     if _are_single_tasks(parts):
         return [*[part._copy() for part in earlier], last]

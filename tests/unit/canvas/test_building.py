@@ -313,6 +313,7 @@ def test_a_step_after_an_empty_group_receives_the_empty_list(tasks):
     for left_out in (chain(before, nothing, after), chain(before | nothing, after)):
         assert left_out == before | after
     assert (before | nothing).apply().get() == 2
+    assert chain([nothing]) | after == chain(after)
 
 
 def test_a_group_followed_by_a_task_is_a_chord_in_every_notation(tasks):
@@ -337,6 +338,7 @@ def test_a_step_after_a_chord_is_chained_to_its_body(tasks):
 def test_a_chord_without_a_body_is_its_header(tasks):
     header = [tasks.add.s(1, 1), tasks.add.s(2, 2)]
     assert chord(header).body is None
+    assert (tasks.keep.s() | chord(header[:1], chain())).freeze("last").id == "last"
     assert chord(header) | tasks.mul.s(2) == chord(header, tasks.mul.s(2))
 
 

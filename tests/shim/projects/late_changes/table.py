@@ -77,7 +77,7 @@ WORKFLOWS = {
     "callback": lambda part: linked(job.s(), part),
     "callback as an option": lambda part: job.s().set(link=part),
     "callback of a member": lambda part: group(linked(job.s(), part), job.s()),
-    "error callback of a chain": lambda part: (job.s() | job.s()).on_error(part),
+    "error callback of a chain": lambda part: (job.s() | job.s()).on_error(part),  # noqa: PLW0108 - a new chain
 }
 WORKFLOWS_OF_A_TASK = {
     "frozen group": lambda part: frozen(group(part, job.s())),
