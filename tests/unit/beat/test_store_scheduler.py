@@ -126,10 +126,10 @@ def test_options_jitter_and_lazy_arguments_reach_the_message(world, of_entry, of
     world.task.expires = of_task
     options = {"queue": "reports", **of_entry, "headers": {"team": "a"}}
     fields = {"schedule": 1, "args": [BeatLazyFunc(next, itertools.count())], "jitter_s": 10, "options": options}
-    world.run(20, world.start(report=fields))
+    world.run(60, world.start(report=fields))
     assert [sent["argsrepr"] for sent in world.sent[:2]] == ["[0]", "[1]"]
     assert {(sent["queue"], sent["team"]) for sent in world.sent} == {("reports", "a")}
-    start = world.clock.wall() - 20
+    start = world.clock.wall() - 60
     times = [
         [datetime.fromisoformat(sent[key]).timestamp() - start for key in ("eta", "expires")] for sent in world.sent
     ]
