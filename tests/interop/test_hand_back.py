@@ -158,9 +158,8 @@ def test_tasks_in_the_list_keep_their_places_unless_they_are_revoked_or_supersed
     site.app.conf.update(task_blob_bytes_min=1000, task_blob_store=str(site.folder / "blobs"))
     send(site, "note", "first")
     send(site, "note", "revoked").revoke()
-    slow = site.app.task(name=task(site, "note").name + "_later", debounce=600)(lambda: None)
-    slow.delay()
-    latest = slow.delay()
+    task(site, "last").delay("equal")
+    latest = task(site, "last").delay("equal")
     task(site, "note").apply_async(("x" * 2000,), task_id="large")
     done = site.cli("queues", "hand-back", "--yes")
     assert listed_ids(server) == ["first", latest.id, "large"]
@@ -182,16 +181,19 @@ def test_the_inbox_of_a_dead_worker_is_judged_before_anything_enters_the_list(si
     assert listed_ids(server) == ["plain"]
 
 
-def test_calls_that_wait_to_share_a_run_stay(site, server):
+def test_calls_that_wait_to_share_a_run_stay_and_superseded_ones_are_deleted(site, server):
     ours = site.start_worker("-P", "solo")
     send(site, "once", "owner")
     send(site, "once", "duplicate")
-    send(site, "last", "debounced")
+    send(site, "last", "debounced", link=task(site, "note").si("callback"))
+    superseded = task(site, "last").delay("equal")
+    latest = task(site, "last").delay("equal")
     send(site, "note", "behind them").get(timeout=10 * SCALE)
     assert ours.stop() == 0
     kept = hand_back(site, "--yes", code=1)["kept"]
     assert {call["id"]: call["reason"] for call in kept} == {"duplicate": "shared", "debounced": "shared"}
-    assert "owner" in listed_ids(server)
+    assert sorted(listed_ids(server)) == sorted(["owner", latest.id])
+    assert superseded.state == "REVOKED"
 
 
 @pytest.mark.never_rerun

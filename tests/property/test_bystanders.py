@@ -21,7 +21,7 @@ from support.bystanders.programs import ACTS, PARENTS, TASKS, WORKFLOWS, Act, Se
 from support.bystanders.worlds import SandboxPlayer
 from support.proof_size import sized
 
-SEEDS = range(30)
+SEEDS = (*range(30), 328)
 _PROOF_SEEDS = 3000
 _SEEDS_PER_PROOF = 20
 

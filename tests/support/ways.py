@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import contextmanager
 from uuid import uuid4
 
 import sqlalchemy
@@ -41,6 +42,17 @@ def in_transaction(task, revision, before_commit=lambda: None):
         before_commit()
     engine.dispose()
     return result
+
+
+@contextmanager
+def clock_off_by(sandbox, offset_s):
+    """Let the calls in the block come from a machine whose clock is wrong."""
+    began_at = sandbox.clock._began_at
+    sandbox.clock._began_at += offset_s
+    try:
+        yield
+    finally:
+        sandbox.clock._began_at = began_at
 
 
 def from_stranger(task, revision):

@@ -99,7 +99,7 @@ def make_call(
 
     The caller publishes the message with `MessageProducer.send`, then calls `record_child`. `task` is None if the
     task is known only by name. `is_sent` is False for a message that runs eagerly, which causes no publish signals.
-    `stamp` replaces the one that a call of a unique or debounced task gets by default.
+    `stamp` is for a call of a unique or debounced task, which by default is stamped as a step of a workflow.
     """
     defaults = resolved.send
     parent = None
@@ -157,13 +157,13 @@ def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendSta
     policy = resolved.policy
     if policy.is_durable:
         call = replace(call, properties={**call.properties, SENT_PROPERTY: f"{time.time()!r}:{new_id()}"})
-    if not policy.compares_calls:
+    if not policy.compares_calls or (call.retries and STAMP_PROPERTY in call.properties):
         return call
     stamp = stamp or SendStamp(
-        new_id(), app._celeriac.times.wall(), is_transactional=app._celeriac.producer.is_in_transaction()
+        new_id(), app._celeriac.times.wall(), is_step=True, is_transactional=app._celeriac.producer.is_in_transaction()
     )
     properties: dict[str, Any] = {**call.properties, STAMP_PROPERTY: stamp.encode()}
-    if policy.limits is not None and policy.debounce is not None and not stamp.is_debounced_by_sender:
+    if policy.debounce is not None:
         properties[WAITING_PROPERTY] = True
     return replace(call, properties=properties)
 

@@ -86,6 +86,11 @@ def _check_scope(_task: TaskLike, _name: str, value: Any) -> None:
         raise ValueError(f"{value!r} is not a scope; use 'worker' or 'global'")
 
 
+def _check_unique_until(_task: TaskLike, _name: str, value: Any) -> None:
+    if value != "finished":
+        raise ValueError(f"{value!r} is not supported; use 'finished', or None to keep the key for all of unique_for")
+
+
 def _check_positive_duration(_task: TaskLike, _name: str, value: Any) -> None:
     if not seconds_of(value):
         raise ValueError("0 is not a positive duration; use None to run every call")
@@ -106,5 +111,6 @@ _CHECKS: Mapping[str, Callable[[TaskLike, str, Any], object]] = {
     "pool": lambda _task, _name, value: check_task_pool(value),
     "positive_duration": _check_positive_duration,
     "scope": _check_scope,
+    "unique_until": _check_unique_until,
 }
 """By `Option.kind`, the function that raises TypeError or ValueError for an invalid value."""

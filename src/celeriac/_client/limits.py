@@ -172,10 +172,8 @@ def make_stats_split(
 def make_uniqueness(option: Callable[[str], Any], function: Callable[..., Any]) -> Uniqueness | None:
     """Return which calls of a task are duplicates, or None if it is not unique. Arguments as for `make_limits`."""
     for_s = 0.0 if option("unique_for") is None else _parsed(option, "unique_for", seconds_of)
-    by = _parsed(option, "unique_by", partial(key_arguments, function))
-    if option("unique_by") is None:
-        return Uniqueness(for_s) if for_s else None
-    return Uniqueness(for_s, by) if for_s else None
+    by = None if option("unique_by") is None else _parsed(option, "unique_by", partial(key_arguments, function))
+    return Uniqueness(for_s, by, until_finished=option("unique_until") == "finished") if for_s else None
 
 
 def make_debounce(option: Callable[[str], Any], function: Callable[..., Any]) -> Debounce | None:

@@ -135,6 +135,8 @@ class TaskOptions:
     """Seconds after a call in which an equal call sends nothing and returns the result of the first."""
     unique_by: str | Sequence[str] | None = None
     """The parameters that `unique_for` compares. None compares all arguments."""
+    unique_until: Literal["finished"] | None = None
+    """With ``"finished"``, an equal call runs again once the run has a final state, and `unique_for` is the upper bound."""
     debounce: float | timedelta | None = None
     """Seconds for which a call waits. An equal call within that time supersedes it."""
     debounce_by: str | Sequence[str] | None = None

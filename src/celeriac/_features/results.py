@@ -15,7 +15,6 @@ from celeriac._core.model.durable import Recipient
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.progress import Progress
-from celeriac._features.equal_calls.debounce import successor_of
 from celeriac._features.equal_calls.unique import forget_calls, update_state
 from celeriac._settings.adapters import result_formats
 from celeriac._settings.serializers import value_formats
@@ -76,4 +75,6 @@ class ResultFeatures(ResultFeaturesLike):
 
     def successor_of(self, app: AppLike, task_id: str, *, has_run: bool) -> str:
         """See `ResultFeaturesLike.successor_of`."""
+        from celeriac._features.equal_calls.superseded import successor_of
+
         return successor_of(app, task_id, has_run=has_run)

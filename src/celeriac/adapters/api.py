@@ -64,7 +64,6 @@ from celeriac._core.model.ports.adapter import Shortage
 from celeriac._core.model.ports.backlog import Change, QueueMeasure, ScannedMessage, ScanStep
 from celeriac._core.model.ports.lanes import Lane, LaneCount, LaneCounts
 from celeriac._core.model.ports.markers import ForeignState
-from celeriac._core.model.ports.stores import KvEntry
 from celeriac._core.model.ports.transfer import (
     BackendTransfer,
     BrokerTransfer,
@@ -115,7 +114,6 @@ __all__ = [
     "HeaderResult",
     "Inventory",
     "KeyRange",
-    "KvEntry",
     "KvStore",
     "Lane",
     "LaneCount",

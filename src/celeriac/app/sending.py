@@ -6,14 +6,13 @@ that do, and sends each call in the first of these ways that applies:
 
 1. During the dry run of a durable task, the call is encoded but not published.
 2. A call whose option ``connection`` or ``producer`` names another broker goes to the producer for that broker.
-3. A call of a task with the option `debounce` is published with a delay, and cancels the equal call that it supersedes.
-4. A call of a task with the option `unique_for` is published only if no equal call was sent within that time. Otherwise
+3. A call of a task with the option `unique_for` is published only if no equal call was sent within that time. Otherwise
    the caller gets the result of the earlier call.
-5. Any other call goes to the app's producer, which publishes it or adds it to the caller's open batch.
+4. Any other call goes to the app's producer, which publishes it or adds it to the caller's open batch.
 
-The sender takes the third or fourth way only if the message is published at once, and not in a batch or a transaction,
+The sender takes the third way only if the message is published at once, and not in a batch or a transaction,
 and if nothing depends on this particular message, as a chain or a given task id does. Otherwise it sends the call as
-usual, and a worker compares it with the equal ones.
+usual, and a worker compares it with the equal ones, as it does with every call of a task with the option `debounce`.
 """
 
 from __future__ import annotations
@@ -31,19 +30,15 @@ from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.resolved import ResolvedOptions
 from celeriac._core.model.context import is_in_dry_run, peek_run
 from celeriac._core.model.durable import cancelled_id_error
-from celeriac._core.model.equal_calls import SendStamp
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured, JournalLost
-from celeriac._core.model.ids import new_id
-from celeriac._core.model.policy import Uniqueness
 from celeriac._core.model.ticks import TICK_HEADER
 from celeriac._core.wire.serialization.models import holds_model
-from celeriac._features.equal_calls.debounce import check_times, send_last
-from celeriac._features.equal_calls.rules import ComparedCall
+from celeriac._features.equal_calls.stamps import CallOrder, check_times, new_stamp
 from celeriac._features.equal_calls.unique import call_key, send_once
 from celeriac.result import AsyncResult
 
 _NEEDS_OWN_MESSAGE = ("task_id", "link", "link_error", "chain", "chord", "group_id", "retries")
-"""The options of a call that its sender must not drop or cancel, because something depends on it."""
+"""The options of a call that its sender must not drop, because something depends on it."""
 
 
 def publish_call(
@@ -73,13 +68,11 @@ def publish_call(
     if is_in_task and is_in_dry_run():
         encoded = make_call(app, resolved, args, kwargs, options, task, is_sent=False)
     elif producer is not own_producer:
-        encoded = make_call(app, resolved, args, kwargs, options, task)
+        stamp = new_stamp(app, options) if policy.compares_calls else None
+        encoded = make_call(app, resolved, args, kwargs, options, task, stamp=stamp)
         _send_to_other_broker(app, producer, resolved, encoded, options)
-    elif policy.debounce is not None and task is not None and _sender_may_decide(app, options):
-        encoded = _send_debounced(task, resolved, args, kwargs, options)
-    elif policy.unique is not None and task is not None and _sender_may_decide(app, options):
-        encoded = make_call(app, resolved, args, kwargs, options, task)
-        first_id = _send_unique(task, policy.unique, encoded, args, kwargs)
+    elif resolved.is_stamped and policy.compares_calls and task is not None:
+        encoded, first_id = _send_compared(task, resolved, args, kwargs, options)
     else:
         encoded = make_call(app, resolved, args, kwargs, options, task)
         producer.send(encoded.message, encoded.retries, encoded.on_published)
@@ -125,60 +118,35 @@ def _send_to_other_broker(
     app._celeriac.producer.send_through(producer, encoded.message, encoded.retries, encoded.on_published)
 
 
-def _sender_may_decide(app: AppLike, options: Mapping[str, Any]) -> bool:
-    """Return whether the sender may itself drop or cancel equal calls. If not, it leaves that to the workers."""
-    return not any(map(options.get, _NEEDS_OWN_MESSAGE)) and app._celeriac.producer.publishes_at_once()
-
-
-def _send_unique(
-    task: TaskLike, uniqueness: Uniqueness, encoded: EncodedCall, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> str:
-    """Publish a call unless an equal one was sent, and return the id of the first of them."""
-    message = encoded.message
-    publish = partial(task.app._celeriac.producer.send_now, message, encoded.retries)
-    key = call_key("unique_for", uniqueness.by, task, args, kwargs)
-    if key is None:
-        publish()
-        first_id = message.id
-    else:
-        first_id = send_once(task.app, key, uniqueness.for_s, encoded, publish)
-    if encoded.on_published is not None and first_id == message.id:
-        encoded.on_published()
-    return first_id
-
-
-def _send_debounced(
+def _send_compared(
     task: TaskLike,
     resolved: ResolvedOptions,
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
     options: Mapping[str, Any],
-) -> EncodedCall:
-    """Publish a call with its delay, and cancel the call that it supersedes."""
+) -> tuple[EncodedCall, str]:
+    """Send a unique or debounced call. Return it with its id or, if it is dropped, with that of the earlier call."""
     app = task.app
-    debounce = resolved.policy.debounce
-    assert debounce is not None
-    sent: list[EncodedCall] = []
-
-    def publish(delay_s: float) -> ComparedCall:
-        stamp = SendStamp(new_id(), app._celeriac.times.wall(), is_debounced_by_sender=True)
-        encoded = make_call(app, resolved, args, kwargs, {**options, "countdown": delay_s}, task, stamp=stamp)
-        app._celeriac.producer.send_now(encoded.message, encoded.retries)
-        sent.append(encoded)
-        return ComparedCall(encoded.message.id, stamp)
-
-    arguments = (args, kwargs)
-    if resolved.models is not None:  # workers look for the key of the arguments in the message
-        arguments = resolved.models.plain(args, kwargs, options.get("serializer") or resolved.serializer.name)
-    key = call_key("debounce", debounce.by, task, *arguments)
+    producer = app._celeriac.producer
+    uniqueness = resolved.policy.unique
+    order = CallOrder(task, options)
+    order.look_up(args, kwargs)
+    encoded = make_call(app, resolved, args, kwargs, options, task, stamp=order.stamp)
+    message = encoded.message
+    key = None
+    if uniqueness is not None and not any(map(options.get, _NEEDS_OWN_MESSAGE)) and producer.publishes_at_once():
+        key = call_key("unique_for", uniqueness.by, task, args, kwargs)
     if key is None:
-        publish(debounce.wait_s)
-    else:
-        send_last(task, debounce, key, publish)
-    (published,) = sent
-    if published.on_published is not None:
-        published.on_published()
-    return published
+        producer.send(message, encoded.retries, encoded.on_published)
+        order.record_published(message.id)
+        return encoded, message.id
+
+    assert uniqueness is not None
+    publish = partial(producer.send_now, message, encoded.retries)
+    first_id = send_once(app, key, uniqueness, encoded, publish, last_end=order.last_end)
+    if encoded.on_published is not None and first_id == message.id:
+        encoded.on_published()
+    return encoded, first_id
 
 
 def call_with_copies(

@@ -62,6 +62,7 @@ def task_options_signature(
     stats_by: _Parameters = None,
     unique_for: _Duration = None,
     unique_by: _Parameters = None,
+    unique_until: Literal["finished"] | None = None,
     debounce: _Duration = None,
     debounce_by: _Parameters = None,
     debounce_max: _Duration = None,

@@ -30,7 +30,7 @@ from celeriac._core.model.ports.transfer import SharedBrokerTransfer
 from celeriac._core.monitoring.worker_registry import LOST_S, WorkerRegistry
 from celeriac._core.wire.serialization.encryption import ENCRYPTED
 from celeriac._features.durable.journals.messages import DurableMessages, is_durable
-from celeriac._features.equal_calls.debounce import is_repeat_superseded
+from celeriac._features.equal_calls.gate import CallGate, has_dependents
 from celeriac._features.equal_calls.unique import SKIPPED_KEY
 from celeriac.operations.bulk import STEP_SIZE
 from celeriac.operations.connections import Connections
@@ -240,14 +240,12 @@ class _Rules:
         return journals.is_spent(view.message) or (is_revoked and not may_clean_up)
 
     def _is_superseded(self, view: ScannedMessage) -> bool:
-        """Return whether this repeats a debounced call after a later one. Other superseded calls are revoked."""
+        """Return whether a worker would revoke a debounced call in favor of a later one."""
         task = self._tasks.get(view.message.task)
         if task is None or task._celeriac.policy.debounce is None or task._celeriac.policy.ends_in_child:
             return False
         call = request_of(view.message, self._connections.message_formats())
-        if call is None or not (call.retries or view.attempt):
-            return False
-        return is_repeat_superseded(task, call.id, call.args, call.kwargs)
+        return call is not None and CallGate(task, call).is_superseded()
 
     def _obstacle_of(self, view: ScannedMessage) -> Obstacle | None:
         message = view.message
@@ -271,10 +269,10 @@ class _Rules:
         """Return whether a worker has delayed a call that may take the outcome of another."""
         call = request_of(view.message, self._connections.message_formats())
         stamp = None if call is None else read_stamp(call.properties)
-        if call is None or stamp is None or call.retries or stamp.is_debounced_by_sender:
+        if call is None or stamp is None or call.retries:
             return False
         if stamp.arrived_at is not None and self._tasks[call.task]._celeriac.policy.debounce is not None:
-            return True
+            return has_dependents(call, stamp)
         (skipped,) = self._state.get_many([SKIPPED_KEY + call.id])
         return skipped is not None
 

@@ -23,7 +23,8 @@ from celeriac._core.model.ticks import read_tick_headers
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.batches import batched
 from celeriac._features.durable.journals.store import journals_of
-from celeriac._features.equal_calls.debounce import REPEAT_KEEP_S, superseded_among
+from celeriac._features.equal_calls.gate import BACKLOG_S
+from celeriac._features.equal_calls.superseded import superseded_among
 from celeriac._features.equal_calls.unique import update_state
 from celeriac.operations.bulk import (
     STEP_SIZE,
@@ -225,7 +226,7 @@ class RetryLetters(LetterAction):
 
     def _may_be_superseded(self, letter: DeadLetter) -> bool:
         app = self._connections.app
-        if app._celeriac.times.wall() - letter.buried_at < REPEAT_KEEP_S:
+        if app._celeriac.times.wall() - letter.buried_at < BACKLOG_S:
             return False
         task = app._celeriac.load_tasks().get(letter.message.task)
         return task is not None and task._celeriac.policy.debounce is not None

@@ -52,8 +52,8 @@ from celeriac._features.durable.journals.events import notify
 from celeriac._features.durable.journals.index import revoke_owned_tasks
 from celeriac._features.durable.journals.store import revoke_durable_tasks
 from celeriac._features.durable.journals.views import JournalView, find_journal
-from celeriac._features.equal_calls.debounce import successor_of
 from celeriac._features.equal_calls.gate import forget_revoked_calls
+from celeriac._features.equal_calls.superseded import successor_of
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message
 from celeriac.operations.running import (

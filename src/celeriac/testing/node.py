@@ -137,9 +137,9 @@ def _frame_of(job: fx.Job) -> JobFrame:
 
 
 def _run_state(result: JobResult) -> str:
-    """Return the state of a run, or SKIPPED for a call that has taken the outcome of another."""
-    is_duplicate = result.summary is not None and result.summary.discard_reason == "duplicate"
-    return SKIPPED if is_duplicate else result.state
+    """Return the state of a run, or SKIPPED for a call that has given way to an equal one."""
+    gave_way = result.summary is not None and result.summary.discard_reason in {"duplicate", "superseded"}
+    return SKIPPED if gave_way else result.state
 
 
 def _finished(child: _Child, job: fx.Job, result: JobResult) -> ev.JobFinished:
@@ -151,6 +151,7 @@ def _finished(child: _Child, job: fx.Job, result: JobResult) -> ev.JobFinished:
         result.runtime_s,
         result.records,
         result.follow_ups,
+        is_superseded=result.summary is not None and result.summary.discard_reason == "superseded",
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import json
 import threading
 import time
 from collections import defaultdict
@@ -26,6 +27,7 @@ from celeriac._core.execution.coroutines import CoroutineRunner
 from celeriac._core.execution.preloads import preloads
 from celeriac._core.model import ports
 from celeriac._core.model.context import get_worker_run
+from celeriac._core.model.equal_calls import read_stamp
 from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.model.run import Runnable
 from celeriac._core.model.states import FAILURE
@@ -395,7 +397,14 @@ class Sandbox:
         return [one for one in self._calls() if one.task == name]
 
     def _calls(self) -> list[SentMessage]:
-        return [sent for sent in self.sent if not is_continuation(sent.message)]
+        calls: dict[object, SentMessage] = {}
+        for position, sent in enumerate(self.sent):
+            message = sent.message
+            if not is_continuation(message):
+                # A worker delays a unique or debounced call by publishing a copy, which is no further call.
+                stamp = read_stamp(json.loads(message.properties or b"{}"))
+                calls.setdefault(position if stamp is None else (stamp.token, message.headers), sent)
+        return [*calls.values()]
 
     def assert_sent(
         self,

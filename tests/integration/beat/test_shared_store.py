@@ -18,7 +18,7 @@ from celeriac._core.model.state_keys import KEY_FAMILIES
 from celeriac._core.model.ticks import TICK_HEADER
 from celeriac._core.monitoring import scope_watch
 from celeriac._core.monitoring.worker_registry import WorkerRecord, WorkerRegistry
-from celeriac._features.equal_calls.debounce import successor_of
+from celeriac._features.equal_calls.unique import call_key
 from celeriac.adapters.base import identity
 from celeriac.beat import StoreScheduler
 from celeriac.cli import main
@@ -92,8 +92,8 @@ class World:
         LimitTable(kv(one)).change_override("provider", "ab", lambda _: Override(rate="1/s"))
         WorkerRegistry(kv(one)).write(WorkerRecord("worker", (), time.time()))
         KeyedCall(one.tasks["plain"], (), "caller", "key", 60).begin()
-        debounced = one.tasks["debounced"].delay()
-        other.tasks["debounced"].delay()
+        one.tasks["debounced"].delay()
+        last_call = "debounce-last:" + call_key("debounce", None, other.tasks["debounced"], (), {})
         verdicts = {
             "runs": len(runs) == 2,
             "entries": "stored" in entry_names(other),
@@ -101,7 +101,7 @@ class World:
             "limits": LimitTable(kv(other)).key_overrides("provider"),
             "workers": WorkerRegistry(kv(other)).read(),
             "idempotency": KeyedCall(other.tasks["plain"], (), "caller", "key", 60).begin() != "unsent",
-            "debounce": successor_of(one, debounced.id),
+            "debounce": any(kv(other).get_many([last_call])),
             "unique": one.tasks["unique"].delay().id == other.tasks["unique"].delay().id,
         }
         assert not without_family(kv(one).scan(""))

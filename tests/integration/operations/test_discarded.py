@@ -15,6 +15,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from celeriac import Celeriac
+from celeriac._core.model.equal_calls import STAMP_PROPERTY, SendStamp
 from celeriac._core.model.message import Message
 from celeriac._core.model.ticks import TICK_HEADER, TickMark
 from celeriac._core.monitoring.history.stats import StatsWriter
@@ -30,7 +31,7 @@ DISCARDED = {
     "linked": {"expired": 1, "revoked": 1},
     "coroutine": {"expired": 1, "revoked": 1},
     "durable": {"expired": 1, "revoked": 1, "duplicate": 1},
-    "debounced": {"expired": 1, "superseded": 1},
+    "debounced": {"expired": 1, "revoked": 1, "superseded": 1},
     "periodic": {"duplicate": 1, "overlapped": 1},
     "malformed": {"undecodable": 2},
     "unregistered": {"unregistered": 2},
@@ -47,6 +48,12 @@ def send_calls(app: Celeriac) -> None:
         link = app.signature("plain") if task == "linked" else None
         app.send_task(task, task_id=f"late-{task}", expires=-1, link=link)
         app.send_task(task, task_id=f"revoked-{task}", link=link).revoke()
+    now = time.time()
+    for stamp in (
+        SendStamp("later", now),
+        SendStamp("earlier", now - 1),
+    ):  # in this order, none has to wait to be revoked
+        app.send_task("debounced", **{STAMP_PROPERTY: stamp.encode()})
     for number in range(10):
         app.send_task("plain", task_id=f"ignored-{number}", expires=-1, ignore_result=True)
     app._celeriac.state_store.open("this test").set("beat:running:busy", b"another run", 600)

@@ -25,4 +25,7 @@ def work(name, revision):
 app.task(name="unique", unique_for=600, unique_by="name", shared=False)(work)
 app.task(name="once", unique_for=600, unique_by="name", acks_late=False, shared=False)(work)
 app.task(name="debounced", debounce=1, debounce_by="name", max_concurrency=1, shared=False)(work)
+app.task(name="finished", unique_for=600, unique_by="name", unique_until="finished", shared=False)(work)
+app.task(name="last", debounce=0.1, debounce_by="name", shared=False)(work)
+app.task(name="sleep", shared=False)(lambda duration_s: time.sleep(duration_s) or duration_s)
 app.task(name="echo", shared=False)(lambda value: value)

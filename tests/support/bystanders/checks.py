@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import groupby
 
 from msgspec.structs import replace
 
@@ -198,10 +199,18 @@ class Comparison:
         """Which of several equal calls runs is a matter of timing. One has to, and of unique calls only one may."""
         equal_calls = self._equal_calls(call)
         owners = {label for label in equal_calls if _notes_of(self._trace, label, "end")}
-        # A call that its sender has superseded does not come back when the later call is ended.
-        may_be_dropped = call.kind == "debounced" and call.label in self._trace.outcomes and not call.task_id
+        # A call that is revoked as superseded does not come back when the later call is ended.
+        may_be_dropped = call.kind == "debounced" and ("." not in call.label or self._sender_of(call) is not None)
         if not owners and not (may_be_dropped and equal_calls & self._affected):
             yield f"neither {call.label} nor an equal call has run"
         duplicates = owners - self._affected
-        if call.kind != "debounced" and len(duplicates) > 1:
+        if TASKS[call.kind].frees_key:
+            turns = [
+                label for label, _ in groupby(note.label for note in self._trace.notes if note.label in duplicates)
+            ]
+            # A sender that is repeated makes another call.
+            single_turns = [label for label in turns if self._sender_of(self._calls[label]) is None]
+            if len(single_turns) > len(set(single_turns)):
+                yield f"the runs of the equal calls {turns} overlap"
+        elif call.kind != "debounced" and len(duplicates) > 1:
             yield f"the equal calls {sorted(duplicates)} have all run"

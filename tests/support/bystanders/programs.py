@@ -16,6 +16,8 @@ class TaskKind(NamedTuple):
     can_be_periodic: bool = True
     """Whether it may be the task of an entry with a fixed id, and can tell that entry's runs apart."""
     shares_runs: bool = False
+    frees_key: bool = False
+    """Whether an equal call may run once another has finished."""
     is_durable: bool = False
 
 
@@ -25,6 +27,11 @@ TASKS = {
     "unique": TaskKind(shares_runs=True, can_be_periodic=False),
     "unique_durable": TaskKind(shares_runs=True, is_durable=True, can_retry=False, can_be_periodic=False),
     "unique_replaced": TaskKind(shares_runs=True, can_be_periodic=False),
+    "until_finished": TaskKind(shares_runs=True, frees_key=True, can_be_periodic=False),
+    "until_finished_durable": TaskKind(
+        shares_runs=True, frees_key=True, is_durable=True, can_retry=False, can_be_periodic=False
+    ),
+    "until_finished_replaced": TaskKind(shares_runs=True, frees_key=True, can_be_periodic=False),
     "debounced": TaskKind(shares_runs=True, can_be_periodic=False),
     "limited": TaskKind(),
     "limited_coroutine": TaskKind(),

@@ -58,6 +58,7 @@ VALUES = {
     "typing": False,
     "unique_by": "tenant",
     "unique_for": 60,
+    "unique_until": "finished",
 }
 """The options from which the engine derives something ahead of a call, with a value other than the default."""
 

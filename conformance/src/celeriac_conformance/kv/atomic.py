@@ -145,25 +145,6 @@ class KvAtomicTests(KvTestBase):
         assert kv.compare_and_set("a", None, b"1", None)
         assert self.value("a") == b"1"
 
-    def test_get_then_incr_reads_before_it_counts(self) -> None:
-        kv = self.atomic
-        kv.set("a", b"value", None)
-        for before, expected in ((None, 1), (b"1", 2)):
-            values, count = kv.get_then_incr(["counter", "absent", "a"], "counter")
-            assert (list(values), count) == ([before, None, b"value"], expected)
-        assert kv.incr("counter", 1, None) == 3
-
-    def test_replace_then_set_writes_the_others_only_if_it_has_replaced(self) -> None:
-        kv = self.atomic
-        kv.set("a", b"old", None)
-        kv.set("b", b"kept", None)
-        others = [("b", b"2", 3600.0), ("c", b"3", 7200.0)]
-        assert not kv.replace_then_set(b"wrong", ("a", b"refused", 3600.0), others)
-        assert not kv.replace_then_set(b"old", ("absent", b"refused", 3600.0), others)
-        assert list(kv.get_many(["a", "b", "c", "absent"])) == [b"old", b"kept", None, None]
-        assert kv.replace_then_set(b"old", ("a", b"new", 3600.0), others)
-        assert list(kv.get_many(["a", "b", "c"])) == [b"new", b"2", b"3"]
-
     def test_compare_and_set_to_none_deletes_the_key(self) -> None:
         kv = self.atomic
         kv.set("a", b"mine", None)

@@ -148,7 +148,7 @@ def _accept(state: EngineState, arrival: Arrival, release_at: float, now: Now, o
         return None
     if delivery.cancelled or head.expires_at is not None:
         _warn_if_id_is_reused(delivery, head, out)
-        final = revocation_of(delivery, head, task, now)
+        final = revocation_of(delivery, head, now)
         # A durable task may have begun in an earlier delivery, which only its journal shows.
         if final is not None and not (task is not None and task.is_durable):
             _end(state, arrival, head, task, final, now, out)

@@ -159,6 +159,11 @@ def _free_slot(
             stop_waiting(state, child, job, now, out)
 
 
+def _was_cancelled_in_run(job: InFlightJob, event: JobFinished) -> bool:
+    """Return whether a revoked job is a run of a durable task, whose failure path is still to come."""
+    return job.task.is_durable and not (job.is_failure_path or event.is_superseded)
+
+
 def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
     """Settle a job with the outcome that its child has reported, unless the node knows better."""
     was_stopped = job.interrupted and event.state in _CUT_SHORT
@@ -168,8 +173,8 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         finish_interrupted(state, out, now, job, job.final)
     elif isinstance(event.verdict, Release) and job.is_failure_path:
         settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
-    elif event.state == REVOKED and job.task.is_durable and not job.is_failure_path:
-        final = job.final or revocation_of(job.arrival.delivery, job.head, job.task, now) or REVOKED_FINAL
+    elif event.state == REVOKED and _was_cancelled_in_run(job, event):
+        final = job.final or revocation_of(job.arrival.delivery, job.head, now) or REVOKED_FINAL
         schedule_failure_path(state, out, now, job, ACK, final, again=True)
     elif event.state == SKIPPED and isinstance(event.verdict, Bury):
         on_unfit(state, job, event.verdict.reason, event.records, now, out)

@@ -50,10 +50,8 @@ BACK = Release()
 KEPT_FINAL = FinalState(FAILURE, "Terminated", ("on request, and kept for a retry",))
 REVOKED_FINAL = FinalState(REVOKED, "TaskRevokedError", ("revoked",), discard_reason="revoked")
 _EXPIRED = FinalState(REVOKED, "TaskRevokedError", ("expired",), discard_reason="expired")
-_SUPERSEDED = FinalState(
-    REVOKED, "TaskRevokedError", ("superseded by a later call, or revoked",), discard_reason="superseded"
-)
-"""A cancellation does not record its cause."""
+SUPERSEDED_FINAL = FinalState(REVOKED, "TaskRevokedError", ("superseded by a later call",), discard_reason="superseded")
+"""A child decides and records this state, and the node reports it as it does any other revocation."""
 SHUTDOWN_FINAL = FinalState(FAILURE, "WorkerLostError", ("the worker was shut down while the task was running",))
 """The final state of a job that a shutdown interrupts. It is recorded only if the job cannot return to the broker."""
 
@@ -154,11 +152,9 @@ def move_to_lane(out: StepOutput, delivery: Delivery, lane: str) -> None:
     out.items.append(SettleItem(delivery.receipt, ACK, follow_ups=(moved,), is_move=True))
 
 
-def revocation_of(delivery: Delivery, head: Head, task: TaskPolicy | None, now: Now) -> FinalState | None:
+def revocation_of(delivery: Delivery, head: Head, now: Now) -> FinalState | None:
     """Return the final state of a message that is cancelled or has expired, or None."""
     if delivery.cancelled:
-        if task is not None and task.debounce:
-            return _SUPERSEDED
         return REVOKED_FINAL
     if head.expires_at is not None and head.expires_at <= now.wall:
         return _EXPIRED

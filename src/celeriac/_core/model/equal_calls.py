@@ -12,8 +12,14 @@ STAMP_PROPERTY = "celeriac_call"
 """The property with the `SendStamp` as JSON. Unlike a header it is not signed, so a worker can complete it."""
 
 WAITING_PROPERTY = "celeriac_waiting"
-"""Marks a message that takes no turn under its task's limits. Before it may run, it is queued again without the mark."""
+"""Marks a message that is only compared with others, and so takes no turn under its task's limits.
+
+Before it may run, it goes to the back of its queue without the mark.
+"""
 WAITING_BYTES = f'"{WAITING_PROPERTY}":'.encode("ascii")
+
+Moment = tuple[float, str]
+"""A POSIX time, and an id that was generated then. The id orders the events of one process that have the same time."""
 
 
 class SendStamp(Struct, frozen=True, omit_defaults=True):
@@ -22,12 +28,19 @@ class SendStamp(Struct, frozen=True, omit_defaults=True):
     token: str
     """Tells a second call with the same task id from a redelivery."""
     sent_at: float
-    is_debounced_by_sender: bool = False
-    """Whether its sender has delayed it and cancelled the call before. Nothing depends on such a call."""
+    logical_at: float | None = None
+    """Takes the place of `sent_at` in the order of equal calls. It follows all that the sender has found in the store."""
+    is_step: bool = False
+    """Whether it was sent as part of a workflow, which the message of a last step does not show otherwise."""
     is_transactional: bool = False
     """Whether it was sent in a transaction, which may have committed at any time before its arrival."""
     arrived_at: float | None = None
     """When a worker first saw it."""
+
+    @property
+    def order(self) -> Moment:
+        """A value that is greater for a later call."""
+        return self.logical_at or self.sent_at, self.token
 
     def encode(self) -> str:
         """Return the value of `STAMP_PROPERTY`."""

@@ -157,6 +157,8 @@ class Uniqueness(Struct, frozen=True):
     """The time after a call in which equal calls share its run."""
     by: tuple[KeyArgument, ...] | None = None
     """The arguments that are compared, or None for all."""
+    until_finished: bool = False
+    """Whether that time ends early, when the run has a final state."""
 
 
 class Debounce(Struct, frozen=True):

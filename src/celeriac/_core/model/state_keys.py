@@ -38,12 +38,8 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "celeriac-blob-": Owner.ID,
     "chord:": Owner.ID,
     "console:": Owner.BROKER,  # unfinished actions on its queues
-    "debounce:": Owner.BROKER,
     "debounce-call:": Owner.ID,
     "debounce-last:": Owner.BROKER,
-    "debounce-repeat:": Owner.ID,
-    "debounce-sent:": Owner.BROKER,
-    "debounce-tickets:": Owner.STORE,  # counters that only have to grow
     "digest-secret:": Owner.STORE,  # the keys of limits derive from it
     "django-task:": Owner.ID,
     "durable:": Owner.ID,

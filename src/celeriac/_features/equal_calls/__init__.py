@@ -2,21 +2,26 @@
 
 A user clicks a button twice, or saves a document ten times in a minute, and each time the program sends the same task.
 With ``unique_for=60``, the first of the equal calls within a minute runs, and the others get its outcome. With
-``debounce=5``, a call waits for five seconds, and an equal call within that time *supersedes* it, so that only the last
-one runs. Debounced calls that follow each other so closely form a *burst*, which lasts at most `debounce_max`.
+``unique_until="finished"`` as well, that ends as soon as the run has a final state.
+
+With ``debounce=5``, a call waits for five seconds, and an equal call within that time *supersedes* it, so that only the
+last one runs. Debounced calls that follow each other so closely form a *burst*, which lasts at most `debounce_max`.
 
 Calls are *equal* if they have the same *key*. It consists of the task's name and a digest of the arguments, or of those
 that `unique_by` or `debounce_by` names.
 
-In general, every call is published, and a child decides before each run. The call that starts is the *owner*, and it
+Every call is published, and a child decides before each run. The call that starts is the *owner*, and it
 leaves its outcome in the state store. An equal call returns to its queue with a delay until that outcome is there. It
 then ends with the same outcome under its own id, and its callbacks and its workflow go on. An owner counts only while
 its record exists, so if it is lost, revoked, deleted or forgotten, the next call runs.
 
-The sender takes a *shortcut* if nothing depends on the call and it is published at once. That is, the call has no given
-id, callback or workflow, is no retry, and is not sent in a transaction or in ``app.batch()``. A unique call is then not
-published if an equal one was, and its sender gets the result of that one. A debounced call is published with a delay,
-and cancels the call before it in the broker. ADR 91 explains why both ways exist.
+A superseded call on which no callback or workflow depends needs no outcome, so the child revokes it instead. Workers know
+only the calls that they have seen. A debounced call is therefore published without a delay, and when it is due, it goes to
+the back of its queue once more, behind any call of its burst that is still there (ADR 94).
+
+The sender of a unique call takes a *shortcut* if nothing depends on the call and it is published at once. That is, the
+call has no given id, callback or workflow, is no retry, and is not sent in a transaction or in ``app.batch()``. It is then
+not published if an equal one was, and its sender gets the result of that one (ADR 91).
 
 Stored keys
 -----------
@@ -27,13 +32,14 @@ for `unique_for` or `debounce_max`. Workers write these keys:
 |---|---|---|
 | ``equal:KEY`` | The `KeyHistory`, with the latest owners and bursts. | The period and a day. |
 | ``equal-run:ID`` | How far an owner has got, and finally its outcome. | After its end, the period and a day. |
-| ``unique-skipped:ID`` | A mark that this call does not run. | The period and 5 minutes. |
+| ``unique-skipped:ID`` | A mark that this call does not run, and whose run it shares. | The period and 5 minutes. |
+| ``debounce-call:ID`` | The call that has superseded this one. | The period and a day; an hour once it is revoked. |
 
 While an owner runs, its record lasts for 5 minutes, or for a day if the task is durable or atomic, and a thread renews
 it every 30 seconds. While it waits for a retry, the record lasts until a day after that is due. That of a waiting
 durable task lasts for 31 days.
 
-The shortcuts use these keys:
+Senders use these keys:
 
 | Key | Value | Lifetime |
 |---|---|---|
@@ -41,12 +47,7 @@ The shortcuts use these keys:
 | ``unique-call:ID`` | The call's queue, and the last purge of that queue. | The period; 366 days after a move. |
 | ``unique-expiry:ID`` | The time at which the call expires, if it does. | The period. |
 | ``unique-purge:QUEUE`` | A name for the last purge, and the ids that workers held then. | 366 days. |
-| ``debounce:TASK:DIGEST`` | The current burst, with the id of its last call. | Until that call is due. |
-| ``debounce-tickets:XX`` | A counter that orders the calls whose digests end in ``XX``. | Unlimited. |
-| ``debounce-sent:KEY`` | The last call that took the shortcut, for workers. | `debounce` and an hour. |
-| ``debounce-call:ID`` | The id of the call that has superseded this one. | `debounce` and an hour. |
-| ``debounce-last:KEY`` | The id of the last call, also after its burst. | A day. |
-| ``debounce-repeat:ID`` | The later call because of which this one must not run again. | A day. |
+| ``debounce-last:KEY`` | The last call with a logical time, which the next one has to follow. | A day. |
 
 Messages carry two properties. The feature has no SQL table of its own.
 
@@ -63,7 +64,8 @@ Read `rules.py` first, and then `gate.py`.
 - `gate.py` applies those rules to one delivery, and keeps the history and the owner's record in the state store.
 - `guard.py` is the worker's part. It turns the decision of the gate into a run, a delay or a shared outcome.
 - `unique.py` computes the key of a call, has the shortcut for unique tasks, and frees the keys of deleted calls.
-- `debounce.py` has the shortcut for debounced tasks, and finds the call that has superseded another.
+- `stamps.py` is the sender's part in putting calls in order, whatever the clocks say.
+- `superseded.py` finds the call that has superseded another, for operators.
 
 Outside this folder
 -------------------
@@ -77,8 +79,7 @@ Outside this folder
   `_client/retry.py` refuses to send its retry to another broker.
 - `app/task_internals.py` creates the guard, and `worker/node/permits.py` requires a state store at the start.
 - `_core/engine/arrivals.py` lets a message with ``celeriac_waiting`` pass the limits. With `_core/engine/settle.py`, it
-  leaves the final state of a unique call to a child, which has to update the owner's record. The latter also reports a
-  cancelled debounced call as superseded.
+  leaves the final state of a unique call to a child, which has to update the owner's record.
 - `_core/model/run.py` and `worker/child/outcome.py` keep the result of a unique task longer by its period, because
   equal calls read it.
 - `result/in_tasks.py` refuses a unique task's wait for its own result, and `result/diagnosis.py` explains why a call
@@ -86,6 +87,9 @@ Outside this folder
 - `operations/ending.py` and `operations/tasks.py` free the keys of deleted and revoked calls. `operations/queues.py`
   records a purge, and `operations/waiting.py` a move to another queue.
 - `operations/letter_actions.py` does not retry a failed call that was superseded. `operations/hand_back.py` drops such
-  repeats, and recognizes the calls that wait for an owner, which Celery would run.
+  calls, and recognizes the calls that wait for an owner, which Celery would run.
+- `worker/observers/base.py` reports a call that a child has found superseded as revoked, and `_core/engine/running.py`
+  settles it even if it is durable.
+- `testing/sandbox.py` does not count the copies of a delayed call as further calls.
 - `cli/hand_back.py` and `console/static/pages/task.js` have the texts that operators see for these cases.
 """

@@ -16,8 +16,9 @@ import threading
 import time
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from functools import cached_property, partial
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -32,6 +33,7 @@ from celeriac._core.model.canvas import Chain, Chord, Leaf, Node, parts_of
 from celeriac._core.model.durable import COPY_PROPERTY, caller_of
 from celeriac._core.model.equal_calls import (
     WAITING_PROPERTY,
+    Moment,
     SendStamp,
     read_stamp,
 )
@@ -48,39 +50,51 @@ from celeriac._core.model.errors import (
     SecurityError,
     TaskError,
 )
+from celeriac._core.model.ids import new_id
 from celeriac._core.model.message import Record
 from celeriac._core.model.policy import Debounce, Uniqueness
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.run import ResultPolicy
-from celeriac._core.model.states import READY_STATES, REVOKED, SUCCESS
+from celeriac._core.model.states import REVOKED, SUCCESS
 from celeriac._core.model.ticks import TICK_HEADER
 from celeriac._core.model.tolerance import follows_celery
-from celeriac._core.model.unfit import UNFIT_PROPERTY
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._core.system.fork import after_fork
+from celeriac._core.wire.headers import aware
 from celeriac._core.wire.signatures import iter_task_ids, node_of, plain
 from celeriac._features.durable.rules import JOURNAL_S
 from celeriac._features.equal_calls import rules
-from celeriac._features.equal_calls.debounce import SENT_KEY, is_repeat_superseded
-from celeriac._features.equal_calls.rules import Burst, ComparedCall, KeyHistory
-from celeriac._features.equal_calls.unique import CALL_KEY, RUN_KEY, SKIPPED_KEY, call_key, last_purge, update_state
+from celeriac._features.equal_calls.rules import Burst, ComparedCall, KeyHistory, Successor, decode
+from celeriac._features.equal_calls.unique import (
+    CALL_KEY,
+    RUN_KEY,
+    SKIPPED_KEY,
+    call_key,
+    can_read_results,
+    final_record,
+    last_purge,
+    update_state,
+)
 from celeriac._features.output.pages import StoredPages
 from celeriac._features.output.rules import digest
 
 log = logging.getLogger("celeriac.client")
 
-T = TypeVar("T")
-
 LEASE_S = 300.0
 """A running owner that is silent for this long counts as lost. So does the last call of a burst that is this late."""
-_BACKLOG_S = 86400.0
+BACKLOG_S = 86400.0
 """The time that a message is expected to spend in its queue at most."""
 _WAIT_MAX_S = 7 * 86400.0
 _CHILD_WAIT_MAX_S = 10.0
 """The longest wait of a call that its owner has sent, and so may be waiting for."""
 _EARLY_S = 0.001
 """A time this close counts as reached, because brokers round the times of messages."""
+_DATE_ERROR_S = 2e-6
+"""More than the error of a result's date, which is rounded to microseconds."""
+_EXPLAIN_S = 3600.0
+"""For how long the successor of a revoked call can be looked up."""
 _HISTORY_KEY = "equal:"
+SUCCESSOR_KEY = "debounce-call:"
 _TRIES_MAX = 100
 """A try fails only because another worker has succeeded."""
 _STORE_ERRORS = (BackendError, OperationalError, ImproperlyConfigured)
@@ -158,6 +172,10 @@ class _Run(Struct, frozen=True, omit_defaults=True):
     cleared_links: tuple[str, ...] = ()
     has_succeeded: bool = False
     """Without an `outcome`, it tells a value that cannot be stored from a replacement whose end is unknown."""
+    ended: Moment | None = None
+    """When the body has ended, which is before anyone can have seen its result."""
+    debounced_call: ComparedCall | None = None
+    """The owner, if later calls can supersede its retries."""
 
 
 class Postponed(NamedTuple):
@@ -178,8 +196,10 @@ class SharedOutcome(NamedTuple):
     """The attributes of its request that the run has emptied, as with ``self.request.chain = None``."""
 
 
-class Superseded:
+class Superseded(NamedTuple):
     """The call is revoked in favor of a later one."""
+
+    successor_id: str
 
 
 Decision = Postponed | SharedOutcome | Superseded | None
@@ -206,12 +226,14 @@ class CallGate:
         self._fields = fields
         self._rule = rule
         self._option = "unique_for" if isinstance(rule, Uniqueness) else "debounce"
-        self._keep_s = (rule.for_s if isinstance(rule, Uniqueness) else rule.max_s) + _BACKLOG_S
+        self._keep_s = (rule.for_s if isinstance(rule, Uniqueness) else rule.max_s) + BACKLOG_S
         self._now = self._app._celeriac.times.wall()
         self._sent_stamp = read_stamp(fields.properties)
         self._call = _compared_call(fields, self._sent_stamp, self._now)
         self._is_continued = bool(fields.retries) or COPY_PROPERTY in fields.properties
         self._run_key = RUN_KEY + fields.id
+        self._mark_key = (SKIPPED_KEY if isinstance(rule, Uniqueness) else SUCCESSOR_KEY) + fields.id
+        self._started_at = self._now
 
     @cached_property
     def _store(self) -> AtomicKvStore:
@@ -226,9 +248,9 @@ class CallGate:
     def _own_run(self) -> _Run | None:
         """The record of this call, if it is an owner. Another call may have the same id."""
         history_data, run_data = self._store.get_many([_HISTORY_KEY + self._key, self._run_key])
-        history = _decode(history_data, KeyHistory) or KeyHistory()
+        history = decode(history_data, KeyHistory) or KeyHistory()
         is_owner = self._is_continued or history.has_started(self._call)
-        return _decode(run_data, _Run) if is_owner else None
+        return decode(run_data, _Run) if is_owner else None
 
     # Deciding.
 
@@ -248,34 +270,41 @@ class CallGate:
         policy = self._policy
         # A durable or atomic task has to go on from what it has recorded.
         must_finish = policy.unique is not None or policy.is_durable or (policy.is_atomic and is_redelivered)
-        is_repeat = self._is_continued or is_redelivered or UNFIT_PROPERTY in self._fields.properties
         if (must_finish and self._is_continued) or not self._key:
             return None
-        if is_repeat and not must_finish and self._is_superseded_by_sender():
-            return Superseded()
         for _ in range(_TRIES_MAX):
             with suppress(_ConflictError):
                 return self._try_to_decide(must_finish=must_finish)
         return self._postponed(rules.poll_delay_s(0.0))
 
-    def _is_superseded_by_sender(self) -> bool:
-        fields = self._fields
-        may_be_marked = self._sent_stamp is None or self._sent_stamp.is_debounced_by_sender
-        return may_be_marked and is_repeat_superseded(self._task, fields.id, fields.args, fields.kwargs)
+    def is_superseded(self) -> bool:
+        """Return whether a debounced call is due to be revoked, for an operator who has stopped the workers."""
+        assert isinstance(self._rule, Debounce)
+        history = _history_for_operators(self._store, self._key)
+        (mark,) = self._store.get_many([self._mark_key])
+        if self._known_successor(history, mark) is not None:
+            return True
+        _, burst = rules.with_debounced(history, self._call, self._rule)
+        is_new = not (self._is_continued or history.has_started(self._call))
+        return is_new and self._may_be_revoked(history) and rules.supersedes(burst.last, self._call)
 
     def _try_to_decide(self, *, must_finish: bool) -> Decision:
-        """Follow an owner, wait for a burst, or else become an owner. Raises _ConflictError."""
+        """Give way to a later call, follow an owner, wait for a burst, or else become an owner. Raises _ConflictError."""
         history_key = _HISTORY_KEY + self._key
-        history_data, run_data, sent_data = self._store.get_many([history_key, self._run_key, SENT_KEY + self._key])
-        history = _decode(history_data, KeyHistory) or KeyHistory()
+        history_data, run_data, mark = self._store.get_many([history_key, self._run_key, self._mark_key])
+        history = decode(history_data, KeyHistory) or KeyHistory()
         has_started = history.has_started(self._call)
         if has_started and must_finish and run_data is not None:
             return None
+        if superseded := self._known_successor(history, mark):
+            return superseded
 
-        owners = rules.owners_for(history, self._call, self._rule)
+        history, owners = self._without_finished(history, rules.owners_for(history, self._call, self._rule), mark)
         for owner in owners:
             run = self._run_of(owner)
             if run is not None and not _is_retry_after(run, self._fields):
+                if self._may_be_revoked(history):
+                    return Superseded(owner.id)
                 if has_started and owner.id != self._call.id:  # those that wait for this call must follow too
                     self._store.compare_and_set(self._run_key, run_data, None, None)
                 if run.phase != "ended":  # the owner may take longer than the history is kept
@@ -283,21 +312,54 @@ class CallGate:
                 return self._follow(owner, run)
 
         if isinstance(self._rule, Debounce) and not (has_started or self._is_continued):
-            history, burst = self._join_burst(history, _decode(sent_data, ComparedCall), self._rule)
+            history, history_data, burst = self._join_burst(history, history_data, self._rule)
             if decision := self._await_burst(history, burst, self._rule):
-                if _encode(history) != history_data:
-                    self._swap(history_key, history_data, history, self._keep_s)
                 return decision
 
-        if WAITING_PROPERTY in self._fields.properties:  # it needs its turn first
-            return None
-
-        # The record comes first, because an owner without one counts as lost.
-        run = _Run(self._key, self._call.nesting)
-        self._swap(self._run_key, run_data, run, LEASE_S)
-        self._swap(history_key, history_data, rules.with_owner(history, self._call, owners, self._now), self._keep_s)
-        self._own_run = run
+        if WAITING_PROPERTY not in self._fields.properties:  # otherwise it needs its turn first
+            self._become_owner(rules.with_owner(history, self._call, owners, self._now), history_data, run_data)
         return None
+
+    def _become_owner(self, history: KeyHistory, history_data: bytes | None, run_data: bytes | None) -> None:
+        run = _Run(self._key, self._call.nesting, debounced_call=self._call if self._policy.debounce else None)
+        # The record comes first, because an owner without one counts as lost.
+        self._swap(self._run_key, run_data, run, LEASE_S)
+        self._swap(_HISTORY_KEY + self._key, history_data, history, self._keep_s)
+        self._own_run = run
+
+    def _may_be_revoked(self, history: KeyHistory) -> bool:
+        return isinstance(self._rule, Debounce) and rules.may_be_revoked(history, self._call)
+
+    def _known_successor(self, history: KeyHistory, mark: bytes | None) -> Superseded | None:
+        """Return the call that has taken this one's place in its burst, or has followed its first run."""
+        if not self._may_be_revoked(history):
+            return None
+        if self._is_continued or history.has_started(self._call):
+            later = rules.successor_of_run(history, self._call)
+            return None if later is None else Superseded(later.id)
+        successor = decode(mark, Successor)
+        if successor is None or successor.superseded_token != self._call.stamp.token:
+            return None
+        return Superseded(successor.id)
+
+    def _without_finished(
+        self, history: KeyHistory, owners: list[ComparedCall], mark: bytes | None
+    ) -> tuple[KeyHistory, list[ComparedCall]]:
+        """With `unique_until`, leave out the owners that had finished before this call, and note their ends."""
+        if isinstance(self._rule, Debounce) or not self._rule.until_finished:
+            return history, owners
+        remaining = []
+        for owner in owners:
+            finished = replace(owner, ended=_end_of(self._app, self._store, owner))
+            has_waited = mark == self._waiting_mark(owner)
+            if has_waited or not rules.is_after_end(self._call, finished, self._fields.parent_id):
+                remaining.append(owner)
+            else:
+                history = rules.with_end(history, finished)
+        return history, remaining
+
+    def _waiting_mark(self, owner: ComparedCall) -> bytes:
+        return f"{self._call.stamp.token} {owner.stamp.token}".encode()
 
     def _swap(self, key: str, old_data: bytes | None, value: Struct, ttl_s: float) -> None:
         if not self._store.compare_and_set(key, old_data, _encode(value), ttl_s):
@@ -306,7 +368,7 @@ class CallGate:
     def _run_of(self, owner: ComparedCall) -> _Run | None:
         """Return the record of an owner or of its replacement, or None if it no longer counts."""
         (data,) = self._store.get_many([RUN_KEY + owner.id])
-        run = _decode(data, _Run)
+        run = decode(data, _Run)
         if run is None:
             return None
         if run.key != self._key and run.nesting <= owner.nesting:  # another call has used the id since
@@ -322,13 +384,11 @@ class CallGate:
 
     def _follow(self, owner: ComparedCall, run: _Run) -> Decision:
         """Return the outcome of an owner, or wait for it."""
-        if self._call.stamp.is_debounced_by_sender:
-            return Superseded()
         if owner.id != self._call.id:
-            self._mark_skipped()
+            self._mark_skipped(self._waiting_mark(owner))
         if run.phase == "ended":
             return self._outcome_of(run, owner)._replace(cleared_links=run.cleared_links)
-        record = self._final_record(owner.id) if run.phase == "replaced" else None
+        record = final_record(self._app, owner.id) if run.phase == "replaced" else None
         if record is not None and record.state != REVOKED:
             return self._outcome_in(record, owner)
         waited_s = self._now - max(owner.started_at, self._call.stamp.sent_at)
@@ -340,10 +400,10 @@ class CallGate:
             return self._failure(owner, TaskError, "has not ended within a week")
         return self._postponed(rules.poll_delay_s(waited_s))
 
-    def _mark_skipped(self) -> None:
+    def _mark_skipped(self, mark: bytes = b"1") -> None:
         """Keep senders from dropping equal calls in favor of this one, which does not run."""
         if isinstance(self._rule, Uniqueness):
-            self._store.set(SKIPPED_KEY + self._call.id, b"1", self._rule.for_s + LEASE_S)
+            self._store.set(self._mark_key, mark, self._rule.for_s + LEASE_S)
 
     def _outcome_of(self, run: _Run, owner: ComparedCall) -> SharedOutcome:
         if run.outcome is not None:
@@ -382,34 +442,44 @@ class CallGate:
         return SharedOutcome(owner.id, error=error_class(text))
 
     def _join_burst(
-        self, history: KeyHistory, last_of_senders: ComparedCall | None, debounce: Debounce
-    ) -> tuple[KeyHistory, Burst]:
-        """Enter this call, and the last one that a sender has debounced, which no worker sees before it is due."""
-        if last_of_senders is not None:
-            history, _ = rules.with_debounced(history, self._call, debounce)
-            history, _ = rules.with_debounced(history, last_of_senders, debounce)
-        return rules.with_debounced(history, self._call, debounce)
+        self, before: KeyHistory, before_data: bytes | None, debounce: Debounce
+    ) -> tuple[KeyHistory, bytes | None, Burst]:
+        """Enter this call. Return the history, its stored form and the call's burst. Raises _ConflictError."""
+        history, burst = rules.with_debounced(before, self._call, debounce)
+        if history == before:
+            return before, before_data, burst
+        self._swap(_HISTORY_KEY + self._key, before_data, history, self._keep_s)
+        # In a long backlog, the history has forgotten this burst by the time that the displaced call comes back.
+        displaced = rules.displaced_call(before, burst)
+        if displaced is not None and rules.may_be_revoked(history, displaced):
+            self._store_successor(displaced, burst.last.id, self._keep_s)
+        return history, _encode(history), burst
+
+    def _store_successor(self, call: ComparedCall, successor_id: str, ttl_s: float) -> None:
+        self._store.set(SUCCESSOR_KEY + call.id, _encode(Successor(successor_id, call.stamp.token)), ttl_s)
 
     def _await_burst(self, history: KeyHistory, burst: Burst, debounce: Debounce) -> Decision:
-        """Wait until the burst is due, and then until its last call has started."""
+        """Wait until the burst is due. A superseded call that needs an outcome waits until the last call has started."""
         late_s = self._now - burst.due_at(debounce)
-        gives_way = self._expects_later_call(history, burst, late_s, debounce)
-        if self._call.stamp.is_debounced_by_sender:
-            return Superseded() if gives_way else None
+        later = self._expected_call(history, burst, late_s, debounce)
+        if later is not None and self._may_be_revoked(history):
+            return Superseded(later.id)
         if late_s < -_EARLY_S:
             return self._postponed(min(-late_s, debounce.wait_s))
-        return self._postponed(rules.poll_delay_s(late_s)) if gives_way else None
+        return None if later is None else self._postponed(rules.poll_delay_s(late_s))
 
-    def _expects_later_call(self, history: KeyHistory, burst: Burst, late_s: float, debounce: Debounce) -> bool:
-        """Return whether a call of the burst that supersedes this one may still start."""
+    def _expected_call(
+        self, history: KeyHistory, burst: Burst, late_s: float, debounce: Debounce
+    ) -> ComparedCall | None:
+        """Return a call of the burst that supersedes this one and may still start."""
         lost_after_s = debounce.wait_s + LEASE_S
         for call in (burst.last, *burst.fallbacks):
             if history.has_started(call) and not self._is_revoked(call.id):
-                return False
+                return None
             if rules.supersedes(call, self._call) and late_s < lost_after_s and not self._is_revoked(call.id):
-                return True
+                return call
             lost_after_s += 2 * rules.poll_delay_s(lost_after_s)  # the next in line needs time to notice
-        return False
+        return None
 
     def _postponed(self, delay_s: float) -> Postponed:
         stamp = self._call.stamp
@@ -419,18 +489,8 @@ class CallGate:
         return Postponed(delay_s, None)
 
     def _is_revoked(self, task_id: str) -> bool:
-        record = self._final_record(task_id)
+        record = final_record(self._app, task_id)
         return record is not None and record.state == REVOKED
-
-    def _final_record(self, task_id: str) -> Record | None:
-        if not self._can_read_results():
-            return None
-        (record,) = self._app._celeriac.result_consumer.backend().read([task_id])
-        return record if record is not None and record.state in READY_STATES else None
-
-    def _can_read_results(self) -> bool:
-        facts = self._app._celeriac.result_consumer.facts()
-        return facts is not None and not facts.addressed
 
     def _ignores_result(self) -> bool:
         ignore_result = self._fields.ignore_result
@@ -443,11 +503,12 @@ class CallGate:
         """Show that the call is running, until `stop`."""
         # Another call would repeat what such a task has committed, so its redelivery gets more time.
         has_commits = self._policy.is_durable or self._policy.is_atomic
-        lease_s = _BACKLOG_S if has_commits else LEASE_S
+        lease_s = BACKLOG_S if has_commits else LEASE_S
         with self._logging_errors():
-            self._update(lease_s, phase="running", outcome=None)
+            self._update(lease_s, phase="running", outcome=None, ended=None)
             if self._own_run is not None:
                 key_renewer.add(self, Lease(self._store, self._run_key, _encode(self._own_run), lease_s))
+        self._started_at = self._app._celeriac.times.wall()
 
     def stop(self) -> None:
         """Stop renewing what `start` has stored. It makes no request."""
@@ -457,19 +518,29 @@ class CallGate:
         """Record that another delivery will continue the run, as for a retry."""
         delay_s = JOURNAL_S if self._policy.is_durable else max(0.0, due_at - self._now)
         with self._logging_errors():
-            self._update(delay_s + _BACKLOG_S, phase="queued", queue=queue, purge=last_purge(self._store, queue)[0])
+            self._update(delay_s + BACKLOG_S, phase="queued", queue=queue, purge=last_purge(self._store, queue)[0])
 
     def record_replaced(self) -> None:
         """Record that another task will store the outcome under the call's id."""
-        has_result = self._can_read_results() and not self._ignores_result()
+        has_result = can_read_results(self._app) and not self._ignores_result()
         with self._logging_errors():
-            self._update(self._keep_s, phase="replaced" if has_result else "ended")
+            if has_result:
+                self._update(self._keep_s, phase="replaced")
+            else:
+                self._update(self._keep_s, phase="ended", ended=(self._app._celeriac.times.wall(), new_id()))
 
-    def record_end(self, outcome: Record | None, cleared_links: tuple[str, ...]) -> None:
+    def record_end(self, outcome: Record | None, cleared_links: tuple[str, ...], runtime_s: float) -> None:
         """Share the outcome, or free the key if the call never started. None is a success whose value cannot be stored."""
         has_succeeded = outcome is None or outcome.state == SUCCESS
+        # A child that writes the result itself has done so before the hooks, so the present time would be too late.
+        ended = (min(self._started_at + runtime_s, self._app._celeriac.times.wall()), new_id())
         end = partial(
-            self._update, self._keep_s, phase="ended", has_succeeded=has_succeeded, cleared_links=cleared_links
+            self._update,
+            self._keep_s,
+            phase="ended",
+            has_succeeded=has_succeeded,
+            cleared_links=cleared_links,
+            ended=ended,
         )
         with self._logging_errors():
             if self._own_run is None:
@@ -488,6 +559,12 @@ class CallGate:
         self.withdraw()
         with self._logging_errors():
             self._mark_skipped()
+
+    def record_superseded(self, successor_id: str) -> None:
+        """Leave the work to a later call, and name that for operators."""
+        self.withdraw()
+        with self._logging_errors():
+            self._store_successor(self._call, successor_id, _EXPLAIN_S)
 
     def withdraw(self) -> None:
         """Leave the work to an equal call."""
@@ -514,7 +591,7 @@ class CallGate:
             return
         # An earlier delivery may have written meanwhile, as when a durable task is woken while it suspends.
         (data,) = self._store.get_many([self._run_key])
-        stored = _decode(data, _Run)
+        stored = decode(data, _Run)
         if stored is not None and (stored.key, stored.nesting) == (run.key, run.nesting):
             self._store.compare_and_set(self._run_key, data, _encode(run), ttl_s)
 
@@ -533,8 +610,8 @@ class CallGate:
 
 def _compared_call(fields: RequestFields, stamp: SendStamp | None, now: float) -> ComparedCall:
     """Describe a delivery. A call without a time of sending, or with one in the future, counts as sent now."""
-    stamp = stamp or SendStamp(fields.id, now)
-    if stamp.arrived_at is None and not stamp.is_debounced_by_sender:
+    stamp = stamp or SendStamp(fields.id, now, is_step=bool(fields.parent_id))
+    if stamp.arrived_at is None:
         stamp = replace(stamp, sent_at=min(stamp.sent_at, now), arrived_at=now)
     tick = fields.headers.get(TICK_HEADER)
     is_tick = isinstance(tick, dict) and fields.id in (tick.get("id"), tick.get("task_id"))
@@ -546,7 +623,13 @@ def _compared_call(fields: RequestFields, stamp: SendStamp | None, now: float) -
         root_id=fields.root_id or fields.id,
         nesting=fields.replaced_task_nesting,
         runs_for=decode_scope(fields.cancel_scope).owners if names_replaced_tasks else (),
+        has_dependents=has_dependents(fields, stamp),
     )
+
+
+def has_dependents(fields: RequestFields, stamp: SendStamp) -> bool:
+    """Return whether a callback or a workflow needs the outcome of a call."""
+    return bool(stamp.is_step or fields.is_linked or fields.group or fields.replaced_task_nesting)
 
 
 def _passes_value_on(fields: RequestFields) -> bool:
@@ -577,10 +660,59 @@ def _is_retry_after(run: _Run, fields: RequestFields) -> bool:
     return any(caller is not None and caller.attempt for caller in map(caller_of, steps))
 
 
-def _decode(data: bytes | None, kind: type[T]) -> T | None:
-    with suppress(msgspec.DecodeError):  # a record in another format is replaced
-        return None if data is None else msgspec.msgpack.decode(data, type=kind)
-    return None
+def _end_of(app: AppLike, store: AtomicKvStore, owner: ComparedCall) -> Moment | None:
+    """Return when an owner has got its final state, or None if it has none or is lost."""
+    if owner.ended is not None:
+        return owner.ended
+    (data,) = store.get_many([RUN_KEY + owner.id])
+    run = decode(data, _Run)
+    if run is None:
+        return None
+    if run.phase == "ended":
+        return run.ended
+    # A replacement or a node stores a result without updating the record, and a child may store it first.
+    done_at = _date_of_result(app, owner.id)
+    if done_at is None or (run.phase != "replaced" and done_at <= owner.started_at):  # the id was used before
+        return None
+    return done_at, ""
+
+
+def _date_of_result(app: AppLike, task_id: str) -> float | None:
+    record = final_record(app, task_id)
+    if record is None:
+        return None
+    try:
+        date_done = datetime.fromisoformat(app._celeriac.decode_result(record).date_done or "")
+    except (DecodeError, SecurityError, ValueError):
+        return None
+    return aware(date_done).timestamp() - _DATE_ERROR_S
+
+
+def last_end_of(app: AppLike, store: AtomicKvStore, key: str, *, sent_since: float) -> Moment | None:
+    """Return when a run of a key has last finished. Of the runs before the newest, older calls are left out."""
+    (data,) = store.get_many([_HISTORY_KEY + key])
+    owners = (decode(data, KeyHistory) or KeyHistory()).owners
+    recent = [owner for owner in owners if owner is owners[-1] or owner.stamp.sent_at > sent_since]
+    return max(filter(None, (_end_of(app, store, owner) for owner in recent)), default=None)
+
+
+def _history_for_operators(store: AtomicKvStore, key: str) -> KeyHistory:
+    """Return the history of a debounced key, with the last call that a sender has noted, which no worker may have seen."""
+    history_data, last_data = store.get_many([_HISTORY_KEY + key, rules.LAST_KEY + key])
+    history = decode(history_data, KeyHistory) or KeyHistory()
+    last = decode(last_data, ComparedCall)
+    return history if last is None else replace(history, bursts=(Burst(last.stamp.sent_at, last), *history.bursts))
+
+
+def successors_of_runs(store: AtomicKvStore, task_ids: Sequence[str]) -> dict[str, str]:
+    """Return the debounced calls that have started and must not run again, each with the id of the later call."""
+    runs = [decode(data, _Run) for data in store.get_many([RUN_KEY + task_id for task_id in task_ids])]
+    calls = [(run.debounced_call, run.key) for run in runs if run is not None and run.debounced_call is not None]
+    successors = {}
+    for call, key in calls:
+        if later := rules.successor_of_run(_history_for_operators(store, key), call):
+            successors[call.id] = later.id
+    return successors
 
 
 def forget_revoked_calls(app: AppLike, task_ids: Sequence[str], *, cleaning_up: Container[str]) -> None:
@@ -594,7 +726,7 @@ def forget_revoked_calls(app: AppLike, task_ids: Sequence[str], *, cleaning_up: 
         records = store.get_many([RUN_KEY + task_id for task_id in task_ids])
         freed_keys = []
         for task_id, data in zip(task_ids, records, strict=True):
-            run = _decode(data, _Run)
+            run = decode(data, _Run)
             if run is not None and run.phase == "queued" and task_id not in cleaning_up:
                 store.compare_and_set(RUN_KEY + task_id, data, None, None)
             if run is None or run.phase != "ended":

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from celeriac._client.protocols import TaskLike
 from celeriac._core.engine.effects import FinalState
+from celeriac._core.engine.settle import SUPERSEDED_FINAL
 from celeriac._core.execution.body import raised_outcome
 from celeriac._core.execution.failures import failure_record, require_fit
 from celeriac._core.logs import tasks as log_tasks
@@ -27,10 +28,6 @@ from celeriac._core.wire.records import RecordHead, encode_success
 from celeriac._features.equal_calls.gate import CallGate, Postponed, SharedOutcome, Superseded
 from celeriac.worker.child.guards import UNAVAILABLE_DELAY_S, DeliveredCall, RunGuard
 from celeriac.worker.child.outcome import ACK, OutcomeBuilder
-
-_SUPERSEDED = FinalState(
-    states.REVOKED, "TaskRevokedError", ("superseded by a later call",), discard_reason="superseded"
-)
 
 
 class EqualCallGuard(RunGuard):
@@ -58,13 +55,14 @@ class EqualCallGuard(RunGuard):
             log_tasks.message_postponed(message.id, message.task, error)
             decision = Postponed(UNAVAILABLE_DELAY_S)
         if isinstance(decision, Superseded):
-            self._gate.withdraw()
-            return _SUPERSEDED
+            self._gate.record_superseded(decision.successor_id)
+            return SUPERSEDED_FINAL
         if decision is not None:
             skips_limits = builder.policy.limits is not None and not message.ordered
-            return _requeue(message, builder, decision, skips_limits=skips_limits)
+            return _requeue(message, builder, decision, is_waiting=skips_limits or builder.policy.debounce is not None)
         if WAITING_PROPERTY in builder.fields.properties:
-            return _requeue(message, builder, Postponed(0.0), skips_limits=False)
+            # A due message may have passed a backlog, in which the later calls of its burst have not been seen yet.
+            return _requeue(message, builder, Postponed(0.0), is_waiting=False)
         return None
 
     def start(self) -> None:
@@ -89,7 +87,7 @@ class EqualCallGuard(RunGuard):
             gate.record_replaced()
         elif result.state == states.IGNORED:
             text = f"task {builder.fields.task}[{builder.fields.id}] has raised Ignore, so it has no result"
-            self.record_final_state(raised_outcome(TaskError(text)))
+            self.record_final_state(raised_outcome(TaskError(text), outcome.runtime_s))
         elif result.state == states.SUCCESS or (result.state == states.FAILURE and run.ended_by is None):
             self.record_final_state(outcome)
         # Otherwise the node decides, and a failure path or another delivery follows.
@@ -104,7 +102,8 @@ class EqualCallGuard(RunGuard):
         if outcome.state == states.REVOKED:
             self._gate.record_revoked()
         elif not builder.run.retry_calls:
-            self._gate.record_end(_shared_record(builder, outcome), cleared_links(builder.fields, builder.run.context))
+            links = cleared_links(builder.fields, builder.run.context)
+            self._gate.record_end(_shared_record(builder, outcome), links, outcome.runtime_s)
 
 
 def _has_expired(message: Message, builder: OutcomeBuilder) -> bool:
@@ -112,11 +111,11 @@ def _has_expired(message: Message, builder: OutcomeBuilder) -> bool:
     return expires_at is not None and expires_at <= builder.env.clock.wall()
 
 
-def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *, skips_limits: bool) -> JobResult:
+def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *, is_waiting: bool) -> JobResult:
     """Delay a message. A copy takes its place if it needs other properties, or is already acknowledged."""
     properties = dict(builder.fields.properties)
     properties.pop(WAITING_PROPERTY, None)
-    if skips_limits:
+    if is_waiting:
         properties[WAITING_PROPERTY] = True
     if postponed.new_stamp is not None:
         properties[STAMP_PROPERTY] = postponed.new_stamp.encode()
@@ -124,8 +123,9 @@ def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *,
         message = replace(message, properties=encode_mapping("properties", properties))
     elif builder.policy.acks_late is not False:
         return JobResult(states.SKIPPED, Release(postponed.delay_s))
+    eta_at = builder.env.clock.wall() + postponed.delay_s if postponed.delay_s else None
     # Without the exchange, which could route it to other queues again.
-    copy = replace(message, eta_at=builder.env.clock.wall() + postponed.delay_s, exchange="", routing_key="")
+    copy = replace(message, eta_at=eta_at, exchange="", routing_key="")
     return JobResult(states.SKIPPED, ACK, follow_ups=(copy,))
 
 

@@ -8,15 +8,24 @@ started late enough to see what its sender had written. Times are POSIX seconds.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
+from contextlib import suppress
 from operator import attrgetter
+from typing import TypeVar
 
+import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.equal_calls import SendStamp
+from celeriac._core.model.equal_calls import Moment, SendStamp
 from celeriac._core.model.policy import Debounce, Uniqueness
 
+T = TypeVar("T")
+
+LAST_KEY = "debounce-last:"
+SKEW_MAX_S = 86400.0
+"""The greatest difference between clocks that logical times make up for."""
 _REMEMBERED_MAX = 16
 """The number of owners, and of bursts, that a key keeps. A call that belongs to an older one may run."""
 _FALLBACKS_MAX = 3
@@ -40,11 +49,23 @@ class ComparedCall(Struct, frozen=True, omit_defaults=True):
     """Set for an owner."""
     runs_for: tuple[str, ...] = ()
     """For part of a replacement, the ids of the calls in whose name it runs, if its message tells all of them."""
+    has_dependents: bool = False
+    """Whether a callback or a workflow needs its outcome."""
+    ended: Moment | None = None
+    """With `unique_until`, when an owner has finished. The next owner notes it, so that later calls need not look."""
 
     @property
-    def order(self) -> tuple[float, str]:
+    def order(self) -> Moment:
         """A value that is greater for a later call."""
-        return self.stamp.sent_at, self.stamp.token
+        return self.stamp.order
+
+
+class Successor(Struct, frozen=True):
+    """The call in favor of which a debounced call is revoked."""
+
+    id: str
+    superseded_token: str
+    """The token of the revoked call, whose id may be used again."""
 
 
 class Burst(Struct, frozen=True):
@@ -83,6 +104,32 @@ class KeyHistory(Struct, frozen=True, omit_defaults=True):
         return any(owner.stamp.token == call.stamp.token for owner in self.owners)
 
 
+def decode(data: bytes | None, kind: type[T]) -> T | None:
+    """Return a stored value, or None if there is none."""
+    with suppress(msgspec.DecodeError):  # a record in another format is replaced
+        return None if data is None else msgspec.msgpack.decode(data, type=kind)
+    return None
+
+
+def stamped_after(stamp: SendStamp, event: Moment | None) -> SendStamp:
+    """Give a call the logical time that puts it after an event."""
+    if event is None or event < (stamp.sent_at, stamp.token) or event[0] > stamp.sent_at + SKEW_MAX_S:
+        return replace(stamp, logical_at=stamp.sent_at)
+    return replace(stamp, logical_at=math.nextafter(event[0], math.inf))
+
+
+def with_end(history: KeyHistory, finished: ComparedCall) -> KeyHistory:
+    """Record when an owner has finished."""
+    owners = (finished if owner.stamp.token == finished.stamp.token else owner for owner in history.owners)
+    return replace(history, owners=tuple(owners))
+
+
+def is_after_end(call: ComparedCall, owner: ComparedCall, parent_id: str | None) -> bool:
+    """Return whether a call was made after an owner had finished. The steps that follow the owner always were."""
+    is_next_step = call.stamp.is_step and parent_id == owner.id
+    return owner.ended is not None and (is_next_step or call.order > owner.ended)
+
+
 def with_owner(history: KeyHistory, call: ComparedCall, lost: Collection[ComparedCall], now: float) -> KeyHistory:
     """Record that a call starts, in place of the owners that are `lost`."""
     others = [owner for owner in history.owners if owner not in lost and owner.stamp.token != call.stamp.token]
@@ -94,6 +141,8 @@ def with_debounced(history: KeyHistory, call: ComparedCall, debounce: Debounce) 
     """Add a call to its burst, or begin one. Return the history and that burst. Idempotent."""
     bursts = list(history.bursts)
     for index, burst in enumerate(bursts):
+        if _has_run_before_commit(history, burst, call):  # the calls of a long transaction form a burst of their own
+            continue
         if burst.began_at - debounce.wait_s < call.stamp.sent_at < burst.ends_at(debounce):
             bursts[index] = burst.with_call(call)
             return replace(history, bursts=tuple(bursts)), bursts[index]
@@ -101,12 +150,44 @@ def with_debounced(history: KeyHistory, call: ComparedCall, debounce: Debounce) 
     return replace(history, bursts=tuple(bursts[-_REMEMBERED_MAX:])), bursts[-1]
 
 
+def _has_run_before_commit(history: KeyHistory, burst: Burst, call: ComparedCall) -> bool:
+    """Return whether the run that stands for a burst has started too early to stand for a call."""
+    own_runs = [owner for owner in history.owners if owner.stamp.token == burst.last.stamp.token]
+    runs = [*own_runs, *_later_owners(history, burst.last)]
+    return any(owner.started_at < _committed_by(call.stamp) for owner in runs)
+
+
+def displaced_call(before: KeyHistory, burst: Burst) -> ComparedCall | None:
+    """Return the call that was waiting as the last of a burst, if another has just taken that place."""
+    waiting = [earlier.last for earlier in before.bursts if not before.has_started(earlier.last)]
+    return next((call for call in burst.fallbacks[:1] if call in waiting), None)
+
+
+def may_be_revoked(history: KeyHistory, call: ComparedCall) -> bool:
+    """Return whether a superseded call needs no outcome. A later call with its id does, because they have one result."""
+    known = (*history.owners, *(burst.last for burst in history.bursts))
+    return not call.has_dependents and not any(other.id == call.id and supersedes(other, call) for other in known)
+
+
+def successor_of_run(history: KeyHistory, call: ComparedCall) -> ComparedCall | None:
+    """Return the call because of which a debounced call that has started is revoked instead of running again."""
+    later_calls = [burst.last for burst in history.bursts if burst.began_at > call.stamp.sent_at]
+    waiting = [later for later in later_calls if supersedes(later, call) and not history.has_started(later)]
+    successors = [*waiting, *_later_owners(history, call)]
+    return successors[0] if successors and may_be_revoked(history, call) else None
+
+
 def owners_for(history: KeyHistory, call: ComparedCall, rule: Uniqueness | Debounce) -> list[ComparedCall]:
     """Return the other calls whose run can stand for this one."""
+    if isinstance(rule, Debounce):
+        return _later_owners(history, call)
     others = [owner for owner in history.owners if owner.stamp.token != call.stamp.token]
-    if isinstance(rule, Uniqueness):
-        return [owner for owner in others if _is_duplicate(call, owner, rule)]
-    return [owner for owner in others if supersedes(owner, call) and owner.started_at >= _committed_by(call.stamp)]
+    return [owner for owner in others if _is_duplicate(call, owner, rule)]
+
+
+def _later_owners(history: KeyHistory, call: ComparedCall) -> list[ComparedCall]:
+    committed_by = _committed_by(call.stamp)
+    return [owner for owner in history.owners if supersedes(owner, call) and owner.started_at >= committed_by]
 
 
 def _is_duplicate(call: ComparedCall, owner: ComparedCall, rule: Uniqueness) -> bool:
@@ -120,9 +201,7 @@ def _is_duplicate(call: ComparedCall, owner: ComparedCall, rule: Uniqueness) -> 
 
 def supersedes(later: ComparedCall, call: ComparedCall) -> bool:
     """Return whether a debounced call gives way to another."""
-    if later.stamp.is_debounced_by_sender and call.stamp.is_debounced_by_sender:
-        return False  # their senders have decided that by tickets, which hold whatever the clocks say
-    return later.order > call.order
+    return later.order > call.order and later.stamp.token != call.stamp.token
 
 
 def _committed_by(stamp: SendStamp) -> float:

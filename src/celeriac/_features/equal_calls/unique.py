@@ -15,6 +15,9 @@ The first call may turn out never to run, and an equal call must then be sent ag
 - ``unique-skipped:ID`` exists if a worker has decided that the call does not run. It is a key of its own, because the
   worker may write it before the sender has written the others.
 - ``unique-expiry:ID`` has the time at which the call expires. In a backlog, that is long before a worker sees the call.
+
+With ``unique_until="finished"``, the name of the claimed key also has the moment at which the last run has finished. Each
+end of a run thus gives the senders a new key, and no worker has to delete one that a sender may be about to write.
 """
 
 from __future__ import annotations
@@ -31,13 +34,15 @@ from celeriac._client.calls import EncodedCall
 from celeriac._client.key_secret import key_secret
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.limits.keys import argument_key, digest_of
+from celeriac._core.model.equal_calls import Moment
 from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.introspection import signature_of
-from celeriac._core.model.policy import KeyArgument
+from celeriac._core.model.message import Record
+from celeriac._core.model.policy import KeyArgument, Uniqueness
 from celeriac._core.model.ports import AtomicKvStore, BrokerAdmin
 from celeriac._core.model.shield import shield
-from celeriac._core.model.states import PENDING, RETRY
+from celeriac._core.model.states import PENDING, READY_STATES, RETRY
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.wire.headers import aware
 
@@ -99,15 +104,24 @@ def _is_default(value: object, parameter: Parameter) -> bool:
     return False
 
 
-def send_once(app: AppLike, key: str, for_s: float, encoded: EncodedCall, publish: Callable[[], object]) -> str:
-    """Call `publish` unless a task with this key was sent in the last `for_s` seconds, and neither purged nor forgotten.
+def send_once(
+    app: AppLike,
+    key: str,
+    rule: Uniqueness,
+    encoded: EncodedCall,
+    publish: Callable[[], object],
+    *,
+    last_end: Moment | None,
+) -> str:
+    """Call `publish` unless a task with this key was sent within the period, and neither purged nor forgotten.
 
     Args:
         app: The app.
         key: The result of `call_key`.
-        for_s: Seconds in which equal calls give one task.
+        rule: The task's options.
         encoded: The call that `publish` sends.
         publish: Publishes the message. Its errors propagate.
+        last_end: With `unique_until`, when the last run of the key has finished. Earlier calls do not count.
 
     Returns:
         The id of the one task: that of `encoded`, or that of the earlier call.
@@ -117,6 +131,8 @@ def send_once(app: AppLike, key: str, for_s: float, encoded: EncodedCall, publis
         BackendUnavailable: The state store cannot be reached. Nothing was sent.
     """
     message = encoded.message
+    if last_end is not None:
+        key = f"{key}@{last_end[0]!r}/{last_end[1]}"
     claim = _CLAIMED + message.id.encode()
     backoff = Backoff(_POLL_FIRST_S, _POLL_MAX_S)
     deadline = time.monotonic() + _WAIT_MAX_S
@@ -128,11 +144,11 @@ def send_once(app: AppLike, key: str, for_s: float, encoded: EncodedCall, publis
                 f"option unique_for of task {key.partition(':')[2].rpartition(':')[0]}"
             )
             if store.add_if_absent(key, claim, _CLAIM_S):
-                _publish_claimed(store, key, for_s, encoded, publish)
+                _publish_claimed(store, key, rule.for_s, encoded, publish)
                 return message.id
             (value,) = store.get_many([key])
             if value is not None and value.startswith(_SENT):
-                if _still_counts(app, store, first_id := value[len(_SENT) :].decode()):
+                if _still_counts(app, store, rule, first_id := value[len(_SENT) :].decode()):
                     return first_id
                 store.compare_and_set(key, value, None, None)
         finally:
@@ -169,7 +185,7 @@ def last_purge(store: AtomicKvStore, queue: str) -> list[str]:
     return purge
 
 
-def _still_counts(app: AppLike, store: AtomicKvStore, task_id: str) -> bool:
+def _still_counts(app: AppLike, store: AtomicKvStore, rule: Uniqueness, task_id: str) -> bool:
     """Return False if a call that was sent has since been forgotten or skipped, has expired, or may have been purged."""
     call, skipped, expires_at = store.get_many([CALL_KEY + task_id, SKIPPED_KEY + task_id, _EXPIRY_KEY + task_id])
     if call is None or skipped is not None:
@@ -178,6 +194,8 @@ def _still_counts(app: AppLike, store: AtomicKvStore, task_id: str) -> bool:
         (run,) = store.get_many([RUN_KEY + task_id])
         if run is None:
             return False
+    if rule.until_finished and final_record(app, task_id) is not None:  # it may have failed without starting
+        return False
     queue, purge_before = json.loads(call)
     purge, *survivors = last_purge(store, queue)
     if purge in {"", purge_before} or task_id in survivors:
@@ -186,6 +204,20 @@ def _still_counts(app: AppLike, store: AtomicKvStore, task_id: str) -> bool:
         return False
     (record,) = app._celeriac.result_consumer.backend().read([task_id])
     return record is not None and record.state not in {PENDING, RETRY}
+
+
+def can_read_results(app: AppLike) -> bool:
+    """Return whether any process can read the result of a call, and not only its sender."""
+    facts = app._celeriac.result_consumer.facts()
+    return facts is not None and not facts.addressed
+
+
+def final_record(app: AppLike, task_id: str) -> Record | None:
+    """Return the stored result of a call, if it is final and can be read."""
+    if not can_read_results(app):
+        return None
+    (record,) = app._celeriac.result_consumer.backend().read([task_id])
+    return record if record is not None and record.state in READY_STATES else None
 
 
 def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:

@@ -13,7 +13,6 @@ from functools import lru_cache
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac._core.model.ports import AtomicKvStore, Broker, StateBackend
 from celeriac._core.model.ports.markers import ScopeCheck
-from celeriac._core.model.ports.stores import KvEntry
 from celeriac._core.model.state_keys import KEY_FAMILIES, Owner, lasting_prefixes
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
 from celeriac.adapters.base.identity import BrokerIdentity, short_digest
@@ -141,12 +140,3 @@ class ScopedKv(AtomicKvStore):
         if new is not None and key.startswith(self._lasting_prefixes):
             note_lasting(self._identity, stored_key)
         return self._kv.compare_and_set(stored_key, old, new, ttl_s)
-
-    def get_then_incr(self, keys: Sequence[str], counter: str) -> tuple[Sequence[bytes | None], int]:
-        """See `AtomicKvStore.get_then_incr`."""
-        return self._kv.get_then_incr(self._keys(keys), self._key(counter))
-
-    def replace_then_set(self, old: bytes, entry: KvEntry, others: Sequence[KvEntry]) -> bool:
-        """See `AtomicKvStore.replace_then_set`."""
-        scoped_entry, *scoped_others = [(self._key(key), value, ttl_s) for key, value, ttl_s in (entry, *others)]
-        return self._kv.replace_then_set(old, scoped_entry, scoped_others)

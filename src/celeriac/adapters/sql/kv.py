@@ -9,7 +9,6 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import postgresql
 
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.ports.stores import KvEntry
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base.kv import add_to_counter, check_entry, check_key, check_swap, check_ttl
 from celeriac.adapters.sql.by_key import delete_rows, delete_some
@@ -17,7 +16,7 @@ from celeriac.adapters.sql.database import BATCH_ROWS, Row, put
 from celeriac.adapters.sql.dialects import NOW, ORACLE, POSTGRESQL, expiry
 from celeriac.adapters.sql.expiring import ExpiringTables
 from celeriac.adapters.sql.schema import kv
-from celeriac.adapters.sql.statements import array_parameter, fetch, fetch_and_commit, submit
+from celeriac.adapters.sql.statements import array_parameter, fetch, submit
 
 _IS_ALIVE = kv.c.expires_at > NOW
 _EXPIRY = NOW + sa.bindparam("ttl_s", type_=kv.c.expires_at.type)
@@ -26,10 +25,10 @@ _REPLACE = kv.update().where(*_MATCHES).values(data=sa.bindparam("new"), expires
 _REPLACE_FOR_EVER = _REPLACE.values(expires_at=expiry(None))
 
 
-def _upsert(*conditions: sa.ColumnElement[bool], overwrites: sa.ColumnElement[bool] | None = None) -> Any:
-    """Return PostgreSQL's statement that sets a key if the conditions hold."""
+def _upsert(overwrites: sa.ColumnElement[bool] | None = None) -> Any:
+    """Return PostgreSQL's statement that sets a key, and an existing one only if `overwrites` holds."""
     row = sa.select(sa.bindparam("key", type_=sa.LargeBinary), sa.bindparam("new", type_=sa.LargeBinary), _EXPIRY)
-    insert = postgresql.insert(kv).from_select(["name", "data", "expires_at"], row.where(*conditions))
+    insert = postgresql.insert(kv).from_select(["name", "data", "expires_at"], row)
     changes = {"data": insert.excluded.data, "expires_at": insert.excluded.expires_at}
     return insert.on_conflict_do_update(index_elements=[kv.c.name], set_=changes, where=overwrites)
 
@@ -40,16 +39,7 @@ _SET = _upsert()
 _REPLACE_ROUNDED = _REPLACE.values(expires_at=sa.func.ceil(_EXPIRY / 60) * 60).returning(kv.c.expires_at)
 """Rounds the expiry up to a minute. An update that leaves that indexed column as it is writes no index entries."""
 _ROUNDED_ABOVE_S = 7 * 86400.0
-_HAS_VALUE = sa.select(kv.c.name).where(kv.c.name == sa.bindparam("if_key"), kv.c.data == sa.bindparam("if_value"))
-_SET_IF = _upsert(_HAS_VALUE.exists())
 _GET = sa.select(kv.c.name, kv.c.data).where(kv.c.name == sa.any_(array_parameter(kv.c.name, "keys")), _IS_ALIVE)
-_NEXT_NUMBER = sa.cast(sa.cast(sa.func.encode(kv.c.data, "escape"), sa.BigInteger) + 1, sa.Text)
-_COUNT = (
-    postgresql.insert(kv)
-    .values(name=sa.bindparam("key"), data=b"1", expires_at=expiry(None))
-    .on_conflict_do_update(index_elements=[kv.c.name], set_={"data": sa.func.decode(_NEXT_NUMBER, "escape")})
-    .returning(kv.c.data)
-)
 
 
 class SqlKv(AtomicKvStore):
@@ -122,19 +112,6 @@ class SqlKv(AtomicKvStore):
         for names in batched([key.encode() for key in keys], BATCH_ROWS):
             self._tables.write(_renew_all, names, ttl_s)
 
-    def get_then_incr(self, keys: Sequence[str], counter: str) -> tuple[Sequence[bytes | None], int]:
-        """Read keys, and then add 1 to a counter."""
-        if self._family != POSTGRESQL:
-            return super().get_then_incr(keys, counter)
-        check_key(counter)
-        return self._tables.write(_get_then_incr, [key.encode() for key in keys], counter)
-
-    def replace_then_set(self, old: bytes, entry: KvEntry, others: Sequence[KvEntry]) -> bool:
-        """Set all entries if the first one has the value `old`, and return whether it had."""
-        if self._family != POSTGRESQL:
-            return super().replace_then_set(old, entry, others)
-        return self._tables.write(_replace_then_set, old, _parameters(*entry), [_parameters(*one) for one in others])
-
 
 def _parameters(key: str, value: bytes, ttl_s: float) -> Row:
     check_entry(key, value, ttl_s)
@@ -148,21 +125,6 @@ def _set_all(conn: sa.Connection, entries: Sequence[Row]) -> None:
 
 def _renew_all(conn: sa.Connection, names: Sequence[bytes], ttl_s: float) -> None:
     conn.execute(kv.update().where(kv.c.name.in_(names), _IS_ALIVE).values(expires_at=expiry(ttl_s)))
-
-
-def _get_then_incr(conn: sa.Connection, names: list[bytes], counter: str) -> tuple[list[bytes | None], int]:
-    reply = submit(conn, _GET, {"keys": names})
-    (count,) = fetch_and_commit(conn, _COUNT, {"key": counter.encode()})
-    found = {row.name: row.data for row in reply.all()}
-    return [found.get(name) for name in names], int(count.data)
-
-
-def _replace_then_set(conn: sa.Connection, old: bytes, entry: Row, others: Sequence[Row]) -> bool:
-    submit(conn, _REPLACE, entry | {"old": old})
-    condition = {"if_key": entry["key"], "if_value": entry["new"]}
-    for other in others:
-        submit(conn, _SET_IF, other | condition)
-    return bool(fetch_and_commit(conn, _HAS_VALUE, condition))
 
 
 def get_many(conn: sa.Connection, keys: Sequence[str]) -> list[bytes | None]:

@@ -471,6 +471,7 @@ class Node:
             records=frame.records,
             follow_ups=frame.follow_ups and on_server_clock(frame.follow_ups, self._context.broker.server_clock()),
             retiring=frame.retiring,
+            is_superseded=frame.summary is not None and frame.summary.discard_reason == "superseded",
         )
 
     def _from_spawner(self, events: list[ev.Event]) -> None:

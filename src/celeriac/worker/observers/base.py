@@ -9,6 +9,7 @@ from typing import cast
 
 from celeriac._core.engine.effects import FinalState, InterruptJob, SettleItem
 from celeriac._core.engine.events import Arrival, StopRequested
+from celeriac._core.engine.settle import SUPERSEDED_FINAL
 from celeriac._core.engine.state import InFlightJob
 from celeriac._core.model.durable import COPY_BYTES
 from celeriac._core.model.message import Delivery, Head, Release
@@ -209,6 +210,9 @@ class Observers:
             # The child ran only the failure path. If it could not, the message is delivered again.
             if job.final is not None and type(done.verdict) is not Release:
                 self.tell(self.watching, "on_ended", job.head, job.arrival.delivery, job.final)
+            return
+        if done.summary is not None and done.summary.discard_reason == "superseded":
+            self.tell(self.watching, "on_ended", job.head, job.arrival.delivery, SUPERSEDED_FINAL)
             return
         if done.state == REVOKED and job.task.is_durable:  # its failure path follows
             return

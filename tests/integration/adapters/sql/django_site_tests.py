@@ -294,11 +294,11 @@ def check_transactions():
 
 def check_debounce():
     last = app.tasks["last"]
-    first = last.delay()
+    last.delay()
     with rolled_back():
         last.delay()
         last.delay_on_commit()
-    assert (stored(), app.operations.tasks.why(first.id).kind) == (1, "not_due")
+    assert stored() == 1
     with transaction.atomic():
         last.delay()
         last.delay_on_commit()

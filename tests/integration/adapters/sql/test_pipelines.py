@@ -2,7 +2,6 @@
 
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import psycopg
@@ -13,7 +12,6 @@ from celeriac import Celeriac
 from celeriac._core.model.chords import ChordHeader, HeaderResult
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.message import Ack, Claim, Record, Settlement
-from celeriac._features.equal_calls.debounce import successor_of
 from celeriac.adapters.sql.backend import SqlBackend
 from celeriac.adapters.sql.results import result_channel
 from celeriac.adapters.sql.statements import LISTENER_LOCK
@@ -61,7 +59,7 @@ def test_the_round_trips_of_the_usual_operations(postgres_server, opened):
     assert within(2, backend.chords.add_result, parts[3]).entries == (b"0", b"1", b"2", b"3")
 
 
-def test_a_unique_or_debounced_send_takes_four_round_trips(postgres_server):
+def test_a_unique_or_debounced_send_takes_few_round_trips(postgres_server):
     url = postgres_server.new_database()
     with Celeriac(broker=url, set_as_current=False) as app:
         unique = app.task(name="unique", unique_for=600)(lambda key: key)
@@ -72,19 +70,8 @@ def test_a_unique_or_debounced_send_takes_four_round_trips(postgres_server):
         for task in (unique, unique, debounced, debounced):
             probe.requests.clear()
             ids.append(task.delay(1).id)
-            assert len(probe.requests) == 4, probe.requests
+            assert len(probe.requests) == (4 if task is unique else 3), probe.requests
         assert ids[0] == ids[1]
-        assert sql(url, "SELECT task_id FROM celeriac_cancellation") == [(ids[2],)]
-        assert successor_of(app, ids[2]) == ids[3]
-
-
-def test_of_concurrent_debounced_sends_exactly_one_remains(postgres_server):
-    url = postgres_server.new_database()
-    with Celeriac(broker=url, set_as_current=False) as app, ThreadPoolExecutor(4) as threads:
-        debounced = app.task(name="debounced", debounce=600)(lambda key: key)
-        ids = {result.id for result in threads.map(debounced.delay, [1] * 24)}
-        (last,) = ids - {task_id for (task_id,) in sql(url, "SELECT task_id FROM celeriac_cancellation")}
-        assert [task_id for task_id in ids if not successor_of(app, task_id)] == [last]
 
 
 def test_a_result_notifies_only_a_channel_whose_listener_has_its_lock(postgres_server, opened):

@@ -12,6 +12,7 @@ import pytest
 
 from celeriac import Celeriac, group
 from celeriac.testing import start_worker
+from celeriac.testing.clock import SandboxClock
 from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site
@@ -64,6 +65,39 @@ def test_the_other_calls_choose_another_to_run_when_their_owner_is_terminated(sh
         _, successor = started(shop, name)
         assert values == [successor] * 2
     assert started(shop, "debounced") == [2, 1]
+
+
+def test_a_unique_task_can_be_called_again_as_soon_as_its_result_is_seen(shop):
+    task = shop.app.tasks["finished"]
+    shop.start_worker("-c", "1")
+    terminated = task.delay("finished", 0)
+    eventually(lambda: started(shop, "finished"))
+    assert task.delay("finished", -1).id == terminated.id
+    terminated.revoke(terminate=True)
+    eventually(terminated.ready)
+    owner = task.delay("finished", 1)
+    eventually(lambda: started(shop, "finished") == [0, 1])
+    queued = send_chains(shop, "finished", [-1, -1])
+    (shop.folder / "open").touch()
+    assert owner.get(WAIT_S) == 1
+    for revision in range(2, 20, 2):
+        assert task.delay("finished", revision).get(WAIT_S) == revision
+        assert send_chains(shop, "finished", [revision + 1]).get(WAIT_S) == [revision + 1]
+    assert queued.get(WAIT_S) == [1, 1]
+
+
+def test_a_burst_runs_once_although_a_backlog_lies_between_its_calls(shop):
+    tasks = shop.app.tasks
+    (shop.folder / "open").touch()
+    shop.app._celeriac.times = SandboxClock()  # it stands still, so the calls form a burst however slow this process is
+    first = tasks["last"].delay("last", 1)
+    for _ in range(6):
+        tasks["sleep"].delay(0.15)
+    last = tasks["last"].delay("last", 2)
+    worker = shop.start_worker("-c", "1", "-l", "info")
+    eventually(lambda: first.ready() and last.ready())
+    assert (first.state, started(shop, "last")) == ("REVOKED", [2])
+    eventually(lambda: f"[{first.id}] revoked: superseded by a later call" in worker.output())
 
 
 def test_revoking_a_ready_call_frees_its_key_without_a_worker(shop):

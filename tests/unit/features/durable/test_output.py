@@ -252,7 +252,7 @@ def test_calls_that_share_a_run_each_have_its_stream(app, sandbox, did, options)
         emit(len(did))
         fail_once(did)
 
-    first = answer.apply_async(task_id="first")
+    first = answer.apply_async(task_id="first", link_error=answer.si())
     sandbox.advance(10)
     second = answer.apply_async(task_id="second")
     sandbox.advance(500)

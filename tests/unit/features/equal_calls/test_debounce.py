@@ -16,6 +16,7 @@ from celeriac.cli import main
 from celeriac.exceptions import BackendUnavailable, ImproperlyConfigured, TaskRevokedError
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
+from support.ways import clock_off_by, in_batch, in_transaction
 
 
 @pytest.fixture
@@ -95,6 +96,8 @@ def test_a_call_without_a_state_store_is_refused():
 
 SENDERS = {
     "delay": lambda task, n: task.delay(n),
+    "batch": in_batch,
+    "transaction": in_transaction,
     "adelay": lambda task, n: asyncio.run(task.adelay(n)),
     "signature": lambda task, n: task.s(n).delay(),
     "async signature": lambda task, n: asyncio.run(task.s(n).adelay()),
@@ -108,6 +111,7 @@ SENDERS = {
     [
         *((name, {}) for name in SENDERS),
         ("delay", {"max_concurrency": 1, "limit_by": "doc"}),
+        ("delay", {"durable": True}),
         ("delay", {"fair_by": "doc"}),
         ("delay", {"debounce_by": ()}),
     ],
@@ -124,6 +128,8 @@ def test_the_last_call_of_a_burst_runs_and_the_others_are_superseded(app, sandbo
     for result in results[:-1]:
         with pytest.raises(TaskRevokedError, match="superseded"):
             result.get()
+    sandbox.assert_sent(index, times=3)
+    assert len(sandbox.ran) == 1
     assert not sandbox.dead()
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
@@ -147,13 +153,12 @@ def test_an_endless_stream_runs_once_per_debounce_max(app, sandbox, debounce):
     assert runs == [(20, 18), (40, 38), (60, 58)]
 
 
-def test_a_call_just_before_debounce_max_begins_another_burst(app, sandbox):
-    """It could not cancel the earlier call in time, and the two would be due together and run in either order."""
+def test_a_call_just_before_debounce_max_is_the_last_of_its_burst(app, sandbox):
     index, runs = define(app, sandbox, debounce_max=8)
     for revision, pause_s in enumerate([4, 3.9, 60]):
         index.delay(revision)
         sandbox.advance(pause_s)
-    assert runs == [(8, 1), (12.9, 2)]
+    assert runs == [(8.9, 2)]
 
 
 @pytest.mark.parametrize("is_async", [False, True])
@@ -195,7 +200,12 @@ def test_a_later_equal_call_supersedes_a_retry(app, sandbox, is_async, later_cal
 
 @pytest.mark.parametrize(
     ("later_product", "age_s", "warnings", "expected"),
-    [("tea", 10, ["not retried"], [12]), ("rice", 10, [], [12, 10]), ("tea", 90_000, ["debounced and"], [12, 10])],
+    [
+        ("tea", 0, ["not retried"], [12]),
+        ("tea", 10, ["not retried"], [12]),
+        ("rice", 10, [], [12, 10]),
+        ("tea", 90_000, ["debounced and"], [12, 10]),
+    ],
 )
 def test_retrying_failures_leaves_out_a_superseded_call(app, sandbox, later_product, age_s, warnings, expected):
     outages = [ConnectionError("the shop is down")]
@@ -211,7 +221,8 @@ def test_retrying_failures_leaves_out_a_superseded_call(app, sandbox, later_prod
     with suppress(ConnectionError):
         sandbox.advance(10)
     store.delay(later_product, 12)
-    sandbox.advance(age_s)
+    if age_s:  # otherwise no worker has seen the later call
+        sandbox.advance(age_s)
     action = app.operations.failures.retrying(FailureFilter())
     preview = action.preview()
     assert all(text.startswith(start) for text, start in zip(preview.warnings, warnings, strict=True))
@@ -238,6 +249,79 @@ def test_calls_that_others_depend_on_are_debounced_too(app, sandbox, base):
     index.apply_async((1,), task_id="own")
     sandbox.advance(60)
     assert [revision for _, revision in runs] == [1, 1]  # once for the first steps, and once for those after them
+
+
+@pytest.mark.parametrize("base", [Task, OwnSending])
+def test_a_retry_gives_way_to_a_later_call_that_is_not_due_yet(app, sandbox, base):
+    seen = []
+
+    @app.task(bind=True, base=base, debounce=5, debounce_by=())
+    def sync(self, revision):
+        seen.append(revision)
+        if seen == [1]:
+            in_batch(self, 2)
+            raise self.retry(countdown=1)
+
+    in_batch(sync, 1)
+    sandbox.advance(20)
+    assert seen == [1, 2]
+
+
+@pytest.mark.parametrize("pause_s", [1, 10])
+@pytest.mark.parametrize("offsets_s", [(60, 0), (0, -60), (0, -2)])
+def test_the_later_call_runs_last_although_the_clocks_differ(app, sandbox, offsets_s, pause_s):
+    index, runs = define(app, sandbox)
+    for revision, offset_s in enumerate(offsets_s):
+        with clock_off_by(sandbox, offset_s):
+            index.delay(revision)
+        sandbox.advance(pause_s)
+    sandbox.advance(10)
+    assert [revision for _, revision in runs] == ([1] if pause_s == 1 else [0, 1])
+
+
+def test_a_call_that_is_rolled_back_supersedes_nothing(app, sandbox):
+    index, runs = define(app, sandbox)
+    index.delay(1)
+    with pytest.raises(ZeroDivisionError):
+        in_transaction(index, 2, before_commit=lambda: 1 / 0)
+    sandbox.advance(20)
+    assert runs == [(5, 1)]
+
+
+def test_a_burst_that_is_committed_after_a_later_call_has_run_runs_once(app, sandbox):
+    index, runs = define(app, sandbox)
+    in_transaction(index, 1, lambda: in_transaction(index, 2, lambda: (index.delay(3), sandbox.advance(10))))
+    sandbox.advance(20)
+    assert [revision for _, revision in runs] == [3, 2]
+
+
+def test_each_burst_of_a_backlog_runs_once_although_a_key_remembers_fewer(app, sandbox):
+    index, runs = define(app, sandbox)
+    app.operations.queues.pause("celery")
+    for burst in range(20):
+        index.delay("superseded")
+        index.delay(burst)
+        sandbox.advance(60)
+    app.operations.queues.resume("celery")
+    sandbox.advance(10)
+    assert [revision for _, revision in runs] == [*range(20)]
+
+
+def test_a_superseded_call_does_not_wait_for_the_later_run(app, sandbox):
+    index, runs = define(app, sandbox)
+    arrives_late = in_transaction(index, 1, before_commit=lambda: index.delay(2))
+    sandbox.drain()
+    assert (arrives_late.state, runs) == ("REVOKED", [])
+
+
+def test_the_id_of_a_superseded_call_can_be_used_again(app, sandbox):
+    index, runs = define(app, sandbox)
+    first = index.apply_async([1], task_id="own")
+    index.delay(2).get()
+    assert first.state == "REVOKED"
+    again = index.apply_async([3], task_id="own")
+    sandbox.advance(5)
+    assert (runs, again.get()) == ([(5, 2), (10, 3)], 3)
 
 
 def test_an_eager_call_runs_at_once(app):
@@ -277,6 +361,7 @@ def test_a_burst_from_before_a_change_of_the_options_holds_up_no_call(app, sandb
 def test_why_reports_the_debounce_wait_and_the_superseding_call(app, sandbox):
     index, _ = define(app, sandbox)
     first, last = index.delay(1), index.delay(2)
+    sandbox.drain()
     why = app.operations.tasks.why
     assert "waits for its debounce time (5 s)" in why(last.id).text
     assert why(first.id).kind == "superseded"
@@ -303,14 +388,13 @@ def before_request(patch, app, number, action):
         real = getattr(owner, name)
         patch.setattr(owner, name, request)
 
-    for name in ("get_many", "incr", "compare_and_set", "set"):
+    for name in ("get_many", "compare_and_set"):
         watch(store, name)
     watch(broker, "publish")
-    watch(broker.admin, "cancel")
     return happened
 
 
-@pytest.mark.parametrize("number", range(7))
+@pytest.mark.parametrize("number", range(3))
 @pytest.mark.parametrize("error", [Killed, BackendUnavailable])
 def test_a_sender_that_fails_at_any_step_loses_no_call(app, sandbox, monkeypatch, error, number):
     index, runs = define(app, sandbox)
@@ -330,7 +414,7 @@ def test_a_sender_that_fails_at_any_step_loses_no_call(app, sandbox, monkeypatch
     assert runs[-1][1] >= last
 
 
-@pytest.mark.parametrize("number", range(7))
+@pytest.mark.parametrize("number", range(3))
 @pytest.mark.parametrize("stall_s", [0, 4, 6])
 def test_a_run_follows_a_call_that_is_made_while_another_sender_stalls(app, sandbox, monkeypatch, stall_s, number):
     index, runs = define(app, sandbox)
@@ -346,7 +430,7 @@ def test_a_run_follows_a_call_that_is_made_while_another_sender_stalls(app, sand
     sandbox.advance(60)
     assert happened
     assert any(at >= stall_s and revision > 1 for at, revision in runs)
-    if number > 1:  # the stalled call has its ticket, so the other is the later one
+    if number > 1:  # the stalled call has its logical time, so the other is the later one
         assert runs[-1] == (stall_s + 5, 3)
     if not stall_s:
         assert len(runs) == 1

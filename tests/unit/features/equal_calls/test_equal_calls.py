@@ -10,13 +10,23 @@ import pydantic
 import pytest
 
 from celeriac import Celeriac, durable, group
-from celeriac.exceptions import EncodeError, Ignore, Reject, TaskError, TaskRevokedError, WorkerLostError
+from celeriac.exceptions import (
+    EncodeError,
+    Ignore,
+    Reject,
+    SoftTimeLimitExceeded,
+    TaskError,
+    TaskRevokedError,
+    TimeLimitExceeded,
+    WorkerLostError,
+)
 from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
-from support.ways import WAYS, add_helper_tasks, from_stranger, in_chain, in_transaction, step
+from support.ways import WAYS, add_helper_tasks, clock_off_by, from_stranger, in_batch, in_chain, in_transaction, step
 
 UNIQUE = {"unique_for": 60, "unique_by": "doc"}
 DEBOUNCED = {"debounce": 5, "debounce_by": "doc"}
+UNTIL_FINISHED = {"unique_for": 10**6, "unique_by": "doc", "unique_until": "finished"}
 both_options = pytest.mark.parametrize(("options", "winner"), [(UNIQUE, 1), (DEBOUNCED, 2)], ids=["unique", "debounce"])
 
 
@@ -56,7 +66,8 @@ def test_equal_calls_share_one_run(app, sandbox, options, winner, way, plain_rev
         sandbox.advance(2)
     sandbox.advance(10)
     assert runs == [winner]
-    if options is DEBOUNCED and plain_revision == 1:
+    needs_no_outcome = way in {"own id", "batch", "transaction", "stranger"} or (way == "same id" and plain_revision)
+    if options is DEBOUNCED and (plain_revision == 1 or needs_no_outcome):
         assert results.pop(0).state == "REVOKED"
     assert {result.result for result in results} == {winner}
 
@@ -213,7 +224,7 @@ def test_models_are_compared_and_shared(app, sandbox, options):
     async def work(document: Document) -> Document:
         return document
 
-    results = [WAYS["own id"](work, Document(1)), work.delay(Document(1))]
+    results = [WAYS["link_error"](work, Document(1)), work.delay(Document(1))]
     assert [result.get() for result in results] == [Document(1)] * 2
     assert len(sandbox.ran) == 1
 
@@ -352,7 +363,7 @@ def test_only_the_newest_remaining_call_of_a_burst_runs(app, sandbox, end, withi
     results = []
     for revision in range(5 + ended_count):
         results.append(
-            work.apply_async([revision], task_id=f"r{revision}", queue="celery" if revision < 5 else "other")
+            work.apply_async([revision], link_error=step(work, "echo"), queue="celery" if revision < 5 else "other")
         )
         sandbox.advance(1)
     if end == "revoked":
@@ -456,7 +467,7 @@ def test_a_patch_that_clears_a_field_does_not_equal_an_empty_one(app, sandbox, o
     def update(patch: Patch) -> Patch:
         return patch
 
-    results = [WAYS["own id"](update, Patch()), update.delay(Patch()), update.delay(Patch(owner=None))]
+    results = [WAYS["link_error"](update, Patch()), update.delay(Patch()), update.delay(Patch(owner=None))]
     assert [result.get().model_fields_set for result in results] == [set(), set(), {"owner"}]
     assert len(sandbox.ran) == 2
 
@@ -494,7 +505,7 @@ def test_a_revoked_owner_leaves_the_work_to_an_equal_call(app, sandbox, options,
     work, _ = define(app, options, body, durable=phase == "suspended")
     results = {}
     for revision in (1, 2):
-        results[revision] = work.apply_async([revision], task_id=f"r{revision}")
+        results[revision] = WAYS["link_error"](work, revision)
         sandbox.advance(1)
     sandbox.advance(10)
     owner = results.pop(winner)
@@ -536,3 +547,180 @@ def test_a_plain_call_runs_after_the_clean_up_of_an_equal_call_that_was_revoked(
     sandbox.advance(15)
     assert 2 not in runs
     assert second.get(200) == 2
+
+
+# ---------------------------------------------------------------- unique_until
+
+FINAL_STATES = {
+    **{name: row for name, row in ENDINGS.items() if name != "retry after days"},
+    "success": (lambda _, n: n, {}, 1, None),
+    "soft time limit": (lambda task, _: task.advance(9), {"soft_time_limit": 5}, 1, SoftTimeLimitExceeded),
+    "hard time limit": (lambda task, _: task.advance(9), {"time_limit": 5}, 1, TimeLimitExceeded),
+    "dead letter": (lambda task, _: task.kill(), {}, None, WorkerLostError),
+    "last retry": (raising(KeyError("doc")), {"autoretry_for": (KeyError,), "max_retries": 1}, 2, KeyError),
+    "durable failure": (raising(KeyError("doc")), {"durable": True}, 1, KeyError),
+    "failed replacement": (lambda task, _: task.replace(step(task, "first", [])), {}, 1, IndexError),
+}
+plain_or_not = pytest.mark.parametrize("send", [lambda task, n: task.delay(n), in_batch], ids=["plain", "batch"])
+
+
+@plain_or_not
+@pytest.mark.parametrize("ending", FINAL_STATES)
+def test_a_final_state_frees_the_key_and_is_shared_with_the_calls_before_it(app, sandbox, ending, send):
+    body, more, _, error = FINAL_STATES[ending]
+    work, runs = define(app, UNTIL_FINISHED, lambda task, n: body(task, n) if n == 1 else n, **more)
+    work.kill = sandbox.kill
+    work.advance = sandbox.advance
+    first = work.delay(1)
+    waiting = in_chain(work, 2)
+    assert work.delay(2).id == first.id
+    if ending in {"Ignore", "ignored result"}:
+        sandbox.drain()
+    else:
+        first.get(1000, propagate=False)
+    send(work, 3)
+    send(work, 4)
+    sandbox.advance(60)
+    assert [revision for revision in runs if revision != 1] == [3]
+    assert waiting.result == 1 if error is None else type(waiting.result) is error
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_caller_who_has_seen_the_result_can_call_again_at_once(app, sandbox, way):
+    work, runs = define(app, UNTIL_FINISHED)
+    for revision in range(3):
+        WAYS[way](work, revision).get()
+        sandbox.drain()  # with the same id, the first result is still there
+    assert runs == [0, 1, 2]
+
+
+@pytest.mark.parametrize("ending", ["success", "replacement"])
+@pytest.mark.parametrize("options", [{}, {"task_id": "second"}])
+def test_a_caller_with_a_slow_clock_can_call_again_at_once(app, sandbox, ending, options):
+    work, _ = define(app, UNTIL_FINISHED, FINAL_STATES[ending][0])
+    work.delay(1).get()
+    with clock_off_by(sandbox, -30):
+        second = work.apply_async([2], **options)
+    assert second.get() == 2
+
+
+def test_a_call_after_the_end_is_not_dropped_for_one_that_still_waits_for_the_outcome(app, sandbox):
+    work, _ = define(app, UNTIL_FINISHED)
+    first = in_batch(work, 1)
+    waiting = work.apply_async([2], countdown=10)
+    first.get()
+    assert (work.delay(3).get(), waiting.get()) == (3, 1)
+
+
+def pause_in(phase):
+    """Return a body whose run for the first revision is unfinished for 100 seconds."""
+
+    def body(task, revision):
+        if revision != 1:
+            return revision
+        if phase == "replaced":
+            return task.replace(step(task, "echo", 1).set(countdown=100))
+        return (durable.sleep("pause", 100) or 1) if phase == "suspended" else retry_once(task, revision)
+
+    return body
+
+
+@plain_or_not
+@pytest.mark.parametrize("phase", ["retrying", "replaced", "suspended"])
+def test_an_unfinished_run_holds_its_key_for_at_most_unique_for(app, sandbox, phase, send):
+    work, _ = define(app, {**UNTIL_FINISHED, "unique_for": 60}, pause_in(phase), durable=phase == "suspended")
+    work.delay(1)
+    sandbox.advance(50)
+    within = send(work, 2)
+    sandbox.advance(20)
+    assert (send(work, 3).get(), within.get()) == (3, 1)
+
+
+def test_an_earlier_result_under_the_same_id_does_not_free_the_key(app, sandbox):
+    work, _ = define(app, UNTIL_FINISHED, pause_in("retrying"))
+    work.apply_async([0], task_id="same").get()
+    work.apply_async([1], task_id="same")
+    sandbox.advance(10)
+    assert work.delay(2).get() == 1
+
+
+@plain_or_not
+@pytest.mark.parametrize(
+    ("phase", "end"),
+    [
+        *((phase, "revoked") for phase in ("queued", "retrying", "replaced", "suspended")),
+        *((phase, "expired") for phase in ("queued", "retrying")),
+    ],
+)
+def test_a_revocation_or_an_expiry_frees_the_key_at_once(app, sandbox, phase, end, send):
+    work, _ = define(app, UNTIL_FINISHED, pause_in(phase), durable=phase == "suspended")
+    first = work.apply_async([1], countdown=100 if phase == "queued" else None, expires=50)
+    sandbox.advance(10)
+    if end == "revoked":
+        first.revoke()
+    with pytest.raises(TaskRevokedError):
+        first.get()
+    assert send(work, 2).get(0.1) == 2
+
+
+@plain_or_not
+@pytest.mark.parametrize("ignore_result", [False, True])
+def test_a_replacement_without_a_stored_result_counts_as_finished(app, sandbox, ignore_result, send):
+    work, runs = define(app, UNTIL_FINISHED, pause_in("replaced"), ignore_result=ignore_result)
+    work.delay(1)
+    sandbox.drain()
+    send(work, 2)
+    sandbox.drain()
+    assert runs == ([1, 2] if ignore_result else [1])
+
+
+@plain_or_not
+def test_a_result_that_is_stored_before_the_run_is_over_frees_the_key(app, sandbox, send):
+    later = []
+
+    def on_success(task, value, task_id, *_):
+        if value == 1:
+            app.backend.mark_as_done(task_id, value)
+            app.operations.queues.pause("celery")
+            sandbox.advance(1)
+            later.append(send(task, 2))
+            sandbox.advance(1)
+
+    work, _ = define(app, UNTIL_FINISHED, lambda _, n: sandbox.advance(1) or n, on_success=on_success)
+    work.delay(1)
+    sandbox.drain()
+    app.operations.queues.resume("celery")
+    assert later[0].get() == 2
+
+
+def test_the_step_after_a_finished_run_runs_too(app, sandbox):
+    work, runs = define(app, UNTIL_FINISHED)
+    (work.si(1) | work.si(2) | work.si(3)).delay().get()
+    assert runs == [1, 2, 3]
+
+
+def test_a_coroutine_with_a_model_can_be_called_again(app, sandbox):
+    @app.task(shared=False, unique_for=60, unique_until="finished", ignore_result=True)
+    async def work(document: Document): ...
+
+    for _ in range(2):
+        assert work.delay(Document(1)).id == work.delay(Document(1)).id
+        assert len(sandbox.drain()) == 1
+
+
+def test_every_eager_call_has_finished_before_the_next(app):
+    app.conf.task_always_eager = True
+    work, _ = define(app, UNTIL_FINISHED)
+    assert [work.delay(revision).get() for revision in (1, 2)] == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"unique_until": "finished"}, "unique_until needs unique_for"),
+        ({"unique_for": 60, "unique_until": "started"}, "unique_until: 'started' is not supported; use 'finished'"),
+    ],
+)
+def test_an_invalid_unique_until_is_refused(app, options, text):
+    with pytest.raises(ValueError, match=text):
+        define(app, options)

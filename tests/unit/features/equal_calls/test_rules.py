@@ -75,9 +75,15 @@ def test_a_call_in_the_period_is_a_duplicate_unless_it_is_the_next_tick_or_a_rep
         pytest.param(call_at(99, arrived_at=111), True, id="slow to arrive"),
         pytest.param(call_at(99, is_transactional=True, arrived_at=110), True, id="committed by the start"),
         pytest.param(call_at(99, is_transactional=True, arrived_at=111), False, id="committed after the start"),
-        pytest.param(call_at(99, is_debounced_by_sender=True), False, id="decided by the senders"),
+        pytest.param(call_at(99, logical_at=101), False, id="later, with a slow clock"),
     ],
 )
 def test_a_debounced_call_gives_way_only_to_a_later_one_that_saw_its_changes(call, is_superseded):
-    owner = replace(call_at(100, is_debounced_by_sender=True), started_at=110)
+    owner = replace(call_at(100), started_at=110)
     assert bool(owners_for(KeyHistory((owner,)), call, DEBOUNCE)) == is_superseded
+
+
+def test_a_call_joins_no_burst_that_gives_way_to_a_run_from_before_its_commit():
+    history = KeyHistory(owners=(replace(call_at(120), started_at=130),), bursts=(Burst(101, call_at(101)),))
+    call = call_at(100, is_transactional=True, arrived_at=131)
+    assert with_debounced(history, call, DEBOUNCE)[1].last == call

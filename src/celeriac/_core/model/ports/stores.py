@@ -13,8 +13,6 @@ if TYPE_CHECKING:
 
 KeyRange = tuple[bytes, bytes]
 """The keys from the first, inclusive, to the second, exclusive."""
-KvEntry = tuple[str, bytes, float]
-"""A key, its value and its lifetime in seconds."""
 
 
 class KvStore(ABC):
@@ -134,22 +132,6 @@ class AtomicKvStore(KvStore):
     def add_many(self, entries: Sequence[tuple[str, bytes]], ttl_s: float) -> Sequence[bool]:
         """Do as `set_many`, but as `add_if_absent` does for each entry, and return whether each one was set."""
         return [self.add_if_absent(key, value, ttl_s) for key, value in entries]
-
-    def get_then_incr(self, keys: Sequence[str], counter: str) -> tuple[Sequence[bytes | None], int]:
-        """Read keys, and then add 1 to a counter that never expires. A store overrides this to need one round trip."""
-        return self.get_many(keys), self.incr(counter, 1, None)
-
-    def replace_then_set(self, old: bytes, entry: KvEntry, others: Sequence[KvEntry]) -> bool:
-        """Do as `compare_and_set` for `entry`, whose value no other call writes, and only on success set `others`.
-
-        A store overrides this to need one round trip. A call that raised may have written only some of the entries.
-        """
-        key, new, ttl_s = entry
-        is_replaced = self.compare_and_set(key, old, new, ttl_s)
-        if is_replaced:
-            for other in others:
-                self.set(*other)
-        return is_replaced
 
     def unscoped(self) -> AtomicKvStore:
         """Return the keys of all brokers, if this object shows only those of one. Adapters do not override it."""

@@ -1,0 +1,139 @@
+"""The stamp that a sender gives to a unique or debounced call, and by which workers put equal calls in order.
+
+Workers have to know which of two debounced calls is the later one, and whether a call with `unique_until` was made
+before or after a run has finished. The time of sending answers that only as well as the clocks agree. A sender therefore
+looks up the last such event of the call's key in the state store, and gives the call a *logical time*, which is its own
+time unless that would be before the event. It decides nothing by that, so a sender that stalls or dies affects no other
+call.
+
+A call in a workflow, a batch or a transaction goes by the clock alone. A batch must not cost a request for each call, and
+a transaction may hold a lock on the state store.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+
+from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.model.equal_calls import Moment, SendStamp
+from celeriac._core.model.errors import BackendError, OperationalError
+from celeriac._core.model.ids import new_id
+from celeriac._core.model.policy import Debounce
+from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.shield import shield
+from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.runtime.throttle import LogThrottle
+from celeriac._features.equal_calls.rules import LAST_KEY, SKEW_MAX_S, ComparedCall, decode, stamped_after
+from celeriac._features.equal_calls.unique import call_key
+
+log = logging.getLogger("celeriac.client")
+
+_TRIES_MAX = 100
+"""A try fails only because another sender has succeeded."""
+_warnings = LogThrottle(1, 60.0)
+
+
+def check_times(task: TaskLike, debounce: Debounce, options: Mapping[str, Any]) -> None:
+    """Raise ValueError if a call has a time of its own, or would expire while it waits."""
+    is_tick = TICK_HEADER in (options.get("headers") or ())  # its countdown is a scheduler's jitter
+    for name in ("eta",) if is_tick else ("eta", "countdown"):
+        if options.get(name) is not None:
+            raise ValueError(f"{name}: {task.name} has debounce, which decides when a call runs; leave {name} out")
+    expires = options.get("expires")
+    expires_s = expires.total_seconds() if isinstance(expires, timedelta) else expires
+    if isinstance(expires_s, (int, float)) and expires_s <= debounce.wait_s:
+        raise ValueError(f"expires: the call would expire within the debounce of {task.name} ({debounce.wait_s:g} s)")
+
+
+def new_stamp(app: AppLike, options: Mapping[str, Any]) -> SendStamp:
+    """Return the stamp of a call that is made now, without a logical time."""
+    return SendStamp(
+        new_id(),
+        app._celeriac.times.wall(),
+        is_step=bool(options.get("task_id")) and not options.get("add_to_parent", True),
+        is_transactional=app._celeriac.producer.is_in_transaction(),
+    )
+
+
+class CallOrder:
+    """The place of one new call among the equal ones. If the state store fails, the call goes by the clock.
+
+    Attributes:
+        stamp: The stamp for its message.
+        last_end: With `unique_until`, when the last run of its key has finished.
+    """
+
+    def __init__(self, task: TaskLike, options: Mapping[str, Any]) -> None:
+        rule = task._celeriac.policy.debounce or task._celeriac.policy.unique
+        assert rule is not None
+        self.stamp = new_stamp(task.app, options)
+        self.last_end: Moment | None = None
+        self._task = task
+        self._options = options
+        self._rule = rule
+        self._option = "debounce" if isinstance(rule, Debounce) else "unique_for"
+        self._last_key = ""
+        self._last_data: bytes | None = None
+
+    def look_up(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Give the stamp its logical time, if it gets one. Raises ImproperlyConfigured without a state store."""
+        task = self._task
+        rule = self._rule
+        if not (isinstance(rule, Debounce) or rule.until_finished):
+            return
+        if self.stamp.is_step or self._options.get("retries") or not task.app._celeriac.producer.publishes_at_once():
+            return
+        resolved = task._celeriac.resolved()
+        if resolved.models is not None:  # workers look for the key of the arguments in the message
+            serializer = self._options.get("serializer") or resolved.serializer.name
+            args, kwargs = resolved.models.plain(args, kwargs, serializer)
+        key = call_key(self._option, rule.by, task, args, kwargs)
+        if key is None:
+            return
+        with self._using_store():
+            if isinstance(rule, Debounce):
+                (self._last_data,) = self._store().get_many([LAST_KEY + key])
+                self._last_key = LAST_KEY + key
+                last = decode(self._last_data, ComparedCall)
+                self.stamp = stamped_after(self.stamp, None if last is None else last.order)
+            else:
+                from celeriac._features.equal_calls.gate import last_end_of  # imported lazily: few senders need it
+
+                self.last_end = last_end_of(task.app, self._store(), key, sent_since=self.stamp.sent_at - rule.for_s)
+                self.stamp = stamped_after(self.stamp, self.last_end)
+
+    def record_published(self, task_id: str) -> None:
+        """Store a debounced call as the one that the next has to follow, unless a later one has overtaken it."""
+        if not self._last_key:
+            return
+        call_data = msgspec.msgpack.encode(ComparedCall(task_id, self.stamp))
+        with self._using_store():
+            for _ in range(_TRIES_MAX):
+                if self._store().compare_and_set(self._last_key, self._last_data, call_data, SKEW_MAX_S):
+                    return
+                (self._last_data,) = self._store().get_many([self._last_key])
+                last = decode(self._last_data, ComparedCall)
+                if last is not None and last.order > self.stamp.order:
+                    return
+
+    def _store(self) -> AtomicKvStore:
+        return self._task.app._celeriac.state_store.open(f"option {self._option} of task {self._task.name}")
+
+    @contextmanager
+    def _using_store(self) -> Iterator[None]:
+        shield.mine.enter()  # a time limit must not interrupt the store's connection
+        try:
+            yield
+        except (OperationalError, BackendError) as error:
+            if _warnings.allow(time.monotonic()):
+                text = "Task %s cannot reach the state store, which its option %s needs: %s"
+                log.warning(text, self._task.name, self._option, error, extra={"action": "call_not_ordered"})
+        finally:
+            shield.mine.leave()
