@@ -13,7 +13,9 @@ from conformance.mutants import Admin, Broker, caught_by
 
 @caught_by(
     "test_a_new_lane_is_served_within_a_round_whatever_the_backlogs",
-    "test_lanes_and_the_messages_without_one_get_equal_shares_of_small_claims",
+    "test_plain_and_keyed_messages_alternate_in_claims_of_any_size_and_the_lanes_share_their_half",
+    "test_each_owner_alternates_between_plain_or_ordered_messages_and_a_flood_of_keys",
+    "test_an_empty_side_yields_its_turn_and_alternates_again_when_it_is_refilled",
     "test_a_claim_interleaves_lanes_and_fills_up_from_the_longer_ones",
     "test_more_lanes_than_a_claim_holds_are_all_served_before_any_is_served_twice",
 )

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -20,6 +21,7 @@ from celeriac._core.model.message import (
     Claim,
     Delivery,
     Message,
+    Priority,
     Release,
     Settlement,
     Verdict,
@@ -41,6 +43,11 @@ def _numbered(lane: str, count: int) -> list[str]:
 
 def _lanes_of(deliveries: Sequence[Delivery]) -> list[str]:
     return [each.message.lane for each in deliveries]
+
+
+def _alternates(ids: Sequence[str]) -> bool:
+    """Return whether exactly every second id is that of a plain (``p``) or ordered (``o``) message."""
+    return all((one[0] in "po") != (other[0] in "po") for one, other in pairwise(ids))
 
 
 class BrokerLaneTests(BrokerTestBase):
@@ -130,7 +137,7 @@ class BrokerLaneTests(BrokerTestBase):
         self.fair(*_numbered("a", self.sized(1000)), *_numbered("p", self.sized(1000)))
         self.order(3)
         self.fair("b0")
-        assert "b0" in self.order(3)
+        assert "b0" in self.order(4)
 
     @pytest.mark.parametrize(("longer", "shorter"), ["ab", "ba"])
     def test_what_a_short_lane_leaves_of_a_take_goes_to_another_lane_before_a_lower_priority(
@@ -143,19 +150,43 @@ class BrokerLaneTests(BrokerTestBase):
         assert got
         assert set(got) <= set(urgent)
 
-    def test_lanes_and_the_messages_without_one_get_equal_shares_of_small_claims(self) -> None:
-        self.fair(*(name for lane in "abp" for name in _numbered(lane, 12)))
-        got = self.order(18)
-        for lane in "abp":
-            its = [name for name in got if name[0] == lane]
-            assert (its, 5 <= len(its) <= 7) == (_numbered(lane, len(its)), True), got
+    @pytest.mark.parametrize("priority", [None, "high"])
+    def test_plain_and_keyed_messages_alternate_in_claims_of_any_size_and_the_lanes_share_their_half(
+        self, priority: Priority
+    ) -> None:
+        self.fair(*_numbered("p", 40), *(name for lane in "abc" for name in _numbered(lane, 15)), priority=priority)
+        got = [name for size in (1, 1, 1, 2, 2, 3, 3, 3, 7, 8, 29) for name in ids_of(self.take(limit=size))]
+        assert _alternates(got), got
+        for lane, count in {"p": 30, "a": 10, "b": 10, "c": 10}.items():
+            assert [name for name in got if name[0] == lane] == _numbered(lane, count), got
+
+    def test_each_owner_alternates_between_plain_or_ordered_messages_and_a_flood_of_keys(self) -> None:
+        self.fair(*_numbered("p", 10))
+        self.broker.publish([self.message(name, lane=name, ordered=True) for name in _numbered("o", 20)])
+        self.broker.publish([self.message(name, lane=name) for name in _numbered("k", 100)])
+        got: dict[Broker, list[str]] = {self.broker: [], self.open_broker(): []}
+        for size in (1, 1, 1, 3, 4, 5, 5):
+            for owner, ids in got.items():
+                ids.extend(ids_of(take_as_worker(owner, ["q"], size, prompt_s())))
+        assert [(len(ids), _alternates(ids)) for ids in got.values()] == [(20, True)] * 2, got
+
+    @pytest.mark.parametrize(("longer", "shorter"), ["ap", "pa"])
+    def test_an_empty_side_yields_its_turn_and_alternates_again_when_it_is_refilled(
+        self, longer: str, shorter: str
+    ) -> None:
+        self.fair(*_numbered(longer, 30), *_numbered(shorter, 2))
+        got = ids_of(self.take(limit=12))
+        assert (_alternates(got[:4]), got[4:]) == (True, _numbered(longer, 10)[2:]), got
+        for number in range(2, 6):
+            self.fair(f"{shorter}{number}")
+            assert set(self.order(2)) == {f"{shorter}{number}", f"{longer}{number + 8}"}
 
     def test_a_claim_interleaves_lanes_and_fills_up_from_the_longer_ones(self) -> None:
         self.fair(*_numbered("a", 30), *_numbered("p", 30), "b0", "b1")
         got = self.take(limit=20)
-        assert sorted(_lanes_of(got[:3])) == ["", "a", "b"]
+        assert sorted(_lanes_of(got[:4])) == ["", "", "a", "b"]
         counts = Counter(_lanes_of(got))
-        assert (len(got), counts["b"], abs(counts["a"] - counts[""]) <= 2) == (20, 2, True), ids_of(got)
+        assert (counts, _alternates(ids_of(got))) == ({"": 10, "a": 8, "b": 2}, True), ids_of(got)
         assert [name for name in ids_of(got) if name[0] == "a"] == _numbered("a", counts["a"])
 
     def test_a_lane_that_is_alone_fills_a_claim(self) -> None:
@@ -184,12 +215,12 @@ class BrokerLaneTests(BrokerTestBase):
         self.fair(*(name for lane in "abp" for name in _numbered(lane, 20)), "c0", "c1", "c2")
         for size in (2, 3, 16):
             started: list[str] = []
-            for _ in range(4):
+            for _ in range(6):
                 first, *others = self.take(limit=size)
                 self.broker.settle([Settlement(each.receipt, Release()) for each in others])
                 self.broker.settle([Settlement(each.receipt, Release()) for each in self.take(limit=size)])
                 started.append(first.message.lane)
-            assert sorted(started) == ["", "a", "b", "c"], f"with claims of {size}"
+            assert sorted(started) == ["", "", "", "a", "b", "c"], f"with claims of {size}"
 
     def test_ordered_lanes_go_by_age_among_the_messages_without_a_lane(self) -> None:
         for ids in (("p0", "p1", "p2"), ("c0", "a0", "c1", "d0"), ("p3", "p4"), ("b0",), ("p5",)):

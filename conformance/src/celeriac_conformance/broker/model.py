@@ -47,6 +47,18 @@ class ReferenceMessage:
     """The lanes of its queue and priority that were served while it could have been, since its lane's last turn."""
 
 
+def _pass_over(rival: ReferenceMessage, served: ReferenceMessage) -> None:
+    """Note that a message of another turn was delivered while `rival` could have been, and check that this is fair."""
+    turn = _turn_of(served.message)
+    if turn:  # the plain side has a turn after that of any lane
+        rival.passed_over_by = [each for each in rival.passed_over_by if each]
+    rival.passed_over_by.append(turn)
+    turns = rival.passed_over_by.count(turn) if _turn_of(rival.message) else len(rival.passed_over_by)
+    assert turns <= _TURNS_AHEAD_MAX, (
+        f"the lane of {served.message.id} had {turns} turns while {rival.message.id} waited"
+    )
+
+
 @dataclass
 class ReferenceBroker:
     """The expected state of a broker with the given facts."""
@@ -138,11 +150,7 @@ class ReferenceBroker:
             same_level = self.level(rival) == self.level(entry)
             same_lane = rival.message.lane == entry.message.lane
             if same_level and _turn_of(rival.message) != _turn_of(entry.message):
-                rival.passed_over_by.append(_turn_of(entry.message))
-                turns = rival.passed_over_by.count(_turn_of(entry.message))
-                assert turns <= _TURNS_AHEAD_MAX, (
-                    f"the lane of {name} had {turns} turns while {rival.message.id} waited"
-                )
+                _pass_over(rival, entry)
             elif same_level:
                 rival.passed_over_by.clear()
             if self.facts.ordered and same_level and same_lane and self._has_place(rival) and self._has_place(entry):

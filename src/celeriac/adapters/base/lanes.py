@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import chain
+from typing import TypeVar
 
 from celeriac._core.model.errors import BrokerRejected
 from celeriac._core.model.message import LANE_CHARS_MAX, Message
@@ -12,6 +14,44 @@ HEADS_COMPARED = 32
 """How many more ordered lanes than it can take a claim compares by age, in a store that has no index of their ages."""
 
 is_lane_name = re.compile(f"[!-~]{{1,{LANE_CHARS_MAX}}}").fullmatch
+
+_T = TypeVar("_T")
+
+
+class Alternation:
+    """Which side goes next in one consumer's claims from one queue and priority.
+
+    The *keyed* side has the lanes that are not ordered. The *plain* side has all other messages, and goes first. The
+    turn is remembered between claims, or the same side would get every claim of one message.
+    """
+
+    def __init__(self) -> None:
+        self._is_keyed_next = False
+        self._is_given_back = False
+
+    def keyed_share(self, limit: int) -> int:
+        """Return how many of the next `limit` messages are keyed, if both sides have enough."""
+        return (limit + 1) // 2 if self._is_keyed_next else limit // 2
+
+    def take_turns(self, plain: Sequence[_T], keyed: Sequence[_T]) -> list[_T]:
+        """Return the messages of a claim in the order of their delivery, and end their turns."""
+        first, second = (keyed, plain) if self._is_keyed_next else (plain, keyed)
+        pairs = chain.from_iterable(zip(first, second, strict=False))
+        merged = [*pairs, *first[len(second) :], *second[len(first) :]]
+        if merged:
+            self.end_turn(is_keyed=bool(keyed) and merged[-1] is keyed[-1])
+        return merged
+
+    def end_turn(self, *, is_keyed: bool) -> None:
+        """Record which side was served last."""
+        self._is_keyed_next = not is_keyed
+        self._is_given_back = False
+
+    def give_back(self, *, is_keyed: bool) -> None:
+        """Let the side of a message that was not started go next, unless that of an earlier such message does."""
+        if not self._is_given_back:
+            self._is_given_back = True
+            self._is_keyed_next = is_keyed
 
 
 def check_lane_names(names: Iterable[str]) -> None:

@@ -178,7 +178,7 @@ class RedisLanes(Lanes):
         """Return the first message of each of the next `limit` lanes of a priority step."""
         turns = self._shared.call("ZRANGE", self._keys.turns(queue)[self._keys.lane_steps.index(step)], 0, limit)
         index = self._keys.lanes(queue).entries
-        starts = [turn + step.encode() for turn in turns if turn][:limit]
+        starts = [turn + step.encode() for turn in turns[:limit]]
         return self._found(queue, [("ZRANGEBYLEX", index, b"[" + at, b"(%b!" % at, "LIMIT", 0, 1) for at in starts])
 
     def high(self, queue: str, limit: int) -> list[Stored]:

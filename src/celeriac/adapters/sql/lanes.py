@@ -4,6 +4,7 @@ A ready message with a lane has the state `IN_LANE`, so the statements for other
 of an ordered message sets its ``held_lane``. That column is unique, so of two claims that see different first messages,
 as after a late commit, one fails and is repeated.
 
+Within a precedence, a claim alternates between the messages without a lane and the lanes, which share their half.
 Ordered lanes have a precedence of their own. A claim reads the next of them, and gives the oldest of their first messages
 the turn of the messages without a lane, if they are older than those.
 
@@ -16,7 +17,7 @@ it does not read them all for each claim.
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -28,7 +29,7 @@ import sqlalchemy as sa
 
 from celeriac._core.model.message import Priority
 from celeriac._core.runtime.batches import batched
-from celeriac.adapters.base.lanes import HEADS_COMPARED
+from celeriac.adapters.base.lanes import HEADS_COMPARED, Alternation
 from celeriac.adapters.base.priorities import LEVELS, priority_level
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.dialects import MYSQL, POSTGRESQL
@@ -155,10 +156,9 @@ class _Shortlist:
 class _Walk:
     """One pass through the lanes of a precedence, which notes what it has seen."""
 
-    def __init__(self, lanes: Iterator[_Head], skipped: frozenset[str], start: str) -> None:
+    def __init__(self, lanes: Iterator[_Head], skipped: frozenset[str]) -> None:
         self._lanes = lanes
         self._skipped = skipped
-        self._start = start
         self._offering = 0
         self.passed = 0
         self.not_held: set[str] = set()
@@ -174,16 +174,6 @@ class _Walk:
     def offering(self) -> Iterator[_Head]:
         """Yield the lanes from which a message can be claimed."""
         return filter(self._offers, self._lanes)
-
-    def turns(self, *, has_nameless: bool) -> Iterator[str]:
-        """Yield the names of those lanes. With `has_nameless`, "" has its turn before the first name."""
-        for head in self.offering():
-            if has_nameless and head.name <= self._start:
-                has_nameless = False
-                yield ""
-            yield head.name
-        if has_nameless:
-            yield ""
 
     def finish(self) -> bool:
         """Read the remaining lanes. Give up and return False once most of them offer a message."""
@@ -229,19 +219,29 @@ def _turn_of(precedence: int, lane: str | None) -> str:
 
 
 def _share_out(
-    turns: Iterator[str], limit: int, nameless: _NamelessTurn, take: Callable[[Mapping[str, int]], Sequence[Any]]
-) -> list[Any]:
-    """Claim `limit` messages in equal shares from the next lanes. Return the rows, with the lanes interleaved."""
-    taken: dict[str, list[Any]] = {}
+    lanes: Iterator[_Head],
+    nameless: _NamelessTurn | None,
+    limit: int,
+    keyed_share: int,
+    take: Callable[[Mapping[str, int]], Sequence[Any]],
+) -> tuple[list[Any], list[Any]]:
+    """Claim `limit` messages, `keyed_share` of them in equal shares from the next lanes. A side gets what the other leaves.
+
+    Returns:
+        The rows of the nameless turn, and those of the lanes, interleaved.
+    """
+    taken: dict[str, list[Any]] = {"": []}
     unfinished: list[str] = []
     while limit:
-        serving = list(islice(turns, limit))
+        keyed_room = limit if nameless is None else min(limit, keyed_share)
+        serving = [head.name for head in islice(lanes, keyed_room)]
         taken |= {name: [] for name in serving if name not in taken}
         # The lanes that have had less go first, so that an uneven rest does not favour the same ones again.
         serving = sorted(unfinished + serving, key=lambda name: len(taken[name]))
-        if not serving:
+        if not serving and nameless is None:
             break
-        shares = _shares(serving[:limit], limit)
+        shares = _shares(serving[:keyed_room], keyed_room)
+        shares[""] = limit - sum(shares.values())
         rows = sorted(take(shares), key=attrgetter("id"))
         counts = Counter[str]()
         for row in rows:
@@ -249,22 +249,30 @@ def _share_out(
             taken[name].append(row)
             counts[name] += 1
         limit -= len(rows)
-        # Another consumer may have locked the oldest ordered messages.
-        unfinished = [
-            name for name in serving if counts[name] >= shares.get(name, 0) or (not name and nameless.waiting)
-        ]
-    numbered = [each for rows in taken.values() for each in enumerate(rows)]
+        keyed_share -= len(rows) - counts[""]
+        unfinished = [name for name in serving if counts[name] >= shares.get(name, 0)]
+        # Another consumer may have locked the oldest ordered messages, so a short share alone does not end the turn.
+        if nameless is not None and counts[""] < shares[""] and not nameless.waiting:
+            nameless = None
+    plain = taken.pop("")
+    return plain, _interleaved(taken.values())
+
+
+def _interleaved(shares: Iterable[Sequence[Any]]) -> list[Any]:
+    numbered = [each for rows in shares for each in enumerate(rows)]
     return [row for _, row in sorted(numbered, key=lambda each: each[0])]
 
 
 def _shares(names: Sequence[str], limit: int) -> dict[str, int]:
+    if not names:
+        return {}
     each, rest = divmod(limit, len(names))
     return {name: each + (number < rest) for number, name in enumerate(names)}
 
 
 def _just_before(name: str) -> str:
-    """Return a text after which the turn with this name comes next."""
-    return name[:-1] + chr(ord(name[-1]) - 1) + _AFTER_ALL if name else _AFTER_ALL
+    """Return a text after which the lane with this name comes next."""
+    return name[:-1] + chr(ord(name[-1]) - 1) + _AFTER_ALL
 
 
 class LaneClaims:
@@ -284,6 +292,7 @@ class LaneClaims:
         """By queue and precedence, the lane that was served last."""
         self._given_back: set[tuple[str, int]] = set()
         """The keys of `_last` in which a turn was given back since the last claim."""
+        self._sides: defaultdict[tuple[str, int], Alternation] = defaultdict(Alternation)
         self._shortlists: dict[tuple[str, int], _Shortlist] = {}
         self._paged: dict[str, set[int]] = {}
         """By queue, the precedences whose lanes the last claim has read."""
@@ -366,13 +375,15 @@ class LaneClaims:
                 shortlist.names.add(name)
 
     def give_back(self, queue: str, precedence: int, lane: str) -> None:
-        """Let the lane of a message that was not started go next, unless that of an earlier such message does."""
+        """Let the side and lane of a message that was not started go next, unless those of an earlier one do."""
         if shortlist := self._shortlists.get((queue, precedence)):
             shortlist.names.update([lane] if lane else ())
         key = queue, self._ordered_level if precedence == ORDERED_PRECEDENCE else precedence
-        if key not in self._given_back:
+        is_keyed = bool(_turn_of(precedence, lane))
+        self._sides[key].give_back(is_keyed=is_keyed)
+        if is_keyed and key not in self._given_back:
             self._given_back.add(key)
-            self._last[key] = _just_before(_turn_of(precedence, lane))
+            self._last[key] = _just_before(lane)
 
     def _claim_at_level(self, conn: sa.Connection, values: Row, found: Any, *, is_last: bool) -> list[Any]:
         """Claim messages of one precedence. `found` is the row of `_LEVELS`."""
@@ -390,17 +401,23 @@ class LaneClaims:
             heads=islice(ordered_walk.offering(), of_ordered["limit"]),
             read_plain_ids=partial(conn.scalars, self._plain_ids, values) if has_plain else None,
         )
-        turns = walk.turns(has_nameless=has_plain or has_ordered)
+        sides = self._sides[queue, level]
         may_commit = is_last and not has_plain and found.first_in_lanes != level
-        rows = _share_out(turns, values["limit"], nameless, partial(self._take, conn, values, nameless, may_commit))
-        if rows:
-            self._last[queue, level] = _turn_of(rows[-1].precedence, rows[-1].lane)
+        plain, keyed = _share_out(
+            lanes=walk.offering(),
+            nameless=nameless if has_plain or has_ordered else None,
+            limit=values["limit"],
+            keyed_share=sides.keyed_share(values["limit"]),
+            take=partial(self._take, conn, values, nameless, may_commit),
+        )
+        if keyed:
+            self._last[queue, level] = keyed[-1].lane
             self._given_back.discard((queue, level))
         if nameless.last_compared is not None:
             self._last[queue, ORDERED_PRECEDENCE] = nameless.last_compared
         self._end_walk(walk, values)
         self._end_walk(ordered_walk, of_ordered)
-        return rows
+        return sides.take_turns(plain, keyed)
 
     def _begin_walk(self, conn: sa.Connection, values: Row, closed: frozenset[str], *, has_lanes: bool) -> _Walk:
         """Begin a pass through the lanes of a precedence. `closed` has those that are skipped or paused."""
@@ -409,10 +426,10 @@ class LaneClaims:
         if key in self._shortlists and time.monotonic() >= self._shortlists[key].until:
             del self._shortlists[key]
         if not has_lanes:
-            return _Walk(iter(()), closed, start)
+            return _Walk(iter(()), closed)
         if key in self._shortlists:
-            return _Walk(self._listed(conn, values, start, self._shortlists[key]), closed, start)
-        return _Walk(self._all(conn, values, start), closed, start)
+            return _Walk(self._listed(conn, values, start, self._shortlists[key]), closed)
+        return _Walk(self._all(conn, values, start), closed)
 
     def _end_walk(self, walk: _Walk, values: Row) -> None:
         """Make a shortlist if the walk has passed over many lanes."""

@@ -12,9 +12,9 @@ delivered first. The *key* identifies the message, and grows in the order of pub
 Two things change that order:
 
 - A queue may be divided into *lanes*, which have ranks of their own (`celeriac.adapters.sqlite.lanes`). Within a
-  priority the lanes take turns, and a claim takes an equal share from each. An *ordered* lane delivers one message at a
-  time. The first messages of all ordered lanes and the messages without a lane share a single turn, in which the oldest
-  goes first.
+  priority, a claim alternates between the messages without a lane and the lanes, which get equal shares of their half.
+  An *ordered* lane delivers one message at a time. Its first message counts as one without a lane, and of those the
+  oldest goes first.
 - A message is *starved* if higher priorities have kept it waiting for long. From time to time one such message is
   claimed ahead of the others (see `StarvationGuard`).
 """
@@ -120,7 +120,7 @@ def has_claimable(conn: ClockedConnection, queues: Sequence[str], turns: lanes.L
             continue
         if not status.has_lanes:
             return True
-        if any(turns.next_lanes(conn, status.id, priority, 1) for priority in lanes.priorities(conn, status.id)):
+        if any(turns.next_head(conn, status.id, priority) for priority in lanes.priorities(conn, status.id)):
             return True
     return False
 
@@ -220,7 +220,7 @@ def _read_lane(conn: ClockedConnection, queue: int, rank: float, *, after_key: i
 
 
 def _read_in_turns(conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, limit: int) -> list[TakenRow]:
-    """Read up to `limit` ready messages: by priority, and within one an equal share of each of the next lanes."""
+    """Read up to `limit` ready messages: by priority, and within one in the order of their turns."""
     priorities = set(lanes.priorities(conn, queue))
     ordered_rank = None
     if lanes.ORDERED in priorities:
@@ -228,21 +228,31 @@ def _read_in_turns(conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, 
         priorities = priorities - {lanes.ORDERED} | {ordered_rank}
     found: list[TakenRow] = []
     for priority in sorted(priorities):
-        remaining = limit - len(found)
-        ranks = turns.next_turns(conn, queue, priority, remaining, has_ordered=priority == ordered_rank)
-        by_age: dict[float, list[TakenRow]] = {}
-        if ordered_rank in ranks:
-            by_age[priority] = _read_by_age(conn, turns, queue, remaining)
-            if not by_age[priority]:  # all ordered lanes are skipped, so their turn goes to another lane
-                ranks = turns.next_turns(conn, queue, priority, remaining, has_ordered=False)
-        shares = _read_shares(conn, queue, ranks, remaining, by_age)
-        interleaved = [row for turn in zip_longest(*shares) for row in turn if row is not None]
-        if interleaved:
-            turns.end_turn(queue, turns.turn_of(interleaved[-1].rank))
-            found += interleaved
         if len(found) == limit:
             break
+        found += _read_priority(conn, turns, queue, priority, limit - len(found), has_ordered=priority == ordered_rank)
     return found
+
+
+def _read_priority(
+    conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, priority: int, limit: int, *, has_ordered: bool
+) -> list[TakenRow]:
+    """Read up to `limit` messages of one priority, plain and keyed ones alternately. A side gets what the other leaves."""
+    sides = turns.sides[queue, priority]
+    has_plain = has_ordered or lanes.head_of(conn, queue, priority) is not None
+    keyed_share = sides.keyed_share(limit) if has_plain else limit
+    keyed = _read_keyed(conn, turns, queue, priority, keyed_share)
+    plain_share = limit - len(keyed) if has_plain else 0
+    plain: list[TakenRow] = []
+    if plain_share and has_ordered:
+        plain = _read_by_age(conn, turns, queue, plain_share)
+    elif plain_share:
+        plain = _read_lane(conn, queue, priority, after_key=0, limit=plain_share)
+    if len(plain) < plain_share and len(keyed) == keyed_share:
+        keyed = _read_keyed(conn, turns, queue, priority, limit - len(plain))
+    if keyed:
+        turns.end_turn(queue, keyed[-1].rank)
+    return sides.take_turns(plain, keyed)
 
 
 def _read_by_age(conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, limit: int) -> list[TakenRow]:
@@ -250,32 +260,29 @@ def _read_by_age(conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, li
     rows = _read_lane(conn, queue, turns.ordered_rank, after_key=0, limit=limit)
     for head in turns.oldest_ordered(conn, queue, limit):
         rows += _read_lane(conn, queue, head.rank, after_key=0, limit=1)
-    return sorted(rows, key=attrgetter("key"))
+    return sorted(rows, key=attrgetter("key"))[:limit]
 
 
-def _read_shares(
-    conn: ClockedConnection, queue: int, ranks: list[float], limit: int, known: Mapping[float, list[TakenRow]]
-) -> Iterable[list[TakenRow]]:
-    """Read up to `limit` messages in equal shares from these lanes. What a short lane leaves goes to the others.
-
-    `known` has the messages of the lanes that have been read already.
-    """
+def _read_keyed(
+    conn: ClockedConnection, turns: lanes.LaneTurns, queue: int, priority: int, limit: int
+) -> list[TakenRow]:
+    """Read up to `limit` messages in equal shares from the next lanes, interleaved. A short lane leaves more for the others."""
+    if not limit:
+        return []
+    ranks = [head.rank for head in turns.next_lanes(conn, queue, priority, limit)]
     shares: dict[float, list[TakenRow]] = {rank: [] for rank in ranks}
     while ranks and limit:
         size = max(1, limit // len(ranks))
         unfinished = ranks[limit:]  # they get no turn in this round, and go first in the next
         for rank in ranks[:limit]:
             share = shares[rank]
-            if rank in known:
-                rows = known[rank][len(share) : len(share) + size]
-            else:
-                rows = _read_lane(conn, queue, rank, after_key=share[-1].key if share else 0, limit=size)
+            rows = _read_lane(conn, queue, rank, after_key=share[-1].key if share else 0, limit=size)
             share += rows
             limit -= len(rows)
             if len(rows) == size:
                 unfinished.append(rank)
         ranks = unfinished
-    return shares.values()
+    return [row for turn in zip_longest(*shares.values()) for row in turn if row is not None]
 
 
 def _move_to_claimed(conn: ClockedConnection, node: int, queue: int, rows: Sequence[TakenRow]) -> None:

@@ -16,6 +16,7 @@ The functions run inside the caller's transaction.
 from __future__ import annotations
 
 import hashlib
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from itertools import starmap
@@ -23,7 +24,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from celeriac._core.model.message import Priority
-from celeriac.adapters.base.lanes import HEADS_COMPARED
+from celeriac.adapters.base.lanes import HEADS_COMPARED, Alternation
 from celeriac.adapters.base.priorities import LEVELS, priority_level
 from celeriac.adapters.sqlite.connection import SqliteConnection
 from celeriac.adapters.sqlite.driver import ClockedConnection
@@ -87,7 +88,8 @@ def priorities(conn: ClockedConnection, queue: int, first: int = 0) -> Iterator[
         first = int(rank) + 1
 
 
-def _head_of(conn: ClockedConnection, queue: int, rank: float) -> LaneHead | None:
+def head_of(conn: ClockedConnection, queue: int, rank: float) -> LaneHead | None:
+    """Return the first ready message with this rank, unless its lane is paused."""
     (key,) = conn.execute(_HEAD, {"queue": queue, "rank": rank}).fetchone()
     return None if key is None else LaneHead(rank, key)
 
@@ -115,10 +117,12 @@ class LaneTurns:
         self.ordered_rank = LEVELS - 1 - priority_level(ordered_priority)
         """The rank of the messages without a lane with which ordered lanes share a turn."""
         self.skipped = frozenset[float]()
+        self.sides: defaultdict[tuple[int, int], Alternation] = defaultdict(Alternation)
+        """By queue and whole rank, whether the lanes or the other messages go next."""
         self._connection = connection
         self._fractions: dict[str, float] = {}
         self._last: dict[tuple[int, int], float] = {}
-        """By queue and whole rank, the rank that was served last."""
+        """By queue and whole rank, the rank of the lane that was served last."""
         self._given_back: set[tuple[int, int]] = set()
         """The keys of `_last` in which a turn was given back since the last claim."""
         self._shortlists: dict[tuple[int, int], set[float]] = {}
@@ -147,20 +151,16 @@ class LaneTurns:
             self._shortlists.clear()
             self._generation = self._connection.generation
 
-    def next_lanes(self, conn: ClockedConnection, queue: int, priority: int, limit: int) -> list[LaneHead]:
-        """Return up to `limit` lanes of one whole rank that can be claimed from, in the order of their turns."""
-        return self._next_lanes(conn, queue, priority, limit, plain=_head_of(conn, queue, priority))
-
-    def next_turns(
-        self, conn: ClockedConnection, queue: int, priority: int, limit: int, *, has_ordered: bool
-    ) -> list[float]:
-        """Return the ranks of `next_lanes`. With `has_ordered`, the whole rank has a turn even if it has no message."""
-        plain = LaneHead(priority, key=0) if has_ordered else _head_of(conn, queue, priority)
-        return [head.rank for head in self._next_lanes(conn, queue, priority, limit, plain)]
+    def next_head(self, conn: ClockedConnection, queue: int, priority: int) -> LaneHead | None:
+        """Return the message of one whole rank whose turn it is, or None if none can be claimed."""
+        plain = head_of(conn, queue, priority)
+        if plain is not None and not self.sides[queue, priority].keyed_share(1):
+            return plain
+        return next(iter(self.next_lanes(conn, queue, priority, 1)), plain)
 
     def oldest_ordered(self, conn: ClockedConnection, queue: int, limit: int) -> list[LaneHead]:
         """Return the `limit` oldest first messages of the next ordered lanes. The next call compares other lanes."""
-        heads = self._next_lanes(conn, queue, ORDERED, limit + HEADS_COMPARED, plain=None)
+        heads = self.next_lanes(conn, queue, ORDERED, limit + HEADS_COMPARED)
         if heads:
             self.end_turn(queue, heads[-1].rank)
         return sorted(heads, key=attrgetter("key"))[:limit]
@@ -170,24 +170,31 @@ class LaneTurns:
         self._last[queue, int(rank)] = rank
         self._given_back.discard((queue, int(rank)))
 
-    def give_back(self, queue: int, rank: float) -> None:
-        """Let the lane of a message that was not started go next, unless that of an earlier such message does."""
-        turn = self.turn_of(rank)
-        if (queue, int(turn)) not in self._given_back:
-            self._given_back.add((queue, int(turn)))
-            self._last[queue, int(turn)] = turn - _FIRST_FRACTION
+    def pass_head(self, queue: int, head: LaneHead) -> None:
+        """End the turn of a message from `next_head`."""
+        is_keyed = head.rank % 1 > 0
+        self.sides[queue, int(head.rank)].end_turn(is_keyed=is_keyed)
+        if is_keyed:
+            self.end_turn(queue, head.rank)
 
-    def _next_lanes(
-        self, conn: ClockedConnection, queue: int, priority: int, limit: int, plain: LaneHead | None
-    ) -> list[LaneHead]:
-        last = self._last.get((queue, priority), priority - _FIRST_FRACTION)
+    def give_back(self, queue: int, rank: float) -> None:
+        """Let the side and lane of a message that was not started go next, unless those of an earlier one do."""
+        turn = self.turn_of(rank)
+        key = queue, int(turn)
+        is_keyed = turn % 1 > 0
+        self.sides[key].give_back(is_keyed=is_keyed)
+        if is_keyed and key not in self._given_back:
+            self._given_back.add(key)
+            self._last[key] = turn - _FIRST_FRACTION
+
+    def next_lanes(self, conn: ClockedConnection, queue: int, priority: int, limit: int) -> list[LaneHead]:
+        """Return up to `limit` lanes of one whole rank that can be claimed from, in the order of their turns."""
+        last = self._last.get((queue, priority), priority)
         shortlist = self._current_shortlist(conn, queue, priority)
         if shortlist is None:
             heads = self._read_all(conn, queue, priority, last, limit)
         else:
             heads = self._read_shortlist(conn, queue, shortlist, last, limit)
-        if plain is not None:
-            heads.append(plain)
         return sorted(heads, key=lambda head: (head.rank <= last, head.rank))[:limit]
 
     def _read_all(self, conn: ClockedConnection, queue: int, priority: int, last: float, limit: int) -> list[LaneHead]:
@@ -213,7 +220,7 @@ class LaneTurns:
         """Return the next `limit` lanes of a shortlist. Those that offer nothing leave it."""
         heads: list[LaneHead] = []
         for rank in sorted(shortlist, key=lambda rank: (rank <= last, rank)):
-            head = None if rank % 1 in self.skipped else _head_of(conn, queue, rank)
+            head = None if rank % 1 in self.skipped else head_of(conn, queue, rank)
             if head is None:
                 shortlist.remove(rank)
                 continue

@@ -72,8 +72,8 @@ class StarvationGuard:
         for priority in priorities(conn, queue, worst + 1):
             if priority == ORDERED and turns.ordered_rank <= worst:
                 continue
-            for head in turns.next_lanes(conn, queue, priority, 1):
-                turns.end_turn(queue, head.rank)
+            if head := turns.next_head(conn, queue, priority):
+                turns.pass_head(queue, head)
                 if oldest is None or head.key < oldest.key:
                     oldest = head
         if oldest is None:

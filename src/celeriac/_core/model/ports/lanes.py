@@ -45,11 +45,14 @@ class LaneCounts(NamedTuple):
 class Lanes(ABC):
     """The part `Broker.lanes`, of a broker that keeps each message in its `Message.lane`.
 
-    Within a queue and priority, the lanes that are not ordered take turns. A lane that is alone can fill a whole claim. A
-    claim interleaves the lanes that it takes from. Within a lane, messages keep their publishing order, and a released
-    one returns to its place. With `Release.keeps_turn`, its lane also gets back its turn.
+    Within a queue and priority, the deliveries to each lease owner alternate between two sides, within a claim and from
+    one claim to the next. A side that has nothing to deliver yields its turn.
 
-    The messages without a lane and the first ones of all ordered lanes together count as one more lane, in which the
+    The *keyed* side has the lanes that are not ordered, which take turns. A lane that is alone can fill a whole claim. A
+    claim interleaves the lanes that it takes from. Within a lane, messages keep their publishing order, and a released
+    one returns to its place. With `Release.keeps_turn`, its side and its lane also get back their turns.
+
+    The *plain* side has the messages without a lane and the first ones of all ordered lanes, of which the
     oldest goes first. Of many ordered lanes, a claim may compare only some. Ordered lanes have the priority in the
     consumer's option ``task_default_priority``.
 

@@ -1,11 +1,16 @@
--- Part of step_claim.lua: claims from the lanes of a queue in one priority step, of which its list is one.
--- The ordered lanes share the turn of the list in ORDERED_STEP, where the oldest message goes first.
+-- Part of step_claim.lua: claims from the list and the lanes of a queue in one priority step.
+-- Two sides alternate. The keyed side has the fair lanes, which take turns. The plain side has the list (in the step +,
+-- the lane \/) and, in ORDERED_STEP, the ordered lanes; its oldest message goes first.
+-- The lease owner's hash says which side is next, 'plain' or 'keyed', in two fields:
+--   side:<key of the turns>        the side that was not served last
+--   given-back:<key of the turns>  the side of the first message that was handed back since, which overrides that
 
 -- The maximum number of skipped lanes that a step passes.
 local PASSED_MAX = 20000
 local passed = 0
 
 local ORDERED_DIGIT = tostring(STEPS[1]) -- the step in which ordered lanes are stored
+local PLAIN_HIGH = '\\/ f' -- the member of the turns for the lane \/
 
 -- Return the first `wanted` lanes between two negative places that are not skipped, and their places. The floors do not
 -- cover such places, so a skipped lane goes to the back of the turns.
@@ -84,16 +89,30 @@ local function is_older(raw, place)
   return redis.call('HINCRBY', OWNER_KEY, 'alternations', 1) % 2 == 1
 end
 
--- Return up to `share` envelopes of the list and entries of ordered lanes, the oldest first, and whether there are more.
+-- Return the first `count` ordered lanes that belong to this step, and their places.
+local function oldest_ordered(round, count)
+  if not round.ordered_turns then
+    return {}, {}
+  end
+  return first_between(round.ordered_turns, '-inf', BY_AGE_END, count)
+end
+
+-- Add the first entry of an ordered lane to `items`.
+local function read_ordered(round, member, items)
+  local entry = first_entries(OWN, round.queue, member, ORDERED_DIGIT, '1')[1]
+  round.served_ordered[#round.served_ordered + 1] = member
+  if entry then
+    round.is_entry[entry] = true
+    items[#items + 1] = entry
+  end
+end
+
+-- Return up to `share` envelopes of the list and entries of ordered lanes, the oldest first, and whether more may be left.
 local function read_by_age(round, share)
   local list = round.list
-  local members = {}
-  local places = nil
-  if round.ordered_turns then
-    members, places = first_between(round.ordered_turns, '-inf', BY_AGE_END, share + 1)
-  end
-  local before = read_counts[list or ''] or 0
-  local waiting = list and members[1] and redis.pcall('LRANGE', list, -before - share, -before - 1) or {}
+  local members, places = oldest_ordered(round, share)
+  local before = read_counts[list] or 0
+  local waiting = members[1] and redis.pcall('LRANGE', list, -before - share, -before - 1) or {}
   local items = {}
   local from_list = 0
   local from_lanes = 0
@@ -104,24 +123,39 @@ local function read_by_age(round, share)
       items[#items + 1] = raw
     else
       from_lanes = from_lanes + 1
-      local entry = first_entries(OWN, round.queue, members[from_lanes], ORDERED_DIGIT, '1')[1]
-      round.served_ordered[#round.served_ordered + 1] = members[from_lanes]
-      if entry then
-        round.is_entry[entry] = true
-        items[#items + 1] = entry
-      end
+      read_ordered(round, members[from_lanes], items)
     end
   end
   local wanted = from_list + share - #items
-  local raws = list and wanted > 0 and next_of(list, wanted) or {}
+  local raws = wanted > 0 and next_of(list, wanted) or {}
   for at = from_list + 1, #raws do
     items[#items + 1] = raws[at]
   end
-  if from_lanes < #members or #members > share then
-    return items, true
+  return items, #items == share or #members == share
+end
+
+-- The same for the step +, in which the lane \/ stands for the list.
+local function read_high_by_age(round, share)
+  local members, places = oldest_ordered(round, share)
+  local waiting = first_entries(OWN, round.queue, PLAIN_HIGH, '+', string.format('%d', share + 1))
+  local items = {}
+  local from_high = 0
+  local from_lanes = 0
+  while #items < share and (from_high < #waiting or from_lanes < #members) do
+    local entry = waiting[from_high + 1]
+    if entry and BY_AGE + tonumber(position_in(entry), 16) <= (places[from_lanes + 1] or math.huge) then
+      from_high = from_high + 1
+      round.is_entry[entry] = true
+      items[#items + 1] = entry
+    else
+      from_lanes = from_lanes + 1
+      read_ordered(round, members[from_lanes], items)
+    end
   end
-  local length = list and #items == share and redis.pcall('LLEN', list)
-  return items, type(length) == 'number' and length > (read_counts[list] or 0)
+  if from_high == #waiting then
+    round.out[#round.out + 1] = PLAIN_HIGH
+  end
+  return items, #items == share or #members == share
 end
 
 -- Return up to `share` entries of a lane, and whether it has more.
@@ -136,20 +170,16 @@ local function read_lane(round, member, share)
   return entries, has_more
 end
 
--- Read an equal share from each of these members of the turns. Return the entries and envelopes, interleaved, the new
--- scores and members of those that have more, and the other members.
+-- Read an equal share from each of these members of the turns, and return the entries, interleaved. Note the new scores
+-- and members of those that have more in `round.back`, and the other members in `round.out`.
 local function read_shares(round, members, share)
   local shares = {}
   local longest = 0
-  local back = {}
-  local out = {}
+  local back = round.back
+  local out = round.out
   for at, member in ipairs(members) do
     local has_more
-    if member == '' then
-      shares[at], has_more = read_by_age(round, share)
-    else
-      shares[at], has_more = read_lane(round, member, share)
-    end
+    shares[at], has_more = read_lane(round, member, share)
     longest = math.max(longest, #shares[at])
     if has_more then
       back[#back + 1] = string.format('%d', next_lane_number(OWN))
@@ -164,15 +194,56 @@ local function read_shares(round, members, share)
       items[#items + 1] = shares[at][place]
     end
   end
-  return items, back, out
+  return items
 end
 
--- Claim an equal share from each of these members of the turns, and move them to the back.
-local function claim_round(round, members, share)
+-- Return the items of both sides in the order of their delivery, and note which side is next.
+local function alternate(round, plain, keyed)
+  local first = round.side == 'keyed' and keyed or plain
+  local second = round.side == 'keyed' and plain or keyed
+  local items = {}
+  for at = 1, math.max(#first, #second) do
+    items[#items + 1] = first[at]
+    items[#items + 1] = second[at]
+  end
+  if #items > 0 then
+    round.side = items[#items] == keyed[#keyed] and 'plain' or 'keyed'
+  end
+  return items
+end
+
+-- Return up to `wanted` entries and envelopes, and the number of fair lanes that have had their turn.
+local function read_sides(round, wanted)
+  local plain_lead = round.side == 'keyed' and 0 or 1
+  local keyed_share = round.has_plain and math.ceil((wanted - plain_lead) / 2) or wanted
+  local members = keyed_share > 0 and next_turns(round.turns, keyed_share) or {}
+  local keyed = {}
+  local plain_share = wanted
+  if #members > 0 then
+    keyed = read_shares(round, members, math.floor(keyed_share / #members))
+    -- If these lanes were short, the next round may find others, so the plain side must not get ahead.
+    plain_share = math.min(wanted - #keyed, #keyed + plain_lead)
+  end
+  local plain = {}
+  if round.has_plain and plain_share > 0 then
+    local read_plain = round.list and read_by_age or read_high_by_age
+    plain, round.has_plain = read_plain(round, plain_share)
+  end
+  return alternate(round, plain, keyed), #members
+end
+
+-- Claim up to `wanted` messages, and move their lanes to the back of the turns. Return false if both sides were empty.
+local function claim_round(round, wanted)
   local queue = round.queue
+  local had_plain = round.has_plain
   round.is_entry = {}
   round.served_ordered = {}
-  local items, back, out = read_shares(round, members, share)
+  round.back = {}
+  round.out = {}
+  local items, lane_count = read_sides(round, wanted)
+  if lane_count == 0 and not had_plain then
+    return false
+  end
   local entries = {}
   for _, item in ipairs(items) do
     entries[#entries + 1] = round.is_entry[item] and item or nil
@@ -197,16 +268,17 @@ local function claim_round(round, members, share)
       raws[#raws + 1] = item
     end
   end
-  examined = examined + math.max(#raws, #members)
+  examined = examined + math.max(#items, lane_count + #round.served_ordered)
   local held = claim(round.position, round.step, raws, entry_at)
   if held[1] then
     call_or_repair('HSET', OWN .. 'lanes-held:' .. queue, unpack(held))
   end
-  in_chunks('ZADD', round.turns, back)
+  in_chunks('ZADD', round.turns, round.back)
   in_chunks('HDEL', ready, entries)
   in_chunks('ZREM', OWN .. 'lanes:' .. queue, fair)
-  in_chunks('ZREM', round.turns, out)
+  in_chunks('ZREM', round.turns, round.out)
   in_chunks('ZREM', round.ordered_turns, round.served_ordered)
+  return true
 end
 
 -- Return false if no lane has a turn. The caller then reads the list alone. `digit` is the step as it stands in entries,
@@ -222,17 +294,19 @@ claim_lanes = function(position, step, digit, list)
   if call_or_repair('ZCARD', turns) == 0 and not round.ordered_turns then
     return false
   end
-  -- The list keeps its turn until it is empty. Otherwise a lane that is refilled for each step would always be ahead of it.
-  if round.ordered_turns or (list and redis.call('EXISTS', list) == 1) then
-    redis.call('ZADD', turns, 'NX', string.format('%d', next_lane_number(OWN)), '')
+  round.has_plain = round.ordered_turns ~= nil or not list or redis.call('EXISTS', list) == 1
+  local side, given_back_side = unpack(redis.call('HMGET', OWNER_KEY, 'side:' .. turns, 'given-back:' .. turns))
+  side = side or 'plain'
+  round.side = given_back_side or side
+  local has_more = true
+  while has_more and room() > 0 do
+    has_more = claim_round(round, room())
   end
-  while room() > 0 do
-    local wanted = room()
-    local members = next_turns(turns, wanted)
-    if #members == 0 then
-      break
-    end
-    claim_round(round, members, math.floor(wanted / #members))
+  if round.side ~= side then
+    redis.call('HSET', OWNER_KEY, 'side:' .. turns, round.side)
+  end
+  if given_back_side then
+    redis.call('HDEL', OWNER_KEY, 'given-back:' .. turns)
   end
   return true
 end

@@ -8,9 +8,9 @@
 --   lanes-ready:<queue>   hash    entry -> envelope, for the ready messages
 --   lanes-held:<queue>    hash    entry -> where any other message of an ordered lane is: "claimed <tag>",
 --                                 "parked <number of the letter>" or "delayed <due time> <its digits in the due set>"
---   turns:<step>:<queue>  zset    "<lane> <f or o>" -> its place, for the lanes whose first message is ready; '' stands
---                                 for the list and the ordered lanes. A place is a number that grows, or negative:
---                                 below BY_AGE_END for an ordered lane, and above it for a turn that was given back.
+--   turns:<step>:<queue>  zset    "<lane> <f or o>" -> its place, for the lanes whose first message is ready. A place
+--                                 is a number that grows, or negative: below BY_AGE_END for the ordered lanes and \/,
+--                                 which count as plain, and above it for a turn that was given back.
 --   lanes-paused:<queue>  hash    paused lane -> its label. Such a lane has no turn.
 --   high:<queue>          string  the key of the queue's first list, if its front may have messages with the step +,
 --                                 or those that list_limited.lua has put there
@@ -94,7 +94,12 @@ local function update_turn(own, queue, entry, is_ready)
   elseif call_or_repair('HEXISTS', own .. 'lanes-paused:' .. queue, string.sub(turn, 1, -3)) == 1 then
     return call_or_repair('ZREM', turns, turn)
   end
-  local place = is_ordered(entry) and BY_AGE + tonumber(position_in(first), 16) or next_lane_number(own)
+  local place = BY_AGE
+  if is_ordered(entry) then
+    place = BY_AGE + tonumber(position_in(first), 16)
+  elseif not is_plain_high(entry) then
+    place = next_lane_number(own)
+  end
   if call_or_repair('ZADD', turns, 'NX', string.format('%d', place), turn) == 1 then
     if not (woken[queue] or defers_wakeups) then
       wake_for_lanes(own, queue)

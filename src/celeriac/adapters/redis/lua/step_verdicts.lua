@@ -7,6 +7,7 @@ local AHEAD_BYTES_MAX = 16000000
 
 local released_by_list = {}
 local given_back = {} -- by the key of some turns and a member, the place of its first message that was not started
+local sides_given_back = {} -- by the key of some turns, the side of the first such message (see claim_lanes.lua)
 
 local function note_listable(queue, entry)
   if is_listable(entry) then
@@ -55,13 +56,16 @@ end
 -- Note that the lane of a released message has not had its turn. The verdicts are in the order of their places.
 local function give_back_turn(verdict, raw)
   local entry, member, step = entry_of(raw)
+  local is_keyed = entry and not is_ordered(entry) and not is_plain_high(entry)
   if not entry or is_ordered(entry) then
-    member = ''
     step = entry and ORDERED_STEP or verdict.step
   end
   local turns = OWN .. 'turns:' .. step .. ':' .. verdict.queue
+  sides_given_back[turns] = sides_given_back[turns] or (is_keyed and 'keyed' or 'plain')
   given_back[turns] = given_back[turns] or {}
-  given_back[turns][member] = given_back[turns][member] or verdict.place
+  if is_keyed then
+    given_back[turns][member] = given_back[turns][member] or verdict.place
+  end
 end
 
 -- Return a message to the due set or its lane, or collect it in `released_by_list`.
@@ -143,10 +147,9 @@ local function apply_verdicts()
     notify_pollers(OWN, list)
   end
   for turns, places in pairs(given_back) do
-    for member, place in pairs(call_or_repair('ZCARD', turns) > 0 and places or {}) do
-      if member == '' or redis.call('ZSCORE', turns, member) then
-        redis.call('ZADD', turns, 'LT', string.format('%d', GIVEN_BACK + place), member)
-      end
+    redis.call('HSETNX', OWNER_KEY, 'given-back:' .. turns, sides_given_back[turns])
+    for member, place in pairs(places) do
+      call_or_repair('ZADD', turns, 'XX', 'LT', string.format('%d', GIVEN_BACK + place), member)
     end
   end
 end
