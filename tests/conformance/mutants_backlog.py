@@ -71,3 +71,14 @@ plant(
     ["test_arrivals_are_counted_only_while_an_earlier_message_waits"],
     measure=lambda honest, *args: honest.measure(*args)._replace(arrived=honest.measure(*args).arrived or 0),
 )
+plant(
+    "LooksOnlyAtTheLastTask",
+    [
+        "test_next_tasks_names_those_within_the_limit_and_claims_nothing",
+        "test_next_tasks_includes_a_delayed_task_once_it_is_due",
+        "test_next_tasks_reaches_each_lane_behind_other_backlogs",
+    ],
+    next_tasks=lambda honest, queues, limit: {
+        each.message.task for each in honest.scan(queues[0], None, None, limit).messages[-1:]
+    },
+)

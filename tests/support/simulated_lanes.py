@@ -8,6 +8,7 @@ from math import inf
 
 from celeriac._core.engine import effects as fx
 from celeriac._core.engine import events as ev
+from celeriac._core.engine.pool_use import look_depth
 from celeriac._core.engine.step import new_state, start, step
 from celeriac._core.limits.lanes import ORDER, lane_of
 from celeriac._core.model.call import Call
@@ -25,18 +26,21 @@ URL = "memory://simulated-lanes"
 KEY = (KeyArgument("key", 0),)
 FAIR, ORDERED = LaneRule(KEY, is_ordered=False), LaneRule(KEY, is_ordered=True)
 SLOTS = 8
+LOOK_S = 0.5
 IDLE_POOL = PoolPolicy("asyncio", 1, 100, kills=False, on_demand=True)
 """The pool that an app has for an `async def` task, although nobody calls it."""
 
 
 class Node:
-    """An engine with one child of several slots, whose jobs take the `run_s` of the node, or else of the cluster."""
+    """An engine whose pools each have one child of several slots, and whose jobs take the `run_s` of the node, or else of the cluster."""
 
     def __init__(self, cluster, queue="q", lease_s=1e6, slots=SLOTS, run_s=None, **policy):
         self.slots = slots
         self.run_s = run_s
         self.queues = queue.split(",")
         self.flush_at = inf
+        self.look_at = cluster.clock.monotonic() + LOOK_S if policy.get("looks_ahead") else inf
+        self.child_of = {}
         self.cluster, self.want, self.events, self.queued, self.running = cluster, 0, [], [], {}
         self.broker = MemoryBroker(URL, {"lease_s": 1e6})
         self.broker.open()
@@ -53,13 +57,12 @@ class Node:
         run_s = self.run_s or cluster.run_s
         for seq in [seq for seq, (ends_at, _) in self.running.items() if ends_at <= t + 1e-9]:
             cluster.log.append((t, "-", *self.running.pop(seq)[1]))
-            self.events.append(ev.JobFinished(self.child, seq, "SUCCESS", Ack(), run_s, ()))
-        while self.queued and len(self.running) < self.slots:
-            job = self.queued.pop(0)
+            self.events.append(ev.JobFinished(self.child_of[seq], seq, "SUCCESS", Ack(), run_s, ()))
+        for job in self.pop_startable():
             call = (job.arrival.head.task, *decode_request(job.arrival.delivery.message).args)
             self.running[job.seq] = (t + run_s, call)
             cluster.log.append((t, "+", *call))
-            self.events.append(ev.JobStarted(self.child, job.seq, t))
+            self.events.append(ev.JobStarted(self.child_of[job.seq], job.seq, t))
         if (self.state.wake_at or inf) <= t:
             self.events.append(ev.Tick())
         if self.flush_at <= t + 1e-9:
@@ -72,22 +75,39 @@ class Node:
             self.events.append(
                 ev.Delivered(tuple(ev.Arrival(delivery, decode_head(delivery.message)) for delivery in taken))
             )
+        if not self.events and self.look_at <= t + 1e-9:
+            self.look_at = t + LOOK_S
+            if depth := look_depth(self.state):
+                self.events.append(ev.TasksSeen(frozenset(self.broker.backlog.next_tasks(self.queues, depth))))
         events, self.events = self.events, []
         if events:
             self.carry_out(step(self.state, events, cluster.now()))
         return bool(events)
 
+    def pop_startable(self):
+        """Remove and return the queued jobs whose children have a free slot."""
+        if not self.queued:
+            return []
+        load = Counter(map(self.child_of.get, self.running))
+        startable, waiting = [], []
+        for job in self.queued:
+            child = self.child_of[job.seq]
+            load[child] += 1
+            (startable if load[child] <= self.slots else waiting).append(job)
+        self.queued = waiting
+        return startable
+
     def carry_out(self, effects):
         for effect in effects:
             if isinstance(effect, fx.SpawnChild):
-                self.child = effect.child
                 self.events.append(ev.ChildReady(effect.child, self.slots))
             elif isinstance(effect, fx.RunJobs):
                 self.queued += effect.jobs
+                self.child_of.update((job.seq, effect.child) for job in effect.jobs)
             elif isinstance(effect, fx.RecallJobs):
                 back = tuple(job.seq for job in self.queued if job.seq in effect.seqs)
                 self.queued = [job for job in self.queued if job.seq not in back]
-                self.events.append(ev.JobsReturned(self.child, back))
+                self.events.append(ev.JobsReturned(effect.child, back))
             elif isinstance(effect, fx.Settle):
                 self.broker.settle(
                     [Settlement(item.receipt, item.verdict, (), item.follow_ups) for item in effect.items]
@@ -149,7 +169,7 @@ class Cluster:
             while sum(node.turn() for node in self.nodes):
                 assert next(turns) < 50_000, "the nodes never come to rest"
             due_at = self.broker.wakeups.next_due_at(["q", "other"]) or 0
-            times = [until, *(min(node.state.wake_at or inf, node.flush_at) for node in self.nodes)]
+            times = [until, *(min(node.state.wake_at or inf, node.flush_at, node.look_at) for node in self.nodes)]
             times += [ends_at for node in self.nodes for ends_at, _ in node.running.values()]
             times += [self.clock.monotonic() + due_at - self.clock.wall()] if due_at > self.clock.wall() else []
             if self.clock.monotonic() >= until - 1e-9:

@@ -29,7 +29,8 @@ User code must not be able to stop the node's loop. Bootsteps, custom commands a
 one separate thread (`bootsteps/`), which the loop never waits for (ADR 19).
 
 Two optional threads resize the pool (`autoscale.py`) and watch the source files (`autoreload.py`). With
-``--http-port``, further threads serve the probes and the metrics (`probes.py`).
+``--http-port``, further threads serve the probes and the metrics (`probes.py`). In a worker with several pools, one
+looks for the tasks of an unused pool behind those of a full one (`node/lookahead.py`).
 
 Signals and restarts
 --------------------

@@ -161,8 +161,13 @@ def test_a_backlog_stays_ready_while_a_worker_searches_it_for_coroutines(redis_u
         send(app, "plain", 30, None, str(tmp_path / "gate"))
         registry = WorkerRegistry(app._celeriac.state_store.open("test"))
         searching = {"celery": Holding(claimed=1, limited=0, deferred=0, skipped=29)}
+        # A coroutine that keeps waiting keeps its pool in use.
+        app.operations.queues.pause("mail")
+        app.send_task("fetch", queue="mail")
         # With a fixed prefetch, each search holds the tasks for half a second.
-        with working(tmp_path, redis_url, "-c", "1", "--prefetch-multiplier", "1", state_store=store):
+        with working(
+            tmp_path, redis_url, "-c", "1", "--prefetch-multiplier", "1", "-Q", "celery,mail", state_store=store
+        ):
             eventually(lambda: [each.holdings for each in registry.read()] == [searching], WAIT_S)
             broker_admin = app._celeriac.producer.broker().admin
 

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Callable
 from typing import Any
@@ -12,10 +13,13 @@ from msgspec.structs import replace
 
 from celeriac._core.model.errors import InvalidArgument
 from celeriac._core.model.ids import new_id
+from celeriac._core.model.internal_tasks import ServedTask
 from celeriac._core.model.message import Message, Release, WaitingState
 from celeriac._core.model.ports import Backlog
 from celeriac._core.model.ports.backlog import SEEK_RANGE, Change, ScannedMessage
+from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import NEVER_S, BrokerTestBase, ids_of
+from celeriac_conformance.clients import wait_until
 
 
 def _numbered(count: int, prefix: str = "m") -> list[str]:
@@ -163,3 +167,38 @@ class BrokerBacklogTests(BrokerTestBase):
         assert (first[:2], self.backlog.measure("q", first.mark)[:2]) == ((5, None), (6, 3))
         self.take_all(4)
         assert self.backlog.measure("q", first.mark)[:2] == (2, None)
+
+    def publish_calls(self, task: str, count: int = 1, serves: str = "", **fields: Any) -> None:
+        """Publish messages whose headers name their task, as those of a sender do."""
+        headers = {"task": task, **(ServedTask(serves).as_headers() if serves else {})}
+        self.publish(*_numbered(count, task), task=task, headers=json.dumps(headers).encode(), **fields)
+
+    def test_next_tasks_names_those_within_the_limit_and_claims_nothing(self) -> None:
+        assert self.backlog.next_tasks(["q", "other"], 10) == set()
+        self.publish_calls("first", 8)
+        self.publish_calls("celery.map", serves="served")
+        self.publish_calls("größe")
+        self.publish_calls("beyond")
+        self.publish_calls("elsewhere", queue="other", priority="low")
+        self.publish_calls("unread", queue="third")
+        assert self.backlog.next_tasks(["q", "other"], 10) == {"first", "celery.map", "served", "größe", "elsewhere"}
+        assert {each.receipt.attempt for each in self.take_all(11)} == {1}
+        assert self.backlog.next_tasks(["q"], 10) == set()
+
+    def test_next_tasks_includes_a_delayed_task_once_it_is_due(self) -> None:
+        backlog = self.backlog
+        for task, after_s in (("later", NEVER_S), ("due", 0.05)):
+            self.publish_calls(task)
+            self.settle(self.take_all(1)[0].receipt, Release(after_s=after_s))
+        wait_until(lambda: backlog.next_tasks(["q"], 10) == {"due"}, prompt_s(), "only the due task is named")
+
+    @pytest.mark.parametrize("limit", [12, 1000])
+    def test_next_tasks_reaches_each_lane_behind_other_backlogs(self, limit: int) -> None:
+        self.needs(self.facts.lanes == "ordered", "keeps no lanes")
+        self.publish_calls("plain", 20)
+        self.publish_calls("flood", 20, lane="a")
+        self.publish_calls("head", lane="z")
+        self.publish_calls("second", lane="z")
+        self.publish_calls("urgent", lane="u", priority="high")
+        self.publish_calls("ordered", lane="o", ordered=True)
+        assert self.backlog.next_tasks(["q"], limit) == {"plain", "flood", "head", "second", "urgent", "ordered"}

@@ -8,7 +8,7 @@ with real processes. Its decisions are therefore made by a state machine that us
 Read `step.py` first, with `events.py`, `effects.py` and `state.py` beside it. A *job* is a message that the node has
 claimed. `demand.py` asks for messages, `arrivals.py` examines each one, `dispatch.py` gives the job to a child,
 `running.py` follows it there, and `settle.py` decides how it leaves the node. Limited jobs are described in
-`_core/limits/__init__.py`.
+`_core/limits/__init__.py`. With several pools, `pool_use.py` decides which of them the node claims for.
 
 Plain jobs
 ----------

@@ -38,6 +38,7 @@ from celeriac._core.engine.deferral import learn_lanes
 from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac._core.engine.events import Arrival, Delivered, Now
 from celeriac._core.engine.plain import DeliveryBatch, split_claim
+from celeriac._core.engine.pool_use import note_use
 from celeriac._core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
 from celeriac._core.engine.state import (
     ALONE_WAIT_S,
@@ -99,6 +100,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
     if limited:
         admit(state, limited, now, out)
     if state.mixed:
+        note_use(state, _pools_with_work(state, limited), now)
         _learn_for_several_pools(state, event, first_seq)
     elif once_count or state.default_pool.once_share:
         _learn_once(state, state.default_pool, once_count, len(event.arrivals), first_seq)
@@ -107,6 +109,11 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
 def _awaits_equal_call(job: InFlightJob) -> bool:
     """Return whether a child will only compare the job with equal calls, and not run it."""
     return job.task.compares_calls and WAITING_BYTES in job.arrival.delivery.message.properties
+
+
+def _pools_with_work(state: EngineState, limited: list[InFlightJob]) -> list[PoolState]:
+    of_limited = {state.pool_of(job.task) for job in limited}
+    return [pool for pool in state.pools.values() if pool.backlog or pool.suspects or pool in of_limited]
 
 
 def _learn_for_several_pools(state: EngineState, event: Delivered, first_seq: int) -> None:

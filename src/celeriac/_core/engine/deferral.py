@@ -2,7 +2,8 @@
 
 A full pool must neither starve the other pools nor make the node loop. A message for a full pool is set aside: it is
 held briefly and then returned without penalty to its position in the queue, where other nodes can take it at once. The
-node can therefore reach as many messages past those of a full pool as it may hold.
+node can therefore reach as many messages past those of a full pool as it may hold. It searches only for
+the pools that are in use (`celeriac._core.engine.pool_use`).
 
 A budget limits the rate. The node never requests more messages than it could set aside, and starts to search past a
 full pool only when the budget is full. It does not search while the full pools take messages faster than that.
@@ -75,7 +76,6 @@ def limit_request(
     `total_capacity` is the free capacity of all pools, `least_capacity` that of the fullest pool, and `surplus` the number of held jobs
     beyond capacity.
     """
-    state.refill_at = inf
     now_s = now.monotonic
     if not total_capacity or not can_take_messages(state):
         return 0
@@ -193,7 +193,7 @@ def _release_due(
     """Release the jobs of a queue whose time is up at `due_by`. `alone` is True for a queue of suspects."""
     if not any(job.release_at <= due_by for job in queue):
         return
-    if state.mixed and state.policy.searches and not alone:
+    if state.may_search and not alone:
         _note_skipped(state, queue, now.monotonic)
     remaining_jobs: list[InFlightJob] = []
     first_released: InFlightJob | None = None
@@ -255,7 +255,7 @@ def _release(state: EngineState, job: InFlightJob, now: Now, out: StepOutput, *,
         pause_s = min(_ALONE_AFTER_MAX_S, state.policy.alone_s * job.arrival.delivery.receipt.attempt)
     elif state.mixed and not state.policy.searches:
         pause_s = block_or_delay(state, job, now)
-    elif state.mixed:
+    elif state.may_search:
         cost = _PINNED_COST if state.pinned else 1.0
         # Jobs that lost their capacity also end up here. A negative budget would block searches for a long time.
         state.deferral_budget = max(0.0, refill_budget(state, now) - cost)

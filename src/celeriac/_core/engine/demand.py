@@ -5,7 +5,8 @@ messages to keep its children busy, but no more, because other workers cannot ru
 
 Each child may hold a number of jobs that is called its *depth* (`celeriac._core.engine.prefetch`). The *capacity* of a
 pool is the number of jobs that would bring all its children to their depth, less the jobs that already wait in the
-node. A request asks for the capacity of all pools together. The engine does not make one as soon as a single job fits,
+node. A request asks for the capacity of all pools that are in use (`celeriac._core.engine.pool_use`).
+The engine does not make one as soon as a single job fits,
 because larger batches cost fewer requests. It waits until a slot is idle, or until a child holds less than half of its
 depth or too few jobs to stay busy while a distant broker answers.
 
@@ -50,7 +51,7 @@ class _Room(Struct, frozen=True, gc=False):
 
 
 def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
-    """Emit a `RequestMessages` effect sized to the free prefetch capacity of all pools."""
+    """Emit a `RequestMessages` effect sized to the free prefetch capacity of the pools in use."""
     if state.mixed and not state.policy.searches and state.phase == "serving":
         _request_without_search(state, now, out)
         return
@@ -61,10 +62,8 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
     surplus_jobs = 0
     least_capacity = state.policy.batch_max
     least_refill = inf  # among the pools that are full now, the least capacity at the previous step
-    pools = state.pools.values() if state.phase == "serving" else ()
+    pools = state.pools_in_use if state.phase == "serving" else ()
     for pool in pools:
-        if pool.dormant and pool.policy.is_for_batches:
-            continue  # its task may never come to these queues, so the node does not search for it
         room = _room_in(state, pool, now)
         if room.capacity > 0:
             total_capacity += room.capacity
@@ -78,7 +77,8 @@ def request_messages(state: EngineState, now: Now, out: StepOutput) -> None:
         if room.idle_slots > 0:
             idle_slots += room.idle_slots
     wanted_count = total_capacity
-    if state.mixed:
+    state.refill_at = inf
+    if len(pools) > 1:
         if 0 < least_refill < inf:
             postpone_search(state, now, least_refill)
         wanted_count = limit_request(state, now, total_capacity, least_capacity, surplus_jobs, has_demand=has_demand)

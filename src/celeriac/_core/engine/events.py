@@ -217,6 +217,12 @@ class PausesChanged(Struct, frozen=True, gc=False):
     tasks: frozenset[str]
 
 
+class TasksSeen(Struct, frozen=True, gc=False):
+    """These tasks are among the next messages of the node's queues. The name "" stands for any task."""
+
+    names: frozenset[str]
+
+
 class PrefetchChanged(Struct, frozen=True, gc=False):
     """User code has fixed the prefetch of the default pool.
 
@@ -298,6 +304,7 @@ Event = Union[
     LeaseLost,
     OutcomeRefused,
     TasksCancelled,
+    TasksSeen,
     TasksTerminatedToKeep,
     TimeLimitsChanged,
     RateLimitChanged,

@@ -397,7 +397,7 @@ class PoolState:
         self.limited_reserve = 0
         """How many limited jobs are worth claiming for the next reserve (`celeriac._core.engine.reserve`)."""
         self.limited_behind: list[InFlightJob] = []
-        """Those of `EngineState.limited` that must not pass the first job of `backlog`, because the node searches."""
+        """Those of `EngineState.limited` that must not pass the first job of `backlog`, which came before them."""
         self.limited_ready = 0
         """The number of limited jobs that need an idle slot now. No job is prefetched into a child meanwhile."""
         self.awaits_slot = False
@@ -503,6 +503,7 @@ class EngineState:
         "pinned",
         "policy",
         "pools",
+        "pools_in_use",
         "progressed",
         "refill_at",
         "refill_s",
@@ -537,6 +538,8 @@ class EngineState:
         """The default pool."""
         self.mixed = len(self.pools) > 1
         """Whether the worker has several pools, so that one queue may hold messages for different pools."""
+        self.pools_in_use = dict.fromkeys(self._first_pools_in_use(), -inf)
+        """The pools that the node claims for, and when it last met a task for each (`celeriac._core.engine.pool_use`)."""
         self.limited: deque[InFlightJob] = deque()
         """The jobs that wait for their rate limit or concurrency limit."""
         self.first_calls: dict[Limiter, InFlightJob] = {}
@@ -629,6 +632,16 @@ class EngineState:
         """Return the pool that a task requests, or the default pool if there is none with that name."""
         name = task.pool
         return self.default_pool if name is None else self.pools.get(name, self.default_pool)
+
+    @property
+    def may_search(self) -> bool:
+        """Whether the node claims past the messages of a full pool, for the sake of another one."""
+        return len(self.pools_in_use) > 1 and self.policy.searches
+
+    def _first_pools_in_use(self) -> list[PoolState]:
+        if self.policy.looks_ahead:
+            return [self.default_pool]
+        return [pool for pool in self.pools.values() if not (pool.dormant and pool.policy.is_for_batches)]
 
     def _lanes_of_several_pools(self) -> frozenset[frozenset[str]]:
         pools: dict[frozenset[str], set[str]] = {}

@@ -60,12 +60,14 @@ from celeriac._core.engine.events import (
     ResizeRequested,
     StopRequested,
     TasksCancelled,
+    TasksSeen,
     TasksTerminatedToKeep,
     Tick,
     TimeLimitsChanged,
 )
 from celeriac._core.engine.limits import apply_limits, on_overrides, on_pauses, on_permits, on_rate_limit
 from celeriac._core.engine.pool_size import dispatch_suspects, on_resize, start_dormant_pool
+from celeriac._core.engine.pool_use import on_tasks_seen
 from celeriac._core.engine.prefetch import check_overruns, on_prefetch, update_prefetch
 from celeriac._core.engine.running import (
     ALARMS_MANY,
@@ -105,6 +107,7 @@ _HANDLERS: dict[type[Event], Callable[[EngineState, Any, Now, StepOutput], None]
     OutcomeRefused: on_refused,
     TasksCancelled: on_cancelled,
     TasksTerminatedToKeep: on_terminated_to_keep,
+    TasksSeen: on_tasks_seen,
     TimeLimitsChanged: on_limits,
     RateLimitChanged: on_rate_limit,
     PausesChanged: on_pauses,

@@ -361,6 +361,8 @@ class EnginePolicy(Struct, frozen=True, gc=False):
     """The maximum delay before restarting a child that keeps dying during startup."""
     searches: bool = True
     """Whether a worker with several pools claims past the messages of a full pool. See `BrokerFacts.is_searchable`."""
+    looks_ahead: bool = False
+    """Whether the node can read which tasks come next without claiming them, and so need not search for an unused pool."""
     deferrals_per_s_max: int = 2048
     """The maximum number of messages per second that are handed back because their pool is full.
 

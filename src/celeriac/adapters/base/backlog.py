@@ -12,7 +12,8 @@ import msgspec
 from msgspec.structs import asdict
 
 from celeriac._core.model.errors import InvalidArgument
-from celeriac._core.model.message import CountLimits, Depth
+from celeriac._core.model.internal_tasks import INTERNAL_TASKS, served_by
+from celeriac._core.model.message import CountLimits, Depth, Message
 
 T = TypeVar("T")
 
@@ -28,6 +29,11 @@ class _CheckedPosition(NamedTuple):
     part: Annotated[int, msgspec.Meta(ge=-1, le=1)]
     place: float
     key: Index
+
+
+LOOK_BYTES_MAX = 4_000_000
+"""`Backlog.next_tasks` stops reading a part of a queue after this many bytes, in a store that has to read whole messages."""
+_QUEUES_READ_FULLY = 4
 
 
 def encode_cursor(*numbers: float) -> str:
@@ -81,3 +87,14 @@ def text_in_all(ids: Sequence[str]) -> bytes:
     while not last.startswith(text):
         text = text[:-1]
     return text.encode()
+
+
+def limit_per_queue(limit: int, queue_count: int) -> int:
+    """Return how far `Backlog.next_tasks` reads in each of the queues that have messages, so that its cost is bounded."""
+    return max(1, min(limit, limit * _QUEUES_READ_FULLY // queue_count))
+
+
+def task_names(message: Message) -> set[str]:
+    """Return the names that a message adds to `Backlog.next_tasks`."""
+    served = served_by(message) if message.task in INTERNAL_TASKS else None
+    return {message.task} if served is None else {message.task, served.name}

@@ -17,6 +17,7 @@ from hashlib import sha1
 from itertools import compress, filterfalse
 from typing import Any, NamedTuple, cast
 
+import msgspec
 from msgspec.structs import replace
 
 from celeriac._core.model.ids import created_at
@@ -31,7 +32,15 @@ from celeriac._core.model.ports.backlog import (
     ScanStep,
 )
 from celeriac._core.wire.envelope import decode_envelope, encode_envelope, with_counters
-from celeriac.adapters.base.backlog import Index, decode_cursor, encode_cursor, spread, text_in_all
+from celeriac.adapters.base.backlog import (
+    LOOK_BYTES_MAX,
+    Index,
+    decode_cursor,
+    encode_cursor,
+    limit_per_queue,
+    spread,
+    text_in_all,
+)
 from celeriac.adapters.redis.client.errors import check_replies
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.shared import SharedRedisConnection
@@ -238,6 +247,21 @@ class RedisBacklog(Backlog):
             found += [each.view for each in _lane_entries(queue, stored, now)]
         return found
 
+    def next_tasks(self, queues: Sequence[str], limit: int) -> set[str]:
+        """Return the names of the tasks that come next in these queues."""
+        keys = self._keys
+        places = {
+            queue: (keys.due(queue), keys.lanes(queue).entries, keys.lanes(queue).ready, *keys.lists_of(queue))
+            for queue in queues
+        }
+        filled = list(compress(places, self._run([("EXISTS", *each) for each in places.values()])))
+        texts: set[bytes] = set()
+        for queue in filled:  # one request each, so that the server serves others in between
+            sizes = limit_per_queue(limit, len(filled)), LOOK_BYTES_MAX, len(keys.steps)
+            names = [*places[queue], *keys.turns(queue)]
+            texts.update(self._shared.eval(script("next_tasks"), names, [*sizes, *keys.lane_steps]))
+        return set(map(_task_name, texts))
+
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
         """Count the waiting messages. The mark is the last message of each list, whose index counts the later ones."""
         keys = self._keys
@@ -379,6 +403,13 @@ def _choose(entries: Sequence[_Entry], state: WaitingState | None, change: Chang
     """Return the entries in this state that `change` does not keep, each with its replacement or "delete"."""
     rewritten = [(each, change.rewrite(each.view)) for each in entries if each.is_task_in(state)]
     return [(each, new) for each, new in rewritten if new != "keep"]
+
+
+def _task_name(json_text: bytes) -> str:
+    try:
+        return msgspec.json.decode(b'"%b"' % json_text, type=str)
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return ""
 
 
 def _checksum(raw: bytes) -> int:

@@ -6,10 +6,13 @@ A cursor is the state, the precedence and the id of a row, so that every step re
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
+from itertools import compress, product
 from typing import Any
 
 import sqlalchemy as sa
 
+from celeriac._core.model.internal_tasks import INTERNAL_TASKS
 from celeriac._core.model.message import WaitingState
 from celeriac._core.model.ports.backlog import (
     DELAYED_SEARCH_MAX,
@@ -21,12 +24,21 @@ from celeriac._core.model.ports.backlog import (
     ScanStep,
 )
 from celeriac._core.runtime.batches import batched
-from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread, text_in_all
+from celeriac.adapters.base.backlog import (
+    Position,
+    decode_position,
+    encode_cursor,
+    limit_per_queue,
+    spread,
+    task_names,
+    text_in_all,
+)
 from celeriac.adapters.sql.by_key import delete_rows, lock_rows
 from celeriac.adapters.sql.cancellations import decode_owners
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, Row
 from celeriac.adapters.sql.deadlines import BULK
 from celeriac.adapters.sql.dialects import NOW
+from celeriac.adapters.sql.lanes import LaneClaims
 from celeriac.adapters.sql.messages import (
     HOLDS_LANE,
     READY_AGAIN,
@@ -52,8 +64,9 @@ _IS_DUE = in_state(DELAYED) & (m.due_at <= NOW)
 class SqlBacklog(Backlog):
     """The `Backlog` of a database. Thread-safe."""
 
-    def __init__(self, db: Database) -> None:
+    def __init__(self, db: Database, lanes: LaneClaims) -> None:
         self._db = db
+        self._lanes = lanes
 
     def scan(self, queue: str, state: WaitingState | None, cursor: str | None, limit: int) -> ScanStep:
         """Read the next waiting messages after `cursor`."""
@@ -91,6 +104,16 @@ class SqlBacklog(Backlog):
     def fronts(self, queue: str) -> Sequence[ScannedMessage]:
         """Return the first ready message of each priority."""
         return self._db.read(_fronts, queue, timeout=BULK)
+
+    def next_tasks(self, queues: Sequence[str], limit: int) -> set[str]:
+        """Return the names of the tasks that come next in these queues."""
+        filled = self._db.read(_filled_states, queues)
+        names: set[str] = set()
+        for queue, states in filled.items():
+            count = limit_per_queue(limit, len(filled))
+            in_lanes = self._db.write(self._lanes.next_ids, queue, count) if IN_LANE in states else []
+            names |= self._db.read(_next_tasks, queue, states, count, in_lanes)
+        return names
 
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
         """Count the waiting messages, and those that have arrived since `mark`."""
@@ -258,3 +281,44 @@ def _measure(conn: sa.Connection, queue: str, mark: object) -> QueueMeasure:
     ready, delayed, new_ready, new_delayed, last_id = row
     has_earlier_ready = bool(mark) and ready > new_ready
     return QueueMeasure(ready + delayed, new_ready + new_delayed if has_earlier_ready else None, last_id)
+
+
+_QUEUES_PER_STATEMENT = 100
+_TASKS = sa.select(m.id, m.task)
+_INTERNAL_READ_MAX = 64
+"""How many messages of built-in tasks are read, because only the whole message shows which task they work for."""
+
+
+def _next_in_state(query: sa.Select[Any], state: int) -> sa.Select[Any]:
+    """Restrict a query to the messages of a state that can be delivered, in the order of an index."""
+    if state == DELAYED:
+        return query.where(_IS_DUE).order_by(m.due_at)
+    return query.where(in_state(state)).order_by(m.precedence, POSITION)
+
+
+@lru_cache(maxsize=8)
+def _first_in_each_state(queue_count: int) -> sa.Select[Any]:
+    queries = (sa.select(m.id).where(m.queue == sa.bindparam(f"q{at}")).limit(1) for at in range(queue_count))
+    return sa.select(*(_next_in_state(query, state).scalar_subquery() for query in queries for state in _WAITING))
+
+
+def _filled_states(conn: sa.Connection, queues: Sequence[str]) -> dict[str, set[int]]:
+    """Return the queues that have messages to deliver, each with the states of those."""
+    filled: dict[str, set[int]] = {}
+    for some in batched(queues, _QUEUES_PER_STATEMENT):
+        keys = conn.execute(_first_in_each_state(len(some)), {f"q{at}": queue for at, queue in enumerate(some)}).one()
+        for queue, state in compress(product(some, _WAITING), keys):
+            filled.setdefault(queue, set()).add(state)
+    return filled
+
+
+def _next_tasks(conn: sa.Connection, queue: str, states: set[int], limit: int, in_lanes: Sequence[int]) -> set[str]:
+    """Return the task names of the next messages in these states. `in_lanes` has the ids of those in lanes."""
+    queries = [_next_in_state(_TASKS.where(m.queue == queue), state).limit(limit) for state in states - {IN_LANE}]
+    queries += [_TASKS.where(m.id.in_(some)) for some in batched(in_lanes, BATCH_ROWS)]
+    rows = [row for query in queries for row in conn.execute(query).all()]
+    names = {task for _, task in rows}
+    internal = [key for key, task in rows if task in INTERNAL_TASKS]
+    for each in read_rows(conn, internal[:_INTERNAL_READ_MAX]):
+        names |= task_names(each.message)
+    return names

@@ -159,7 +159,7 @@ class SqlBroker(Broker):
             timeout=self._lease_timeout,
         )
         self.admin = SqlAdmin(db, self._results, self.wakeups, worker_timeout=self._lease_timeout)
-        self.backlog = SqlBacklog(db)
+        self.backlog = SqlBacklog(db, self._lane_claims)
         self.bus = SqlBus(db, self._listener)
         self.bus.clock = self._clock
         self.failures = SqlFailures(db)

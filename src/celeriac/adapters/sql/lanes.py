@@ -311,6 +311,7 @@ class LaneClaims:
         self._named = self._text(_PAGE, heads=named).bindparams(
             sa.bindparam("names", expanding=not self._is_postgresql)
         )
+        self._unlocked = self._text("SELECT " + _CHOSEN.replace("{lock}", ""))
         self._new = self._text(_NEW)
         self._paused = self._text("SELECT lane FROM {paused_lanes} WHERE queue = :source")
         self._plain_ids = self._text(f"{_OF_NO_LANE} LIMIT :limit")
@@ -482,20 +483,45 @@ class LaneClaims:
             run = fetch_and_commit if may_commit and not nameless.waiting else fetch
             return run(conn, self._claim, values | {"names": list(named), "shares": list(named.values())})
         ids = list(conn.scalars(self._firsts, values)) if values["first_ids"] else []
-        for some in batched([*named.items(), ("", values["plain_share"])], _UNION_MAX):
-            parts = [
-                f"SELECT id FROM ({_OF_LANE.replace('{name}', f':name{at}') if name else _OF_NO_LANE} "
-                f"LIMIT {share} {{lock}}) AS found"
-                for at, (name, share) in enumerate(some)
-                if share
-            ]
-            if parts:
-                names = {f"name{at}": name for at, (name, _) in enumerate(some)}
-                ids += conn.scalars(self._text(" UNION ALL ".join(parts)), values | names)
+        ids += self._ids_of_shares(conn, values, {**named, "": values["plain_share"]}, self._names["lock"])
         if not ids:
             return ()
         conn.execute(self._mark, {name: values[name] for name in ("first_ids", "owner_id", "lease_s")} | {"ids": ids})
         return conn.execute(self._delivered, {"ids": ids}).all()
+
+    def _ids_of_shares(self, conn: sa.Connection, values: Row, shares: Mapping[str, int], lock: str) -> list[int]:
+        """Return the ids of the first messages of each lane, where "" stands for those without one."""
+        ids: list[int] = []
+        for some in batched([(name, share) for name, share in shares.items() if share], _UNION_MAX):
+            parts = [
+                f"SELECT id FROM ({_OF_LANE.replace('{name}', f':name{at}') if name else _OF_NO_LANE} "
+                f"LIMIT {share} {lock}) AS found"
+                for at, (name, share) in enumerate(some)
+            ]
+            names = {f"name{at}": name for at, (name, _) in enumerate(some)}
+            ids += conn.scalars(self._text(" UNION ALL ".join(parts)), values | names)
+        return ids
+
+    def next_ids(self, conn: sa.Connection, queue: str, limit: int) -> list[int]:
+        """Return the ids of an equal share of `limit` from the lanes of each precedence, without locking them.
+
+        It changes no turn, so any thread may call it. The settings of the planner need a transaction.
+        """
+        values: Row = {"source": queue, "level": 0, "after": "", "count": limit, "plain_share": 0}
+        found = conn.execute(self._levels, values).one()
+        ids: list[int] = []
+        if found.ordered is not None:
+            page = conn.execute(self._page, values | {"level": ORDERED_PRECEDENCE})
+            ids += [row.first_id for row in page if row.first_id]
+        while found.first_in_lanes is not None and len(ids) < 2 * limit:
+            values["level"] = found.first_in_lanes
+            shares = _shares(conn.scalars(self._page, values).all(), limit)
+            if self._is_postgresql:
+                ids += conn.scalar(self._unlocked, values | {"names": list(shares), "shares": list(shares.values())})
+            else:
+                ids += self._ids_of_shares(conn, values, shares, lock="")
+            found = conn.execute(self._levels, values | {"level": found.first_in_lanes + 1}).one()
+        return ids
 
 
 def _names(db: Database) -> dict[str, str]:

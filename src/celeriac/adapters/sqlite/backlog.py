@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice, zip_longest
 from typing import Any, NamedTuple
 
 from celeriac._core.model.ids import created_at
@@ -21,12 +22,21 @@ from celeriac._core.model.ports.backlog import (
     ScannedMessage,
     ScanStep,
 )
-from celeriac.adapters.base.backlog import Position, decode_position, encode_cursor, spread, text_in_all
+from celeriac.adapters.base.backlog import (
+    LOOK_BYTES_MAX,
+    Position,
+    decode_position,
+    encode_cursor,
+    limit_per_queue,
+    spread,
+    task_names,
+    text_in_all,
+)
 from celeriac.adapters.base.priorities import LEVELS
 from celeriac.adapters.sqlite import messages as messages_sql
 from celeriac.adapters.sqlite.admin import decode_or_placeholder
 from celeriac.adapters.sqlite.driver import ClockedConnection
-from celeriac.adapters.sqlite.lanes import HAS_LANE, LAST_FRACTION, WHOLE_RANKS
+from celeriac.adapters.sqlite.lanes import HAS_LANE, LAST_FRACTION, WHOLE_RANKS, all_heads, priorities
 from celeriac.adapters.sqlite.messages import PackedMessage, QueueIds
 from celeriac.adapters.sqlite.schema import StateRow
 from celeriac.adapters.sqlite.store import StoreHandle
@@ -111,6 +121,10 @@ class SqliteBacklog(Backlog):
     def fronts(self, queue: str) -> Sequence[ScannedMessage]:
         """Return the first ready message of each priority."""
         return self._handle.connection().read(_fronts, queue)
+
+    def next_tasks(self, queues: Sequence[str], limit: int) -> set[str]:
+        """Return the names of the tasks that come next in these queues."""
+        return self._handle.connection().read(_next_tasks, queues, limit)
 
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
         """Count the waiting messages, and those that have arrived since `mark`."""
@@ -344,3 +358,41 @@ def _measure(conn: ClockedConnection, queue: str, mark: object) -> QueueMeasure:
     has_earlier_ready = bool(mark) and ready > new_ready
     arrived = new_ready + new_delayed if has_earlier_ready else None
     return QueueMeasure(waiting=ready + delayed, arrived=arrived, mark=last_key)
+
+
+_IF_FILLED = """
+select id from queue q where name=?
+  and (exists(select 1 from ready where queue=q.id) or exists(select 1 from due where queue=q.id and due_at<=?))
+"""
+_NEXT_PLAIN = f"select key from ready where queue=? and {_RANKS} order by rank, key limit ?"  # noqa: S608 - our own constant
+_NEXT_DUE = "select key from due where queue=? and due_at<=? order by due_at, key limit ?"
+_NEXT_IN_LANE = "select key from ready where queue=? and rank=? order by key limit ?"
+
+
+def _next_tasks(conn: ClockedConnection, queues: Sequence[str], limit: int) -> set[str]:
+    now = conn.clock.wall()
+    filled = [queue for name in queues for (queue,) in conn.execute(_IF_FILLED, (name, now)).fetchall()]
+    names: set[str] = set()
+    for queue in filled:
+        count = limit_per_queue(limit, len(filled))
+        names |= _tasks_of(conn, conn.execute(_NEXT_PLAIN, (queue, count)).fetchall())
+        names |= _tasks_of(conn, conn.execute(_NEXT_DUE, (queue, now, count)).fetchall())
+        heads = (head for priority in priorities(conn, queue) for head in all_heads(conn, queue, priority, priority))
+        ranks = [head.rank for head in islice(heads, count)]
+        heads.close()
+        shares = [conn.execute(_NEXT_IN_LANE, (queue, rank, count // len(ranks))).fetchall() for rank in ranks]
+        names |= _tasks_of(conn, [row for turn in zip_longest(*shares) for row in turn if row is not None])
+    return names
+
+
+def _tasks_of(conn: ClockedConnection, keys: Iterable[tuple[int]]) -> set[str]:
+    """Return the task names of the first `LOOK_BYTES_MAX` of these messages."""
+    names: set[str] = set()
+    read_bytes = 0
+    for (key,) in keys:
+        for (data,) in conn.execute("select data from message where key=?", (key,)).fetchall():
+            names |= task_names(decode_or_placeholder(key, data))
+            read_bytes += len(data)
+        if read_bytes > LOOK_BYTES_MAX:
+            break
+    return names

@@ -94,7 +94,7 @@ def head_of(conn: ClockedConnection, queue: int, rank: float) -> LaneHead | None
     return None if key is None else LaneHead(rank, key)
 
 
-def _all_heads(conn: ClockedConnection, queue: int, priority: int, last: float) -> Iterator[LaneHead]:
+def all_heads(conn: ClockedConnection, queue: int, priority: int, last: float) -> Iterator[LaneHead]:
     """Yield the lanes of a whole rank that have ready messages and are not paused, once around from the rank `last`."""
     start = max(last, priority)
     for low, high in ((start, priority + LAST_FRACTION), (priority, start)):
@@ -202,7 +202,7 @@ class LaneTurns:
         may_list = self._generation == self._connection.generation
         heads: list[LaneHead] = []
         passed = 0
-        for head in _all_heads(conn, queue, priority, last):
+        for head in all_heads(conn, queue, priority, last):
             if head.rank % 1 in self.skipped:
                 passed += 1
                 continue

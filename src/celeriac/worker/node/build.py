@@ -41,6 +41,7 @@ from celeriac.worker.node.consumer import BrokerConsumer
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.failures import FailureTrimmer
 from celeriac.worker.node.keys import configure_limits
+from celeriac.worker.node.lookahead import Lookahead
 from celeriac.worker.node.loop import Node, NodeServices
 from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.pauses import PauseWatch
@@ -166,7 +167,8 @@ def _make_context(
     pool: HostedPool,
 ) -> NodeContext:
     facts = broker.facts
-    state = new_state(policy_for_broker(config.policy, facts), host.policies)
+    looks_ahead = facts.is_searchable and broker.backlog is not None
+    state = new_state(replace(policy_for_broker(config.policy, facts), looks_ahead=looks_ahead), host.policies)
     configure_limits(state.limits, facts, config.results.accept)
     broker.report_slots(sum(pool_state.target * pool_state.policy.slots for pool_state in state.pools.values()))
     return NodeContext(config, tasks, broker, backend, pool, state, SystemClock())
@@ -237,6 +239,7 @@ def _assemble(
         pauses.read()  # after subscribing to remote commands, so that no change is missed
         watch = partial(pauses.watch, lambda: consumer.status().delivered_at, stopping)
         threading.Thread(target=watch, name="pauses", daemon=True).start()
+    _start_lookahead(context, consumer, stores)
     scaling.start(worker, stopping)
     if config.announces_warnings:
         stores.enter_context(app._celeriac.monitor_warnings())
@@ -257,6 +260,15 @@ def _make_consumer(context: NodeContext, refusals: RefusedOutcomes, trimmer: Fai
     if broker.wakeups is not None:
         return BrokerConsumer(broker, *arguments)
     return BlockingConsumer(broker, *arguments)
+
+
+def _start_lookahead(context: NodeContext, consumer: BrokerConsumer, stores: ExitStack) -> None:
+    state = context.state
+    if state.mixed and state.policy.looks_ahead:
+        assert context.broker.backlog is not None, "a node looks ahead only on a broker with that part"
+        lookahead = Lookahead(state, context.broker.backlog, lambda: consumer.status().queues, context.mailbox.post)
+        lookahead.start()
+        stores.callback(lookahead.close)
 
 
 def _make_pause_watch(worker: WorkController, context: NodeContext, stores: ExitStack) -> PauseWatch | None:

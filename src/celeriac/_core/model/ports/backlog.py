@@ -111,5 +111,15 @@ class Backlog(ABC):
         """Return the first ready message of each priority, and the delayed one that has been due for the longest."""
 
     @abstractmethod
+    def next_tasks(self, queues: Sequence[str], limit: int) -> set[str]:
+        """Return the names of the tasks that come next in these queues. Busy workers call it about once a second.
+
+        It reads the first `limit` ready messages without a lane, as many delayed ones that have become due, and an
+        equal share of `limit` from the front of each lane, also of a skipped one. It may read fewer if the messages are
+        large or in many queues. A built-in task that works for another task adds the name of that one too, and a
+        message that does not show its task adds "".
+        """
+
+    @abstractmethod
     def measure(self, queue: str, mark: object = None) -> QueueMeasure:
         """Count the waiting messages, and those that have arrived since the measure that returned `mark`."""
