@@ -197,3 +197,16 @@ def test_a_worker_refuses_to_start_on_a_broker_that_cannot_keep_an_order(tmp_pat
     finally:
         worker.kill_all()
     assert "task lane_jobs.post: the amqp broker cannot keep the order" in worker.output()
+
+
+@pytest.mark.parametrize("cluster", MAINLY_REDIS, indirect=True)
+def test_plain_tasks_are_not_overtaken_by_a_flood_of_limited_keys(cluster, tmp_path):
+    jobs, start = cluster
+    with jobs.app.batch():
+        for _ in range(20):
+            jobs.plain_work.delay("plain")
+        for user in range(100):
+            jobs.locked_work.delay(user)
+    start()
+    eventually(lambda: len(lines(tmp_path / "work")) >= 70, WAIT_S)
+    assert lines(tmp_path / "work")[:70].count("plain") == 20

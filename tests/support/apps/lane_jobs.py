@@ -82,6 +82,15 @@ def sync(tenant, gate):
     wait_for(gate)
 
 
+def work(text):
+    note("work", text)
+    time.sleep(0.02)
+
+
+plain_work = app.task(name="plain_work")(work)
+locked_work = app.task(name="locked_work", max_concurrency=1, limit_by="text")(work)
+
+
 @app.task(rate_limit="20/s")
 def mail(tenant):
     note("mail", tenant)

@@ -333,3 +333,22 @@ def test_a_retry_that_will_not_run_does_not_hold_up_its_lane(app, sandbox, end):
 def test_a_key_with_a_huge_exponent_is_not_written_out(text):
     with pytest.raises(TypeError, match="exponent"):
         keyed_lane(ORDER, {"account": Decimal(text)}, b"")
+
+
+@pytest.mark.parametrize("options", [{"fair_by": "account"}, {"max_concurrency": 1, "limit_by": "account"}])
+@pytest.mark.parametrize("plain_options", [{}, {"ordered_by": "account"}])
+def test_plain_and_keyed_tasks_alternate_until_one_side_is_empty(app, options, plain_options):
+    started = []
+
+    def note(account, side):
+        started.append(side)
+
+    plain = app.task(name="plain", shared=False, **plain_options)(note)
+    keyed = app.task(name="keyed", shared=False, **options)(note)
+    with Sandbox(app) as sandbox:
+        for account in range(6):
+            plain.delay(account, "p")
+        for account in range(20):
+            keyed.delay(account, "k")
+        sandbox.drain()
+    assert "".join(started) == "pk" * 6 + "k" * 14

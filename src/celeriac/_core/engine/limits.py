@@ -154,9 +154,13 @@ def _advance_line(
 
 
 def _behind_backlog(state: EngineState) -> set[int]:
-    """Return the limited jobs that a search may have found behind the backlog of their pool, and those in line after them."""
+    """Return the limited jobs that came after the first job in their pool's backlog, and those in line after them.
+
+    They must not take the next idle slot. The backlog would be handed back for want of one, and each claim from lanes and
+    each search would bring further limited jobs, so that the pool would run nothing else.
+    """
     seqs: set[int] = set()
-    if not (state.mixed and state.policy.searches and any(pool.backlog for pool in state.pools.values())):
+    if not ((state.limits.has_lanes or state.may_search) and any(pool.backlog for pool in state.pools.values())):
         return seqs
     limiters: set[Limiter | None] = set()
     for job in state.limited:
