@@ -210,3 +210,15 @@ def test_plain_tasks_are_not_overtaken_by_a_flood_of_limited_keys(cluster, tmp_p
     start()
     eventually(lambda: len(lines(tmp_path / "work")) >= 70, WAIT_S)
     assert lines(tmp_path / "work")[:70].count("plain") == 20
+
+
+@pytest.mark.parametrize("pools", ["two pools"], indirect=True)
+@pytest.mark.parametrize("cluster", ["postgres"], indirect=True)
+def test_the_first_coroutine_is_found_beside_a_lane_that_fills_the_other_pool(cluster, tmp_path):
+    jobs, start = cluster
+    for _ in range(20):
+        jobs.export.delay("big", "gate")
+    start()
+    eventually(lambda: len(lines(tmp_path / "export")) == 2, WAIT_S)
+    assert jobs.greet.delay("small").get(timeout=WAIT_S) == "small"
+    (tmp_path / "gate").touch()

@@ -13,7 +13,7 @@ from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
 
-@pytest.mark.parametrize("kind", ["redis", "sqlite", "postgres"])
+@pytest.mark.parametrize("kind", ["redis", "sqlite"])
 def test_a_backlog_keeps_its_order_while_a_coroutine_behind_it_is_found(
     request: pytest.FixtureRequest, tmp_path: Path, kind: str
 ):

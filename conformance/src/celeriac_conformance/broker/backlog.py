@@ -190,6 +190,7 @@ class BrokerBacklogTests(BrokerTestBase):
         for task, after_s in (("later", NEVER_S), ("due", 0.05)):
             self.publish_calls(task)
             self.settle(self.take_all(1)[0].receipt, Release(after_s=after_s))
+        self.publish_calls("countdown", eta_at=time.time() + NEVER_S)
         wait_until(lambda: backlog.next_tasks(["q"], 10) == {"due"}, prompt_s(), "only the due task is named")
 
     @pytest.mark.parametrize("limit", [12, 1000])

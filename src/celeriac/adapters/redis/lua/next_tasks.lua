@@ -3,7 +3,8 @@
 -- ARGV: the number of messages to read from each of these three places; the bytes at which to stop there; the number of
 -- lists; the step of each of the turns.
 -- Returns the names as they stand in JSON, with '' for a message that has no such header.
---@include clock
+--@include envelopes
+local now = server_time()
 local limit = tonumber(ARGV[1])
 local bytes_max = tonumber(ARGV[2])
 local last_list = 3 + tonumber(ARGV[3])
@@ -29,6 +30,9 @@ local function note_after(raw, key, pattern)
 end
 
 local function note(raw)
+  if (due_of(raw) or 0) > now then
+    return -- a delayed message stays in its list until a claim reaches it
+  end
   local name = note_after(raw, 'task":', '^ ?"([^"]*)"')
   if name then
     note_after(raw, '_serves":', '^ ?{[^}]-"name": ?"([^"]*)"')
@@ -92,9 +96,8 @@ end
 if redis.call('EXISTS', KEYS[1], KEYS[3]) > 0 then
   count = 0
   bytes = 0
-  local now = string.format('%.6f', server_time())
   note_all(function(offset, size)
-    return redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', now, 'LIMIT', offset, size)
+    return redis.call('ZRANGEBYSCORE', KEYS[1], '-inf', string.format('%.6f', now), 'LIMIT', offset, size)
   end)
 
   count = 0
