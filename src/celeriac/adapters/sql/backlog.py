@@ -317,8 +317,8 @@ def _next_tasks(conn: sa.Connection, queue: str, states: set[int], limit: int, i
     queries = [_next_in_state(_TASKS.where(m.queue == queue), state).limit(limit) for state in states - {IN_LANE}]
     queries += [_TASKS.where(m.id.in_(some)) for some in batched(in_lanes, BATCH_ROWS)]
     rows = [row for query in queries for row in conn.execute(query).all()]
-    names = {task for _, task in rows}
-    internal = [key for key, task in rows if task in INTERNAL_TASKS]
+    names = {row.task for row in rows}
+    internal = [row.id for row in rows if row.task in INTERNAL_TASKS]
     for each in read_rows(conn, internal[:_INTERNAL_READ_MAX]):
         names |= task_names(each.message)
     return names

@@ -73,7 +73,7 @@ def test_an_open_transaction_blocks_no_consumer_and_its_late_commit_causes_no_ov
         broker.transactions.publish_in(conn, [message("a0"), message("b0", ordered=False), message("p0", "", False)])
         broker.publish([message("a1"), message("a2"), message("a3"), message("b1", ordered=False)])
         first = take(broker)
-        assert names(first) == ["b1", "a1"]
+        assert names(first) == ["a1", "b1"]
         (second,) = broker.settle(acks(first), Claim(("q",), 10)).deliveries
     assert sorted(names(take(opened(url)))) == ["b0", "p0"]
     broker.settle([Settlement(second.receipt, Release())])
@@ -134,7 +134,7 @@ def test_a_single_acknowledgement_claims_from_lanes_that_are_new_to_the_consumer
     broker.publish([message(f"p{number}", "", False) for number in range(5)])
     first = take(broker, 1)
     broker.publish([message("a0", ordered=False)])
-    assert names(broker.settle(acks(first), Claim(("q",), 3)).deliveries) == ["a0", "p1", "p2"]
+    assert names(broker.settle(acks(first), Claim(("q",), 3)).deliveries) == ["p1", "a0", "p2"]
 
 
 @pytest.mark.parametrize("lane", ["a b", "é", "a\0", "a\n", "a" * 101])
