@@ -25,6 +25,7 @@ from celeriac._core.system.signals import Signals
 from celeriac._core.system.sockets import wait_readable
 from celeriac.app.base import Celeriac
 from celeriac.app.worker import AppWorker
+from celeriac.testing.signal_relay import SignalRelay
 
 _START_TIMEOUT_S = 60.0
 _RELOAD_TIMEOUT_S = 10.0
@@ -44,6 +45,9 @@ def reason_against_fork(app: Celeriac) -> str | None:
 class ForkedWorker:
     """An ordinary worker in a fork of the test's process. It knows the tasks and mocks that exist when it starts."""
 
+    _relay: SignalRelay
+    """Set by `start`."""
+
     def __init__(self, worker: AppWorker) -> None:
         # A main process that runs tasks is replaced after a crash by its command line, which would run the tests again.
         policy = worker.config.policy
@@ -61,12 +65,14 @@ class ForkedWorker:
     def start(self) -> None:
         """Start the worker and wait until it is ready. Raises RuntimeError if it ends or takes over a minute."""
         test_pid = os.getpid()
+        self._relay = SignalRelay(self.controller)
         reader, writer = socket_pair()
         with reader:
             with writer:
                 self._pid = fork()
                 if self._pid == 0:
                     run_and_exit(lambda: self._run(test_pid, writer))
+            self._relay.open(on_exit=self._request_stop)
             is_ready = wait_readable([reader.fileno()], _START_TIMEOUT_S) and reader.recv(1)
         if not is_ready:
             self.stop(0.0)
@@ -74,9 +80,14 @@ class ForkedWorker:
 
     def _run(self, test_pid: int, writer: socket.socket) -> int:
         die_with_parent(test_pid)
+        self._relay.install()
         worker_ready.connect(lambda **_: writer.send(b"1"), weak=False)
         self.controller.start()
         return self.controller.exitcode or 0
+
+    def _request_stop(self) -> None:
+        if pid := self._pid:
+            send_signal(pid, Signals.SIGTERM)
 
     def reload(self) -> None:
         """Restart the worker, so that it knows the tasks that were registered since its start."""
@@ -90,6 +101,12 @@ class ForkedWorker:
             return True
         self._pid = 0
         send_signal(pid, Signals.SIGTERM)
+        try:
+            return self._await_exit(pid, timeout_s)
+        finally:
+            self._relay.close()
+
+    def _await_exit(self, pid: int, timeout_s: float) -> bool:
         deadline = time.monotonic() + timeout_s
         while (status := try_reap(pid)) is None:
             if time.monotonic() > deadline:

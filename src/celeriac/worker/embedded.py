@@ -46,7 +46,7 @@ from celeriac.worker.preloads import load_preloads, with_preloads
 
 log = logging.getLogger("celeriac.worker")
 
-_RECEIVERS_WAIT_S = 10.0
+RECEIVERS_WAIT_S = 10.0
 """How long a task waits for the receivers of `task_received`."""
 
 
@@ -173,7 +173,7 @@ class ThreadSpawner:
         def perform(*job: Any) -> Any:
             if task_received.receivers:  # a test looks at what they did as soon as it has the task's result
                 barrier = self._hub.submit(lambda: None)  # the hub runs its calls in order
-                futures.wait([barrier], _RECEIVERS_WAIT_S)
+                futures.wait([barrier], RECEIVERS_WAIT_S)
             return job_slot.perform(*job)
 
         host = PreforkHost(sockets, slot_ref, perform, job_slot.break_in, limits)

@@ -75,6 +75,8 @@ class WorkController(MissingAttributeHints):
     config: WorkerConfig
     notifier: TaskNotifier
     """Set by `create_steps`."""
+    _relay_signal: Callable[..., None] | None = None
+    """In a forked test worker, repeats a call of `notifier` in the test's process."""
 
     _alternatives: ClassVar[Mapping[str, str]] = {
         "statedb": "keep your own state in a file or a database",

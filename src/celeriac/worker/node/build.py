@@ -141,7 +141,9 @@ def make_observers(
     yield start_recorder(context.config, worker.app, context.tasks)
     yield make_stats_recorder(context.config, worker.app, context.tasks)
     yield None if probes is None else probes.metrics
-    yield SignalObserver(worker.notifier, worker.hub, context.state)
+    yield SignalObserver(worker.notifier, worker.hub.notify, context.state, worker.notifier.hooked)
+    if relay := worker._relay_signal:  # noqa: SLF001 - public names belong to bootsteps
+        yield SignalObserver(worker.notifier, relay, context.state, hooked=())
 
 
 def policy_for_broker(policy: EnginePolicy, facts: BrokerFacts) -> EnginePolicy:

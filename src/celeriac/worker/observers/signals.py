@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 
 from celeriac._core.engine.effects import FinalState, InterruptJob
@@ -12,24 +13,30 @@ from celeriac._core.model.message import Delivery, Head, Message, Receipt
 from celeriac._core.model.states import REVOKED
 from celeriac._core.runtime.signals import task_received, task_rejected, task_revoked, task_unknown
 from celeriac._core.wire.ipc import DoneFrame
-from celeriac.worker.bootsteps.hub import Hub
 from celeriac.worker.bootsteps.notifier import TaskNotifier
 from celeriac.worker.observers.base import NodeObserver
 
-_SIGNALS = (task_received, task_revoked, task_unknown, task_rejected)
+NODE_TASK_SIGNALS = (task_received, task_revoked, task_unknown, task_rejected)
 
 
 class SignalObserver(NodeObserver):
-    """Passes what user code listens to, and nothing else, to `notifier` on the thread of `hub`."""
+    """Passes what user code listens to, and nothing else, to `notifier`.
 
-    def __init__(self, notifier: TaskNotifier, hub: Hub, state: EngineState) -> None:
+    Args:
+        queue: Has a method of `notifier` called with the given arguments on the thread for user code.
+        hooked: The names of the tasks whose `Request` hooks are to be called.
+    """
+
+    def __init__(
+        self, notifier: TaskNotifier, queue: Callable[..., None], state: EngineState, hooked: Collection[str]
+    ) -> None:
         self._notifier = notifier
-        self._hooked = notifier.hooked
-        self._queue = hub.notify
+        self._hooked = hooked
+        self._queue = queue
         self._state = state
-        self.watches_tasks = self.needs_summary = bool(notifier.hooked)
+        self.watches_tasks = self.needs_summary = bool(hooked)
         self._watches = ExitStack()
-        for signal in _SIGNALS:
+        for signal in NODE_TASK_SIGNALS:
             self._watches.enter_context(signal.watched(self._watch_tasks))
 
     def _watch_tasks(self) -> None:

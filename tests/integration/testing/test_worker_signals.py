@@ -1,0 +1,67 @@
+"""The task signals of a test worker's node reach the test, whichever pool it has."""
+
+import os
+
+import pytest
+
+from celeriac import Celeriac, signals
+from celeriac.bootsteps import StartStopStep
+from celeriac.testing import start_worker
+from support.waiting import WAIT_S, eventually
+
+pytestmark = pytest.mark.not_macos("a test worker is not forked there")
+
+
+@pytest.fixture
+def app(tmp_path):
+    with Celeriac(broker=f"sqlite:///{tmp_path}/store.db", set_as_current=False) as made:
+        made.task(name="pid")(lambda *_: os.getpid())
+        yield made
+
+
+@pytest.fixture
+def connect(request):
+    def connect(signal, receiver):
+        signal.connect(receiver, weak=False)
+        request.addfinalizer(lambda: signal.disconnect(receiver))
+
+    return connect
+
+
+@pytest.mark.parametrize("pool", ["solo", "prefork"])
+def test_receivers_that_are_connected_to_a_running_worker_are_called_in_the_test(app, connect, pool):
+    seen = []
+    with start_worker(app, pool=pool, perform_ping_check=False) as worker:
+        worker.reload()
+        connect(signals.task_received, lambda request, **_: seen.append(request.args[0]))
+        connect(signals.task_revoked, lambda sender, expired, **_: seen.append((sender.name, expired)))
+        connect(signals.task_unknown, lambda name, **_: seen.append(name))
+        connect(signals.task_rejected, lambda message, **_: seen.append(message.payload))
+        pid = app.send_task("pid", ["tea"]).get(timeout=WAIT_S)
+        assert seen == ["tea"]
+        assert (pid == os.getpid()) == (pool == "solo")
+        app.send_task("pid", expires=-1)
+        app.send_task("unknown")
+        with app.producer_or_acquire() as producer:
+            producer.publish("plain", "celery")
+        eventually(lambda: len(seen) == 4)
+    assert set(seen) == {"tea", ("pid", True), "unknown", "plain"}
+
+
+def test_a_receiver_is_called_only_in_the_process_that_connected_it(app, connect, tmp_path):
+    calls = tmp_path / "calls"
+    test_pid = os.getpid()
+
+    def note(owner):
+        with calls.open("a") as file:
+            file.write(f"{owner} {os.getpid() == test_pid}\n")
+
+    class Listener(StartStopStep):
+        def start(self, parent):
+            connect(signals.task_received, lambda **_: note("step"))
+
+    app.steps["consumer"].add(Listener)
+    connect(signals.task_received, lambda **_: note("test"))
+    with start_worker(app, pool="prefork", ping_task_timeout=WAIT_S):
+        eventually(lambda: "step" in calls.read_text())
+    assert sorted(calls.read_text().splitlines()) == ["step False", "test True"]
