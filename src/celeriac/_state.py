@@ -40,6 +40,16 @@ def get_current_app() -> Celeriac:
     return app
 
 
+def get_context_app() -> Celeriac | None:
+    """Return the app that was made current in this context, if any."""
+    return _context_app.get()
+
+
+def set_context_app(app: Celeriac | None) -> None:
+    """Make `app` current in this context only. With None, the context uses the default app."""
+    _context_app.set(app)
+
+
 def get_default_app() -> Celeriac | None:
     """Return the app for contexts without a current one, without creating it."""
     return _default_app

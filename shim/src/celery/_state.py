@@ -1,6 +1,7 @@
 """The current app, the current task and the workers of this process."""
 
 import os
+from collections.abc import Callable
 from typing import Any
 
 from celeriac._core.model.context import Context, Run, enter_run, get_current_run, set_current_run
@@ -8,13 +9,15 @@ from celeriac._core.runtime.signals import worker_init, worker_process_init
 from celeriac._state import (
     current_app,
     current_task,
+    get_context_app,
     get_current_app,
     get_current_task,
     get_current_worker_task,
     get_default_app,
+    register_app_callback,
+    set_context_app,
 )
 from celeriac._state import register_app as _register_app  # noqa: F401 - the name that programs use
-from celeriac._state import register_app_callback as connect_on_app_finalize
 from celeriac._state import set_current as _set_current_app  # noqa: F401 - the name that programs use
 from celeriac._state import set_default as set_default_app
 
@@ -39,6 +42,28 @@ _main_pid = [0]
 def app_or_default(app: Any = None) -> Any:
     """Return `app`, or the current app if it is None."""
     return get_current_app() if app is None else app
+
+
+def connect_on_app_finalize(callback: Callable[[Any], object]) -> Callable[[Any], object]:
+    """Call `callback` with each app once that is finalized, and return it."""
+
+    def connect(app: Any) -> None:
+        if app.finalized:
+            callback(app)
+        else:  # a callback that reads `app.tasks` now would finalize an app that is not configured yet
+            app.on_after_finalize.connect_first(lambda sender, **_: callback(sender))
+
+    register_app_callback(connect)
+    return callback
+
+
+class _ThreadState:
+    """A view of the app that was made current in this thread or coroutine. It is None if the default app applies."""
+
+    current_app = property(lambda _: get_context_app(), lambda _, app: set_context_app(app))
+
+
+_tls = _ThreadState()
 
 
 def __getattr__(name: str) -> Any:

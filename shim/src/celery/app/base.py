@@ -216,7 +216,7 @@ class Celery(celeriac.Celeriac):
         self.loader_cls = loader or os.environ.get("CELERY_LOADER") or self.loader_cls or _DEFAULT_LOADER
         self.task_cls = task_cls or self.task_cls
         self._pending: dict[tuple[Any, Any], PromiseProxy] = {}
-        self._creating = threading.RLock()
+        self._finalize_mutex = threading.RLock()
         self._is_creating_all = False
         self.set_as_current = set_as_current
         super().__init__(main, backend=backend or self.backend_cls, set_as_current=set_as_current, **options)
@@ -299,7 +299,7 @@ class Celery(celeriac.Celeriac):
         return declare(args[0]) if args else declare
 
     def __create_task(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Any:
-        with self._creating:
+        with self._finalize_mutex:
             return self._task_from_fun(function, **options)
 
     def _task_from_fun(self, fun: Any, name: Any = None, base: Any = None, bind: bool = False, **options: Any) -> Any:
@@ -307,7 +307,7 @@ class Celery(celeriac.Celeriac):
 
     def finalize(self, auto: bool = False) -> None:
         """Create the declared tasks, then finish as `Celeriac.finalize` does."""
-        with self._creating:
+        with self._finalize_mutex:
             if self._is_creating_all:  # a task's `on_bound` reads `tasks`
                 return
             if not self.finalized and (self.autofinalize or not auto):

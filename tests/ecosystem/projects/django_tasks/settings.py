@@ -1,0 +1,9 @@
+import os
+
+PACKAGE = os.environ["PACKAGE"]
+SECRET_KEY = "test"
+INSTALLED_APPS = [PACKAGE, "shop"]
+TASKS = {"default": {"BACKEND": f"{PACKAGE}.CeleryBackend"}}
+CELERY_BROKER_URL = CELERY_RESULT_BACKEND = os.environ["STORE"]
+CELERY_RESULT_EXTENDED = True
+CELERY_TASK_DEFAULT_QUEUE = "default"
