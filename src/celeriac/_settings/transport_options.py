@@ -17,7 +17,7 @@ from celeriac.adapters.option_table import (
     FROM_THE_APP,
     AdapterOptions,
 )
-from celeriac.adapters.table import Adapter, backend_row, broker_row
+from celeriac.adapters.table import REDIS_SCHEMES, Adapter, backend_row, broker_row
 
 _OF_PYLIBMC = frozenset({"behaviors", "binary"})
 _OF_SENTINELS = frozenset({"username", "password"})
@@ -51,6 +51,8 @@ def find_replaced_transport(url: str) -> Iterator[tuple[str, str]]:
         advice = (
             f"tasks do not pass through {transport}; port it as docs/guides/integrating/write-a-broker.md describes"
         )
+        if scheme in REDIS_SCHEMES:
+            advice += ". Check your priorities too: here 0 is the most urgent, whichever order that transport has"
         yield f"{scheme!r} in kombu's TRANSPORT_ALIASES", advice
 
 

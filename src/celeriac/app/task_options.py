@@ -23,6 +23,7 @@ _Duration = float | timedelta | None
 _WITHOUT_EFFECT = {
     "backend": "an app has one result_backend for all its tasks",
     "immediate": "a message waits in its queue until a worker is free; to limit the wait, use expires",
+    "retry_on_worker_lost": "a task whose process died is run again, up to task_crash_limit",
 }
 
 
@@ -126,10 +127,11 @@ def find_ineffective_task_options(
     code = getattr(inspect.unwrap(body), "__code__", None)
     read = getattr(code, "co_names", ())
 
+    own_classes = [cls for cls in base.__mro__ if not cls.__module__.startswith("celeriac.")]
     for name, advice in _WITHOUT_EFFECT.items():
-        declared = [vars(cls)[name] for cls in base.__mro__ if name in vars(cls)]
-        value = options.get(name) or (declared[0] if len(declared) > 1 else None)
-        if value is not None and not is_task_backend(value):
+        declared = [vars(cls)[name] for cls in own_classes if name in vars(cls)]
+        value = options.get(name) or (declared[0] if declared else None)
+        if value and not is_task_backend(value):
             yield name, advice
     for name, value in options.items():
         advice = advice_on_name(name, TASK_OPTIONS)

@@ -76,6 +76,15 @@ def test_misspelled_keyword_arguments_are_refused_instead_of_left_out(app):
         app.task(job).apply_async(kwarg={"urgent": True})
 
 
+@pytest.mark.parametrize("value", [True, False])
+def test_retry_on_worker_lost_is_reported_if_an_option_or_a_base_class_turns_it_on(app, value):
+    def declare():
+        app.task(job, name="option", retry_on_worker_lost=value)
+        app.task(job, name="base", base=type("Base", (Task,), {"retry_on_worker_lost": value}))
+
+    assert ["task_crash_limit" in text for text in warnings_of(declare)] == ([True, True] if value else [])
+
+
 def test_registered_classes_and_annotations_are_checked_too(app):
     class Job(Task):
         def run(self):
