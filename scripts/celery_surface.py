@@ -6,6 +6,9 @@
 An entry is a module (``celery.beat``), a name in it (``celery.beat.Service``), an attribute of a class or of its instances
 (``celery.beat.Service.start``), or a parameter of a function or method (``celery.beat.Service.start(embedded_process)``).
 Private names are included. Only names are recorded.
+
+Celery also hands out objects of kombu. Their public attributes are entries too (``kombu:Producer.batch``), and are checked
+on each class that stands in for them.
 """
 
 from __future__ import annotations
@@ -25,6 +28,17 @@ from typing import Any
 
 _ABSENT = object()
 _FAMILY = ("celery", "kombu", "billiard", "vine")
+_CONNECTIONS = "celery._integrations.kombu_connections"
+_MESSAGES = "celeriac.worker.bootsteps.messages"
+_STAND_INS = {
+    "kombu:Connection": [f"{_CONNECTIONS}:AdapterConnection"],
+    "kombu:Consumer": ["celery._patches.worker:TaskConsumer", f"{_MESSAGES}:MessageConsumer"],
+    "kombu:Message": [f"{_MESSAGES}:ReceivedMessage"],
+    "kombu:Producer": ["celeriac._client.messages:Producer"],
+    "kombu.connection:ConnectionPool": ["celeriac.app.connection:ConnectionPool"],
+    "kombu.pools:ProducerPool": [f"{_CONNECTIONS}:ProducerPool"],
+    "kombu.transport.virtual:Channel": [f"{_CONNECTIONS}:AdapterConnection", f"{_MESSAGES}:ConsumerChannel"],
+}
 # Loaded by its path, because `celery` is the real one while the entries are listed.
 _attributes = runpy.run_path(str(Path(__file__).parents[1] / "shim/src/celery/_refused.py"))["attributes"]
 
@@ -41,6 +55,9 @@ def list_entries() -> dict[str, str]:
         except Exception:  # noqa: BLE001, S112 - it needs a driver that is not installed; the module is still listed
             continue
         entries.update(_entries_of_module(module))
+    for path in _STAND_INS:
+        names = dir(pkgutil.resolve_name(path))
+        entries.update({f"{path}.{name}": "kombu" for name in names if not name.startswith("_")})
     return entries
 
 
@@ -104,11 +121,8 @@ def check(entries: dict[str, str]) -> Iterator[str]:
     from celery import _refused
 
     used = set()
-    for entry, kind in entries.items():
-        missing = _refused.first_missing(entry)
-        if missing is None:
-            continue
-        owner, name = missing
+    for entry, owner, name in _missing(entries):
+        kind = entries[entry]
         rule = _refused.rule_for(owner, name)
         if rule is None or (rule is _refused.IMPORTED and kind != "import"):
             yield f"neither provided nor refused: {entry}"
@@ -126,6 +140,20 @@ def check(entries: dict[str, str]) -> Iterator[str]:
         for pattern in rule.owners.split():
             if not any(_refused.owns(pattern, owner) for owner, _ in covered):
                 yield f"covers nothing: the owner {pattern} in the rule for {rule.names.split()[0]}"
+
+
+def _missing(entries: dict[str, str]) -> Iterator[tuple[str, Any, str]]:
+    """Yield each entry that is not provided, with the module or class that lacks a part of it, and that part."""
+    from celery import _refused
+
+    for entry, kind in entries.items():
+        if kind == "kombu":
+            path, _, name = entry.rpartition(".")
+            for cls in map(pkgutil.resolve_name, _STAND_INS[path]):
+                if not any(name in _attributes(base) for base in cls.__mro__):
+                    yield entry, cls, name
+        elif missing := _refused.first_missing(entry):
+            yield entry, *missing
 
 
 def _explains(owner: Any, name: str, advice: str) -> bool:

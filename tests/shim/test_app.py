@@ -188,6 +188,21 @@ CONNECTION = """
             (delivery,) = connection.broker.take(["due"], 1, 0)
             connection.broker.settle([Settlement(delivery.receipt, Release(1e-6))])
             assert connection.default_channel.queue_declare(queue="due", passive=True).message_count == 1
+            assert connection.default_channel.queue_purge("laned") == 2
+            assert connection.broker.admin.depth(["laned"])[0].ready == 0
+    if driver == "redis":
+        import kombu
+        fair.delay("a")
+        with app.connection().clone() as connection:
+            queue = kombu.Queue("laned", kombu.Exchange("laned"), "laned")(connection)
+            queue.declare()
+            queue.delete(if_empty=True)
+            assert queue.queue_declare().message_count == 1
+            queue.delete()
+            assert queue.queue_declare().message_count == 0
+    if driver == "sqlite":
+        with pytest.raises(TypeError, match="cannot apply arguments"):
+            app.connection().queue_declare("short", arguments={"x-max-length": 1})
     if driver != "sqlite":
         pytest.raises(OperationalError, app.connection(f"{driver}://127.0.0.1:1").ensure_connection, max_retries=0)
 """
@@ -526,7 +541,7 @@ KOMBU_OBJECTS = """
     assert app.control.purge(kombu.Connection(there).channel()) == 1
 
     kombu.transport.TRANSPORT_ALIASES["redis"] = "shop.transport:Transport"
-    with pytest.warns(Warning, match="TRANSPORT_ALIASES.*shop.transport"):
+    with pytest.warns(Warning, match="TRANSPORT_ALIASES.*shop.transport.*0 is the most urgent"):
         Celery(broker=server).send_task("t")
 """
 
@@ -613,6 +628,98 @@ def test_without_a_url_work_in_the_default_file_is_an_error_that_names_both_choi
     """)
     worker = run("from celery import Celery; Celery(broker_port=1).worker_main(['worker'])", code=78)
     assert "tasks are waiting in" in worker.stderr
+
+
+KOMBU_BATCH = """
+    import sys, pytest, redis
+    from celery import Celery, group
+    app = Celery(broker=sys.argv[1])
+    task = app.task(name="t", queue="batched")(lambda: None)
+    sends = [task.apply_async, (task.si() | task.si()).apply_async, group(task.s()).apply_async]
+    for producer in (app.connection_for_write().Producer(), app.producer_pool.acquire()):
+        for send in sends:
+            send(producer=producer)
+            with producer.batch(), pytest.raises(TypeError, match="with app.batch"):
+                send(producer=producer)
+    assert redis.from_url(sys.argv[1]).llen("batched") == 6
+"""
+
+
+def test_a_task_is_refused_in_a_batch_of_kombus_own_producer(run, redis_url):
+    run(KOMBU_BATCH, redis_url)
+
+
+OWN_CONSUMER = """
+    import sys, kombu
+    from celery import Celery, bootsteps
+    app = Celery(broker=sys.argv[1])
+    orders = kombu.Queue("orders")
+
+    class Orders(bootsteps.StartStopStep):
+        def start(self, consumer):
+            for own in (consumer.connection.clone(), consumer.connection_for_read()):
+                with own, own.SimpleQueue(orders) as queue:
+                    consumer.connection.Producer().publish("tea", "orders")
+                    message = queue.get(timeout=60)
+                    message.ack()
+                    print(message.payload, file=sys.__stdout__, flush=True)
+            kombu.Consumer(consumer.connection, [orders]).consume()
+
+    app.steps["consumer"].add(Orders)
+    app.worker_main(["--quiet", "worker", "-c", "1", "--without-mingle"])
+"""
+
+
+def test_a_step_that_consumes_on_the_connection_that_nobody_reads_stops_the_worker(run, redis_url):
+    done = run(OWN_CONSUMER, redis_url, code=78)
+    assert done.stdout.split() == ["tea", "tea"]
+    assert "get_consumers() of a ConsumerStep" in done.stderr
+
+
+def test_the_methods_of_a_kombu_consumer_of_a_consumer_step_have_their_effect_or_raise(run):
+    run("""
+        import kombu, pytest, queue
+        from celery import Celery, bootsteps
+        from celery.contrib.testing.worker import start_worker
+        app = Celery(broker="memory://")
+        received = queue.SimpleQueue()
+
+        class Own(kombu.Consumer):
+            def receive(self, body, message):
+                received.put((self, body))
+
+        class Orders(bootsteps.ConsumerStep):
+            def get_consumers(self, channel):
+                return [Own(channel, [kombu.Queue("orders")])]
+
+        app.steps["consumer"].add(Orders)
+        with start_worker(app, perform_ping_check=False), app.producer_pool.acquire() as producer:
+            producer.publish("tea", "orders")
+            consumer, body = received.get(timeout=60)
+            assert body == "tea" and consumer.consuming_from("orders")
+            for change in (consumer.cancel, consumer.qos, consumer.recover, lambda: consumer.cancel_by_queue("orders")):
+                with pytest.raises(AttributeError, match="stop and start the step"):
+                    change()
+    """)
+
+
+def test_the_private_names_that_backends_of_djangos_task_api_use(run):
+    run("""
+        from celery import Celery, _state, current_app
+        assert current_app.main == "default" and _state._tls.current_app is None
+
+        @_state.connect_on_app_finalize
+        def register(app):
+            with app._finalize_mutex:
+                if "added" not in app.tasks:
+                    app._task_from_fun(lambda: 1, name="added")
+
+        app = Celery()
+        assert _state._tls.current_app is app and not app.finalized
+        assert app.tasks["added"]() == 1
+        _state._tls.current_app = other = Celery(set_as_current=False)
+        assert _state.get_current_app() is other
+    """)
 
 
 def test_a_kombu_connection_of_the_app_does_not_reach_the_broker_during_a_sandbox(run):

@@ -35,6 +35,7 @@ def test_each_entry_of_celery_is_provided_or_refused_with_advice_and_each_rule_c
         "celery.beat.reraise": "import",
         "celery.beat.Scheduler._heap": "attribute",
         "celery.beat.Service.start(embedded_process)": "parameter",
+        "kombu:Producer.batch": "kombu",
     }
     assert samples.items() <= entries.items()
     (shim.folder / "all.json").write_text(json.dumps(entries))
@@ -48,10 +49,11 @@ def test_the_check_fails_on_an_entry_without_a_rule_and_on_a_rule_without_an_ent
         "celery.utils.text.unknown": "name",
         "celery.app.task.Task.unknown": "attribute",
         "celery.utils.text.truncate(unknown)": "parameter",
+        "kombu:Producer.unknown": "kombu",
     }
     (shim.folder / "some.json").write_text(json.dumps({**unknown, "celery.worker.loops": "module"}))
     faults = shim.run("python", TOOL, "check", "some.json", code=1)
-    assert faults.splitlines()[:4] == [f"neither provided nor refused: {entry}" for entry in unknown]
+    assert faults.splitlines()[: len(unknown)] == [f"neither provided nor refused: {entry}" for entry in unknown]
     assert "covers nothing: the name pidbox " in faults
     assert "the name loops " not in faults
 

@@ -31,6 +31,12 @@ class Rule(NamedTuple):
     advice: str
 
 
+_OF_KOMBU_CHANNEL = """Message Producer QoS after_reply_message_received basic_* body_encoding codecs cycle
+deadletter_queue decode_body do_restore drain_events encode_body exchange_* flow from_transport_options get_*
+list_bindings message_to_python no_ack_consumers prepare_* *_priority qos queue_* state supports_* typeof"""
+_OF_KOMBU_CONSUMER = """ContentDisallowed auto_declare cancel close connection declare flow purge qos recover
+register_callback revive"""
+
 # The first rule that matches gives the advice. A class that programs are handed without importing it has its path in
 # Celeriac here, so that its errors have the advice too.
 RULES = (
@@ -274,6 +280,51 @@ RULES = (
     ),
     Rule("celery.utils.time:LocalTimezone", "DST* STDOFFSET", "use utcoffset() and dst()"),
     Rule("celery.utils.timer2:Timer", "exit_after next scheduler", "use call_after(), and iterate over its schedule"),
+    # The classes that stand in for kombu's. Most names are spelled out, so that the check notices kombu's new ones.
+    Rule(
+        "celeriac._client.messages:Producer",
+        "auto_declare declare exchange maybe_declare routing_key serializer",
+        "pass declare, exchange, routing_key and serializer to publish()",
+    ),
+    Rule(
+        "celeriac._client.messages:Producer",
+        "channel compression connection on_return revive",
+        "use app.connection_for_write(), which on RabbitMQ and Redis is kombu's and has Producer()",
+    ),
+    Rule(
+        "celeriac.app.connection:ConnectionPool celery._integrations.kombu_connections:ProducerPool",
+        """LimitExceeded Producer acquire_channel close_after_fork *_resource create_producer limit new prepare replace
+        resize setup""",
+        "use acquire() and release(): the pool keeps nothing, and has no limit",
+    ),
+    Rule(
+        "celery._integrations.kombu_connections:AdapterConnection",
+        f"""{_OF_KOMBU_CHANNEL} ChannelPool Consumer Pool Simple* autoretry clone collect completes_cycle
+        connect_timeout connection create_transport declared_entities ensure failover_* *heartbeat* host hostname
+        is_evented login_method manager maybe_* password port qos_semantics_matches_spec register_with_event_loop
+        resolve_aliases revive ssl switch transport_options uri_prefix userid virtual_host""",
+        "kombu is used only on RabbitMQ, and on Redis with celery[redis]; publish with app.producer_or_acquire()",
+    ),
+    Rule(
+        "celeriac.worker.bootsteps.messages:ConsumerChannel",
+        f"{_OF_KOMBU_CHANNEL} close",
+        "stop and start the step to change its consumers, and use app.connection_for_write() for anything else",
+    ),
+    Rule(
+        "celeriac.worker.bootsteps.messages:MessageConsumer",
+        f"{_OF_KOMBU_CONSUMER} add_queue cancel_by_queue consume consuming_from",
+        "pass its queues and callbacks when you create it, and stop and start its step to change them",
+    ),
+    Rule(
+        "celery._patches.worker:TaskConsumer",
+        f"{_OF_KOMBU_CONSUMER} accept callbacks channel no_ack on_decode_error on_message prefetch_count receive",
+        "use consumer.cancel_task_queue(), consumer.qos, or the signal task_received",
+    ),
+    Rule(
+        "celeriac.worker.bootsteps.messages:ReceivedMessage",
+        "MessageStateError accept ack_log_error channel errors reject_log_error",
+        "use decode(), ack() and reject(): the worker logs and retries an acknowledgement that fails",
+    ),
     # Parameters. Passing one raises Python's own TypeError; `celeriac doctor` and `advice` have the advice.
     Rule(
         "celery.* builtins:object",

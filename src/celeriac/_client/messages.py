@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac._client.producer import MessageProducer
+from celeriac._client.producer import BatchBlock, MessageProducer
 from celeriac._core.model.entities import Binding, Exchange, Queue, exchange_of, queue_of
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.message import Message
@@ -29,13 +31,81 @@ def declare_queue(conf: Settings, broker: Broker, declaration: Any) -> Queue:
     return queue
 
 
+class ProducerBatch:
+    """The object that ``producer.batch()`` yields.
+
+    Its tasks are in an ordinary batch of the app. Other messages are kept apart, because the app would treat them as
+    tasks, and for example move a large body to the blob store.
+    """
+
+    def __init__(self, producer: MessageProducer, block: ExitStack) -> None:
+        self._producer = producer
+        self._block = block
+        self.messages: list[Message] = []
+        self.is_open = True
+        block.enter_context(BatchBlock(producer))
+
+    def flush(self) -> None:
+        """Publish what has been sent in the block so far. Raises RuntimeError after the block."""
+        if not self.is_open:
+            raise RuntimeError("the batch has ended; call flush() inside its `with` block")
+        try:
+            self._block.close()
+        finally:
+            self._block.enter_context(BatchBlock(self._producer))
+        messages = self.messages
+        self.messages = []
+        if messages:
+            self._producer.checked_broker().publish(messages)
+
+
+class _ThreadState(threading.local):
+    batch: ProducerBatch | None = None
+
+
 class Producer:
     """The object that ``app.producer_or_acquire()`` yields. It publishes messages that are not tasks."""
+
+    supports_batch_publish = True
 
     def __init__(self, conf: Settings, producer: MessageProducer) -> None:
         self._conf = conf
         self._producer = producer
         self.broker_address = broker_address(conf, for_writing=True)
+        self._thread = _ThreadState()
+
+    @contextmanager
+    def batch(self, max_size: int | None = None) -> Iterator[ProducerBatch]:
+        """Like ``app.batch()``, but also hold back the messages of `publish`. Nothing is sent if the block raises.
+
+        Args:
+            max_size: Ignored; accepted for compatibility with kombu. To send a part early, call ``flush()``.
+
+        Raises:
+            RuntimeError: Another batch is open, which would send the tasks even if this block raised.
+        """
+        if self._producer.is_in_batch() or self._thread.batch is not None:
+            raise RuntimeError("producer.batch() cannot be used inside another batch; use app.batch(), which joins it")
+        with ExitStack() as block:
+            batch = ProducerBatch(self._producer, block)
+            self._thread.batch = batch
+            try:
+                yield batch
+                batch.flush()
+            finally:
+                batch.is_open = False
+                self._thread.batch = None
+
+    def release(self) -> None:
+        """Do nothing, because the connection is the process's shared one."""
+
+    close = release
+
+    def __enter__(self) -> Producer:  # noqa: PYI034 - typing has Self from 3.11 only
+        return self
+
+    def __exit__(self, *exc_info: object) -> None:
+        self.release()
 
     def publish(
         self,
@@ -52,7 +122,7 @@ class Producer:
         retry: bool = False,
         retry_policy: Mapping[str, Any] | None = None,
     ) -> None:
-        """Publish a message, and return when the broker has accepted it.
+        """Publish a message, and return when the broker has accepted it. Inside `batch`, add it to the batch.
 
         Args:
             body: The value to send.
@@ -107,4 +177,7 @@ class Producer:
         )
         if target.name and broker.topology is not None:
             message = replace(message, exchange=target.name, routing_key=routing_key)
-        broker.publish([message])
+        if self._thread.batch is None:
+            broker.publish([message])
+        else:
+            self._thread.batch.messages.append(message)

@@ -52,12 +52,7 @@ def address_of(option: str, value: Any) -> BrokerAddress:
         if isinstance(value, kombu.Connection):
             return _kombu_address(option, value)
         if isinstance(value, kombu.Producer):
-            classes = type(value).__mro__
-            if any("publish" in vars(owner) for owner in (value, *classes[: classes.index(kombu.Producer)])):
-                raise TypeError(
-                    f"{option}: {type(value).__name__} overrides publish(), which is not called for tasks; pass its "
-                    "connection as connection=, and change messages in a receiver of before_task_publish"
-                )
+            _check_kombu_producer(option, value, kombu.Producer)
             return address_of(option, value.connection or value.channel)
         channel_class: Any = getattr(sys.modules.get("kombu.transport.base"), "StdChannel", ())
         if isinstance(value, channel_class):
@@ -66,6 +61,21 @@ def address_of(option: str, value: Any) -> BrokerAddress:
         f"{option}: this {type(value).__name__} does not name a broker; use app.connection_for_write(url). To send a "
         "task when a database connection or session commits, pass that as transaction="
     )
+
+
+def _check_kombu_producer(option: str, producer: Any, base: type) -> None:
+    """Raise TypeError if it matters that tasks do not pass through this `kombu.Producer`."""
+    classes = type(producer).__mro__
+    if any("publish" in vars(owner) for owner in (producer, *classes[: classes.index(base)])):
+        raise TypeError(
+            f"{option}: {type(producer).__name__} overrides publish(), which is not called for tasks; pass its "
+            "connection as connection=, and change messages in a receiver of before_task_publish"
+        )
+    thread_state = getattr(producer, "_batch_local", None)  # from kombu 5.7 on
+    if getattr(thread_state, "current", None) is not None and producer.supports_batch_publish:
+        raise TypeError(
+            f"{option}: a batch of kombu's producer cannot hold back tasks; use `with app.batch():` instead"
+        )
 
 
 def _kombu_address(option: str, connection: Any) -> BrokerAddress:

@@ -544,6 +544,10 @@ class MessageProducer:
         """Return whether a rollback could undo what the caller publishes now."""
         return send_target_of(self._own_batch()) in _TRANSACTIONAL or self._savepoint() is not None
 
+    def is_in_batch(self) -> bool:
+        """Return whether the caller's messages go into a batch."""
+        return send_target_of(self._own_batch(), self._savepoint()) is not SendTarget.BROKER
+
     def publishes_at_once(self) -> bool:
         """Return whether workers can see the caller's message as soon as `send` has returned."""
         return send_target_of(self._own_batch()) is SendTarget.BROKER and self._savepoint() is None

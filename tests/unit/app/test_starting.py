@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from contextlib import suppress
 
 import pytest
 
@@ -117,6 +118,36 @@ def test_an_explicit_producer_or_connection_is_accepted_by_apply_async(app, peek
     with app.connection_or_acquire() as connection:
         task.apply_async(connection=connection)
     assert [message.properties for message in peek(app)] == [b"", b""]
+
+
+@pytest.mark.parametrize(("fails", "expected_count"), [(False, 4), (True, 2)])
+def test_a_batch_of_a_producer_sends_at_a_flush_and_at_its_end_unless_it_raises(app, peek, fails, expected_count):
+    task = app.task(lambda: None, name="t")
+
+    def send():
+        task.apply_async(producer=producer)
+        producer.publish("plain", "celery")
+
+    with suppress(KeyError), app.producer_or_acquire() as producer, producer.batch(max_size=1) as batch:
+        send()
+        assert not peek(app)
+        batch.flush()
+        send()
+        assert len(peek(app)) == 2
+        if fails:
+            raise KeyError
+    with pytest.raises(RuntimeError, match="has ended"):
+        batch.flush()
+    assert len(peek(app)) == expected_count
+    send()
+    assert len(peek(app)) == expected_count + 2
+
+
+def test_a_batch_of_a_producer_is_refused_inside_another(app):
+    with app.producer_or_acquire() as producer:
+        for outer in (app.batch, producer.batch):
+            with outer(), pytest.raises(RuntimeError, match="inside another batch"), producer.batch():
+                pass
 
 
 def test_pooled_producers_and_connections_are_accepted_by_apply_async(app, peek):

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import cached_property, partial
 from importlib.util import find_spec
 from types import SimpleNamespace
-from typing import Any, NamedTuple
+from typing import Any, ClassVar, NamedTuple, NoReturn
 
 import kombu
 
@@ -57,7 +57,10 @@ def connect(app: Celeriac, url: str | None, for_writing: bool, options: Mapping[
 class KombuConnection(kombu.Connection):
     """A kombu connection that Celeriac's functions also accept, such as those of `celery.contrib.migrate`."""
 
-    make_own: Any
+    make_own: Any = None
+    """Returns Celeriac's adapter for an address. None in a connection that was unpickled."""
+    can_consume = True
+    """False if the program expects the worker to read this connection, which it does not do."""
     _address: BrokerAddress | None = None
     _original_parts: tuple[Any, ...] = ()
 
@@ -103,24 +106,58 @@ class KombuConnection(kombu.Connection):
         """Celeriac's open adapter for the same broker."""
         return self._own.broker
 
+    def clone(self, **options: Any) -> Any:
+        """Return an unopened copy, with `options` in place of this connection's."""
+        copy = super().clone(**options)
+        copy.make_own = self.make_own
+        if not options:
+            copy.set_address(self.broker_address)
+        return copy
+
     def channel(self) -> Any:
         """Return a new channel. Raises RuntimeError while a sandbox is open."""
         _refuse_in_sandbox()
         channel = super().channel()
-        if self.transport.driver_type == "redis":
+        if not self.can_consume:
+            channel.basic_consume = _refuse_consumer
+        if self.transport.driver_type == "redis" and self.make_own is not None:
             channel.queue_declare = partial(self._declare_with_lanes, channel.queue_declare)
+            channel.queue_purge = partial(self._purge_with_lanes, channel.queue_purge)
+            channel.queue_delete = partial(self._delete_with_lanes, channel, channel.queue_delete)
         return channel
 
     def _declare_with_lanes(
         self, declare: Callable[..., Any], queue: str | None = None, passive: bool = False, **options: Any
     ) -> Any:
         """Call kombu's ``queue_declare``, which counts only the queue's lists, and add the ready tasks in other keys."""
-        ready_count = self.broker.admin.depth([queue])[0].ready if queue and "make_own" in vars(self) else 0
+        ready_count = self.broker.admin.depth([queue])[0].ready if queue else 0
         if not ready_count:
             return declare(queue, passive, **options)
         # Not passive, because kombu takes a queue whose lists are empty for one that does not exist.
         reply = declare(queue, False, **options)
         return QueueInfo(reply.queue, max(ready_count, reply.message_count), reply.consumer_count)
+
+    def _purge_with_lanes(self, purge: Callable[..., int], queue: str, **options: Any) -> int:
+        """Delete the waiting tasks in all keys of a queue, of which kombu's ``queue_purge`` knows only the lists."""
+        return int(self.broker.admin.purge(queue)) + purge(queue, **options)
+
+    def _delete_with_lanes(
+        self,
+        channel: Any,
+        delete: Callable[..., None],
+        queue: str,
+        if_unused: bool = False,
+        if_empty: bool = False,
+        **options: Any,
+    ) -> None:
+        """Call kombu's ``queue_delete``. If that deletes the queue's lists, delete the tasks in other keys too."""
+        is_declared = any(channel.state.queue_bindings(queue))  # kombu leaves any other queue alone
+        if is_declared and queue not in channel.auto_delete_queues:
+            if not if_empty:
+                self.broker.admin.purge(queue)
+            elif self.broker.admin.depth([queue])[0].ready:
+                return
+        delete(queue, if_unused, if_empty, **options)
 
     @property
     def default_channel(self) -> Any:
@@ -141,6 +178,13 @@ class KombuConnection(kombu.Connection):
     close = release
 
 
+def _refuse_consumer(*_args: Any, **_options: Any) -> NoReturn:
+    raise RuntimeError(
+        "the worker does not read consumer.connection, so a consumer on it would get no message; return the consumer "
+        "from get_consumers() of a ConsumerStep, or drain consumer.connection_for_read() in a thread of your own"
+    )
+
+
 def _refuse_in_sandbox() -> None:
     if BROKER_HOOKS:
         raise RuntimeError("kombu cannot use the real broker while a sandbox is open; use app.producer_or_acquire()")
@@ -159,10 +203,10 @@ class AdapterConnection(Connection):
 
     connection_errors = recoverable_connection_errors = (BrokerUnavailable,)
     channel_errors = recoverable_channel_errors = ()
-    _alternatives = dict.fromkeys(
-        ("SimpleQueue", "Producer", "Consumer", "client", "drain_events"),
-        "kombu is used only on RabbitMQ, and on Redis with celery[redis]; publish with app.producer_or_acquire()",
-    )
+    _alternatives: ClassVar[Mapping[str, str]] = {
+        "client": "only a channel of kombu on Redis has one; install celery[redis]"
+    }
+    """The advice for the names that all of kombu's transports have is in `celery._refused`."""
 
     def __init__(self, broker: Broker, address: BrokerAddress) -> None:
         url = address.url
@@ -186,8 +230,15 @@ class AdapterConnection(Connection):
 
     default_channel = property(channel)
 
-    def queue_declare(self, queue: str, passive: bool = False, **_: Any) -> QueueInfo:
-        """Return the number of messages that are ready in a queue. Consumers are not counted."""
+    def queue_declare(self, queue: str, passive: bool = False, **options: Any) -> QueueInfo:
+        """Return the number of messages that are ready in a queue. Consumers are not counted.
+
+        Raises:
+            TypeError: The call is not passive, and would give the queue a property.
+        """
+        for name in ("arguments", "auto_delete", "exclusive"):
+            if options.get(name) and not passive:
+                raise TypeError(f"queue_declare() cannot apply {name} on {self.transport_cls}; use task_queues")
         return QueueInfo(queue, sum(depth.ready for depth in self._admin().depth([queue])), 0)
 
     def queue_purge(self, queue: str, **_: Any) -> int:
@@ -212,7 +263,7 @@ class ProducerPool:
         connection = self._app.connection_for_write()
         if isinstance(connection, KombuConnection):
             return _KombuProducer(connection, auto_declare=False)
-        return _AdapterProducer(self._app.conf, self._app._celeriac.producer)
+        return Producer(self._app.conf, self._app._celeriac.producer)
 
     def release(self, producer: Any) -> None:
         """Close a producer returned by `acquire`."""
@@ -227,14 +278,3 @@ class _KombuProducer(kombu.Producer):
         self.__connection__.release()
 
     close = release
-
-
-class _AdapterProducer(Producer):
-    def release(self) -> None:
-        """Do nothing, because the connection is the process's shared one."""
-
-    def __enter__(self) -> Any:
-        return self
-
-    def __exit__(self, *exc_info: object) -> None:
-        self.release()

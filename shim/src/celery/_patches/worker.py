@@ -21,6 +21,7 @@ from celeriac.app.base import Celeriac
 from celeriac.app.events import send_from_task
 from celeriac.worker.autoscale import PoolSize
 from celeriac.worker.bootsteps.controller import WorkController, WorkerConsumer
+from celeriac.worker.bootsteps.messages import ConsumerStep
 from celeriac.worker.control.handlers import CommandHandlers
 from celeriac.worker.request import Request
 from celery._attributes import derived, extends
@@ -143,9 +144,14 @@ class _WorkerConsumer:
     @cached_property
     def connection(self: Any) -> Any:
         """A connection for user code, which opens on first use. The worker takes its tasks through another."""
-        return self.app.connection_for_read()
+        connection = self.app.connection_for_read()
+        connection.can_consume = False
+        return connection
 
-    conninfo = _path("connection")
+    @cached_property
+    def conninfo(self: Any) -> Any:
+        """An unopened connection that describes the broker."""
+        return self.app.connection_for_read()
 
     def connection_for_read(self: Any, heartbeat: float | None = None) -> Any:
         """Return a new, open connection to the broker that the worker consumes from."""
@@ -162,6 +168,22 @@ class _WorkerConsumer:
     def connect(self: Any) -> Any:
         """Return a new, open connection."""
         return self.connection_for_read()
+
+
+_start_consumers = ConsumerStep.start
+
+
+@extends(ConsumerStep)
+class _ConsumerStep:
+    def start(self: Any, parent: Any) -> None:
+        """Start consuming, and let kombu's consumers know it. Otherwise `cancel_by_queue` would silently do nothing."""
+        import kombu
+
+        _start_consumers(self, parent)
+        for consumer in self.consumers or ():
+            if isinstance(consumer, kombu.Consumer):
+                for queue in consumer.queues:
+                    consumer._add_tag(queue)  # noqa: SLF001 - what its `consume` does
 
 
 _answer = CommandHandlers.answer

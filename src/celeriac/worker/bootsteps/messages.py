@@ -145,6 +145,11 @@ class MessageConsumer:
         if options:
             raise TypeError(f"MessageConsumer() has no option {min(options)!r}")
 
+    def receive(self, body: Any, message: ReceivedMessage) -> None:
+        """Pass a decoded message to the callbacks."""
+        for callback in self.callbacks:
+            callback(body, message)
+
 
 class ConsumerChannel:
     """The `channel` that `ConsumerStep.get_consumers` receives. It is only passed on to consumers."""
@@ -302,8 +307,7 @@ class _QueueReader(threading.Thread):
                 raise
             consumer.on_decode_error(message, exc)
             return
-        for callback in consumer.callbacks:
-            callback(body, message)
+        consumer.receive(body, message)
 
     # On any thread.
 
