@@ -104,6 +104,7 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
     "cli/program.py": [Patch("warnings", "showwarning")],
     "cli/streams.py": [Patch("sys", "stdin stdout stderr")],
     "_client/blocking.py": [_GETFRAME],
+    "_client/other_brokers.py": [Private("kombu:Producer", "_batch_local")],
     "_client/unawaited.py": [_GETFRAME],
     "contrib/django/backend.py": [Patch("django_tasks.base:TaskResult", "status finished_at _return_value")],
     "contrib/sphinx.py": [Patch("sphinx.domains.python:PythonDomain", "object_types")],
@@ -216,10 +217,11 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
     "celery/_integrations/kombu_codecs.py": [Private(_KOMBU_REGISTRY, "_decoders _encoders")],
     "celery/_integrations/kombu_connections.py": [
         Private("kombu:Connection", "_establish_connection _reraise_as_library_errors"),
-        Patch("kombu.transport.virtual:Channel", "queue_declare"),
+        Patch("kombu.transport.virtual:Channel", "basic_consume queue_declare queue_delete queue_purge"),
     ],
     "celery/_integrations/kombu_serializers.py": [Patch(_KOMBU_REGISTRY, "_decoders _encoders name_to_type")],
     "celery/_patches/loggers.py": [Patch("logging:Logger", "__class__ filters name parent")],
+    "celery/_patches/worker.py": [Private("kombu:Consumer", "_add_tag")],
     "celery/app/trace.py": [Private("wrapt:FunctionWrapper", "_self_wrapper")],
     "celery/beat.py": [Added("threading:Thread", "stop"), Added("multiprocessing:Process", "stop")],
 }
