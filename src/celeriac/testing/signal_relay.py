@@ -10,6 +10,7 @@ in the node.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from functools import partial
 from multiprocessing.connection import Pipe
@@ -31,6 +32,8 @@ class SignalRelay:
         self._worker = worker
         self._notifier = TaskNotifier(worker.config, worker.app.tasks, worker.consumer)
         self._test_end, self._node_end = Pipe()
+        for end in (self._test_end, self._node_end):
+            os.set_blocking(end.fileno(), True)  # under gevent's patch it is not, and a large message would fail
         self._hub = Hub()
 
     # In the fork.

@@ -7,6 +7,7 @@ import pytest
 from celeriac import Celeriac, signals
 from celeriac.bootsteps import StartStopStep
 from celeriac.testing import start_worker
+from support.processes import run_python
 from support.waiting import WAIT_S, eventually
 
 pytestmark = pytest.mark.not_macos("a test worker is not forked there")
@@ -65,3 +66,26 @@ def test_a_receiver_is_called_only_in_the_process_that_connected_it(app, connect
     with start_worker(app, pool="prefork", ping_task_timeout=WAIT_S):
         eventually(lambda: "step" in calls.read_text())
     assert sorted(calls.read_text().splitlines()) == ["step False", "test True"]
+
+
+PATCHED_TEST = """
+from gevent import monkey
+monkey.patch_all()
+from celeriac import Celeriac, signals
+from celeriac.testing import start_worker
+
+app = Celeriac(broker="sqlite:///store.db")
+task = app.task(name="ignore")(lambda text: None)
+sizes = []
+signals.task_received.connect(lambda request, **_: sizes.append(len(request.args[0])), weak=False)
+with start_worker(app, pool="gevent", perform_ping_check=False):
+    task.delay("x" * 900_000).get(60)
+    assert sizes == [900_000]
+"""
+
+
+@pytest.mark.proof
+def test_a_large_message_reaches_a_test_that_gevent_has_patched(tmp_path):
+    pytest.importorskip("gevent")
+    done = run_python(["-c", PATCHED_TEST], cwd=tmp_path, new_interpreter=True)
+    assert done.returncode == 0, done.stderr
