@@ -34,6 +34,11 @@ mock.patch("celery.worker.pidbox.Pidbox")  # error: celery.worker.pidbox
 mock.patch("celery.app.task.Task.request"), mock.patch("celery.current_app.send_task")
 celery = Celery()
 celery.conf, celery.send_task
+
+class MailTask(Base):
+    def on_failure(self, *args):
+        self.update_state(state="DECLINED")
+        MailTask().delay()
 """
 
 

@@ -62,6 +62,14 @@ BACKENDS = {
     ),
     "disabled": ("app = choosing(lambda app: DisabledBackend(app), backend='shop:Files')", "disabled 0"),
     "loader": ("app = Celery(backend='redis://'); app.loader.override_backends = {'redis': 'shop:Files'}", "done 1"),
+    "before-plus": (
+        "app = Celery(backend='cache+memory://'); app.conf.timezone; app.loader.override_backends = {'cache': Files}",
+        "done 1",
+    ),
+    "alias-disables": (
+        "app = Celery(backend='redis://', override_backends={'redis': 'celery.backends.base:DisabledBackend'})",
+        "disabled 0",
+    ),
     "loader-class": (
         "class Own(AppLoader): override_backends = {'own': Files}\napp = Celery(loader=Own, backend='own://', config_source={})",
         "done 1",

@@ -122,15 +122,14 @@ print(show.delay((1, 2), {7: 3}, {"cents": 5}, {"number": 4}).get())
 """
 
 
-def test_only_the_annotation_of_a_model_converts_a_value(tmp_path):
+def test_no_annotation_converts_a_value(tmp_path):
     printed = Project(PROJECTS / "objects", tmp_path, "memory://", PYTHON).run("python", "-c", ANNOTATED)
-    assert printed.strip() == "[[1, 2], {'7': 3}, {'cents': 5}, Card(number=4)]"
+    assert printed.strip() == "[[1, 2], {'7': 3}, {'cents': 5}, {'number': 4}]"
 
 
 CONVERTED_BY_THE_PROGRAM = """
 import dataclasses, functools
 from celery import Celery, Task
-from kombu.exceptions import EncodeError
 from kombu.utils.json import register_type
 app = Celery(task_always_eager=True)
 Card, Cash = dataclasses.make_dataclass("Card", ["number"]), dataclasses.make_dataclass("Cash", ["cents"])
@@ -149,13 +148,10 @@ def pay(card: Card, cash: Cash) -> Card:
 decorated = functools.wraps(pay)(lambda *args: convert(pay, *args))
 for task in app.task(name="decorated")(decorated), app.task(base=Converting)(pay):
     print(task.delay({"number": 4}, Cash(1)).get())
-    try:
-        task.delay(Card(4), Cash(1))
-    except EncodeError:
-        print("refused")
+    print(task.delay(Card(4), Cash(1)).get())
 """
 
 
 def test_a_program_that_makes_its_own_models_gets_plain_data(tmp_path):
     printed = Project(PROJECTS / "objects", tmp_path, "memory://", PYTHON).run("python", "-c", CONVERTED_BY_THE_PROGRAM)
-    assert printed.splitlines() == ["{'number': 5}", "refused"] * 2
+    assert printed.splitlines() == ["{'number': 5}"] * 4

@@ -33,6 +33,9 @@ class SampleTask:
         self.calls.append("body")
         return self._body(*args, **kwargs)
 
+    def stores_before_hooks(self, state):
+        return False
+
     def before_start(self, task_id, args, kwargs):
         self.calls.append("before_start")
 

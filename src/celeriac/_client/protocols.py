@@ -224,11 +224,6 @@ class AppInternalsLike(Protocol):
         """Return the router for the current settings."""
         ...
 
-    @property
-    def is_eager_like_celery(self) -> bool:
-        """See `AppInternals`."""
-        ...
-
     def signature_of_node(self, node: Node) -> Mapping[str, Any]:
         """Return the signature of a workflow node."""
         ...

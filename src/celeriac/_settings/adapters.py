@@ -30,6 +30,7 @@ from celeriac._settings.transport_options import (
 )
 from celeriac.adapters.registry import (
     add_scope,
+    aliased_backend,
     can_keep_results,
     find_earlier_store,
     import_before_fork,
@@ -212,6 +213,11 @@ def backend_url(conf: Settings) -> Any:
     return url if conf["result_in_broker"] and can_keep_results(url) else "disabled"
 
 
+def has_aliased_backend(conf: Settings) -> bool:
+    """Return whether the application has named a class of its own for the URL of the result backend."""
+    return bool(aliased_backend(backend_url(conf), conf["override_backends"]))
+
+
 def configured_store_names(conf: Settings) -> set[str]:
     """Return the technologies of the broker, the result backend and the state store, except for the default file."""
     urls = (broker_url(conf), backend_url(conf), conf["state_backend"])
@@ -388,7 +394,7 @@ def _ineffective_for_broker(conf: Settings) -> Iterator[tuple[str, str]]:
 def _ineffective_for_backend(conf: Settings) -> Iterator[tuple[str, str]]:
     url = backend_url(conf)
     # A class of the application's own may read any option.
-    if str(url).partition(":")[0] not in (conf["override_backends"] or ()):
+    if not has_aliased_backend(conf):
         yield from find_for_backend(conf, url, is_brokers=url == broker_url(conf))
 
 
@@ -400,7 +406,10 @@ def make_store(conf: Settings, url: Any) -> Backend | None:
         **_inherited_tls(conf, url),
         "bucket_in_url": True,
     }
-    return open_backend_class(url, options, conf["override_backends"] or {}, conf.owner)
+    store = open_backend_class(url, options, conf["override_backends"] or {}, conf.owner)
+    if backend_row(url).name and (store is None or store.user_backend() is not None):
+        return open_built_in_backend(url, options)  # a class that is written for Celery holds only results
+    return store
 
 
 def make_state(conf: Settings) -> StateBackend | None:

@@ -119,6 +119,16 @@ def broker_factory(scheme: str, url: str, options: Mapping[str, Any]) -> Callabl
     return make_broker
 
 
+def aliased_backend(url: object, aliases: Mapping[str, Any] | None) -> Any:
+    """Return the class, or its path, that `aliases` or `BACKEND_ALIASES` has for a URL, or None.
+
+    An alias is the URL's scheme, or the part of it before a plus sign, as ``db`` is for ``db+sqlite://``.
+    """
+    scheme = str(url).partition("://")[0].lower()
+    known = {**BACKEND_ALIASES, **(aliases or {})}
+    return known.get(scheme) or known.get(scheme.partition("+")[0])
+
+
 def open_backend_class(
     url: Any, options: Mapping[str, Any], aliases: Mapping[str, Any], app: object = None
 ) -> Backend | None:
@@ -129,6 +139,8 @@ def open_backend_class(
     Raises:
         BackendMisconfigured: No adapter supports the scheme, or its driver is missing.
     """
+    if aliased := aliased_backend(url, aliases):
+        return _new_backend(_load(aliased, url, BackendMisconfigured), url, options, app)
     if url in DISABLED:
         return None
     if not isinstance(url, str):
@@ -137,10 +149,8 @@ def open_backend_class(
         return _new_backend(_load(aliases.get(named[0], named[0]), url, BackendMisconfigured), url, options, app)
     scheme = _scheme(url, BackendMisconfigured)
     path = (
-        aliases.get(scheme)
-        or BACKEND_ALIASES.get(scheme)
         # django-celery-results has its own format for this name, which Celery's processes may still be reading.
-        or (_find((), CELERY_BACKEND_GROUP, url, BackendMisconfigured) if scheme == "django-cache" else None)
+        (_find((), CELERY_BACKEND_GROUP, url, BackendMisconfigured) if scheme == "django-cache" else None)
         or _find(BACKENDS, BACKEND_GROUP, url, BackendMisconfigured)
         or _find((), CELERY_BACKEND_GROUP, url, BackendMisconfigured)
     )

@@ -108,11 +108,6 @@ class AppInternals:
 
     result_features = ResultFeatures()
 
-    converts_only_models = False
-    """Whether the other annotations of tasks have no effect, as on Celery."""
-    is_eager_like_celery = False
-    """Whether eager calls log their outcome, raise `Retry` if errors propagate, and raise an earlier step's error."""
-
     def __init__(self, app: Celeriac, *, is_broker_none: bool) -> None:
         self.app = app
         self.is_fallback = False

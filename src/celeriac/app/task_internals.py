@@ -32,7 +32,7 @@ from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from celeriac._client.blobs import make_blobs
+from celeriac._client.blobs import blob_bytes_min, make_blobs
 from celeriac._client.calls import make_follow_ups
 from celeriac._client.declaration import explicit_option
 from celeriac._client.errbacks import takes_errors
@@ -75,9 +75,9 @@ from celeriac._core.model.message import Message, Record
 from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore
-from celeriac._core.model.states import PENDING
+from celeriac._core.model.states import FAILURE, PENDING, RETRY, STARTED, SUCCESS
 from celeriac._core.model.streams import STREAMS_PROPERTY
-from celeriac._core.model.tolerance import refuse_or_warn
+from celeriac._core.model.tolerance import follows_celery, refuse_or_warn
 from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
 from celeriac._core.rules.unfit import as_unfit
@@ -92,6 +92,13 @@ if TYPE_CHECKING:
     from celeriac.app.task import TaskBase
     from celeriac.worker.child.guards import DeliveredCall, GuardSource, RunGuard
 
+_HOOKS_AFTER: Mapping[str, tuple[str, ...]] = {
+    STARTED: ("on_success", "on_failure", "on_retry", "after_return"),
+    SUCCESS: ("on_success", "after_return"),
+    FAILURE: ("on_failure", "after_return"),
+    RETRY: ("on_retry",),
+}
+"""By state, the hooks for an outcome that may follow it in the same run."""
 _PYDANTIC_OPTIONS = ("pydantic", *(name for name, option in OPTIONS.items() if option.needs == "pydantic"))
 _READ_AHEAD = frozenset({"typing", "autoretry_for", "dont_autoretry_for", *_PYDANTIC_OPTIONS})
 """The options from which only `read_options` derives something."""
@@ -190,15 +197,12 @@ class TaskInternals:
             self._body = self._first_body(self._body)
 
     def _make_models(self, function: Callable[..., Any], *, is_method: bool) -> TaskModels:
-        only_models = self.task.app._celeriac.converts_only_models
         return TaskModels(
             function,
             self.task.name,
             is_method,
             lambda: self.policy.hidden,
-            only_models=only_models,
             has_pydantic_option=bool(self.option("pydantic")),
-            stays_plain=only_models and self.hides_signature,
         )
 
     def pydantic_options(self) -> Mapping[str, Any]:
@@ -223,7 +227,7 @@ class TaskInternals:
 
     def _run_to_mark(self) -> Run | None:
         """Return the task's own run, except in a program for Celery, whose results stay as they are there."""
-        if self.task.app._celeriac.converts_only_models or self.task.request.called_directly:
+        if follows_celery() or self.task.request.called_directly:
             return None
         return get_current_run()
 
@@ -467,9 +471,9 @@ class TaskInternals:
         return is_enclosed and not self.checks_arguments
 
     def models(self) -> TaskModels | None:
-        """Return the codecs of the task's annotations, or None if there are none."""
+        """Return the codecs of the task's annotations, or None if there are none. Celery ignores annotations."""
         read = self._read_models
-        if read is not None:
+        if read is not None and not follows_celery():
             models = read()
             self._models = models if models.has_parameters or models.result is not None else None
             self._read_models = None
@@ -673,11 +677,25 @@ class TaskInternals:
         is_own = self.is_bound and self.policy.has_own_backend
         return app._celeriac.with_backends([self.task.backend]) if is_own else app
 
+    def stores_before_hooks(self, state: str) -> bool:
+        """Return whether a state is written before the task's hooks, and not committed with the acknowledgement.
+
+        The hooks of a program for Celery may change or delete the stored result, which a later write would undo. The
+        message is still acknowledged last, together with the next steps, so a kill in between repeats the task and loses
+        nothing. Tasks that Celery could not run keep their single commit.
+        """
+        if not follows_celery() or self.own_hooks.isdisjoint(_HOOKS_AFTER.get(state, ())):
+            return False
+        return not (self.runs_on_loop or self.is_durable or self.is_atomic)
+
     def write_record(self, record: Record) -> None:
         """Write a record to the task's result backend, unless results are disabled."""
         results = self.result_app()._celeriac.result_consumer
-        if results.keeps_results():
-            results.backend().write([record])
+        if not results.keeps_results():
+            return
+        if blob_bytes_min(self.task.app.conf) is not None and results.user_backend() is None:
+            record = self.large_bodies().offload_record(record)
+        results.backend().write([record])
 
     def read_state(self, task_id: str) -> tuple[str, Any]:
         """Return the stored state of a call, and its value or exception. Raises BackendError."""

@@ -11,7 +11,7 @@ from celeriac._client.named_limits import Limit
 from celeriac._core.model.entities import Exchange, Queue
 from celeriac._core.model.message import Priority
 from celeriac._core.model.options import TASK_OPTIONS
-from celeriac._core.model.tolerance import warn_no_effect
+from celeriac._core.model.tolerance import follows_celery, warn_no_effect
 from celeriac._core.rules.guesses import meanings_of
 from celeriac._core.rules.options import advice_on_name, check_spelling
 from celeriac.result.backend import is_task_backend
@@ -19,6 +19,9 @@ from celeriac.result.backend import is_task_backend
 _Errors = type[BaseException] | Sequence[type[BaseException]]
 _Parameters = str | Sequence[str] | None
 _Duration = float | timedelta | None
+
+_LIBRARY = frozenset({"builtins", "celeriac", "celery", "typing"})
+"""The packages of the classes from which every task derives."""
 
 _WITHOUT_EFFECT = {
     "backend": "an app has one result_backend for all its tasks",
@@ -122,10 +125,11 @@ def find_ineffective_task_options(
     """Yield the name and the advice for each option without effect on a task with this base class and body.
 
     A name is the application's own if the class declares it, if the body reads it as an attribute, or if the option that
-    it resembles is given too.
+    it resembles is given too. In a program for Celery, a base class of its own may read any name.
     """
     code = getattr(inspect.unwrap(body), "__code__", None)
     read = getattr(code, "co_names", ())
+    has_own_base = follows_celery() and any(cls.__module__.partition(".")[0] not in _LIBRARY for cls in base.__mro__)
 
     own_classes = [cls for cls in base.__mro__ if not cls.__module__.startswith("celeriac.")]
     for name, advice in _WITHOUT_EFFECT.items():
@@ -136,6 +140,6 @@ def find_ineffective_task_options(
     for name, value in options.items():
         advice = advice_on_name(name, TASK_OPTIONS)
         has_meant_option = any(meaning != name and meaning in options for meaning in meanings_of(name))
-        is_own = name in read or hasattr(base, name) or has_meant_option
+        is_own = name in read or hasattr(base, name) or has_meant_option or has_own_base
         if advice and (would_hide_method(base, name, value) or not is_own):
             yield name, advice

@@ -35,6 +35,7 @@ from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.result_handle import tuple_if_handle
 from celeriac._core.model.run import Outcome, ResultPolicy
+from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.local import LocalMessage, local_message
 from celeriac._core.wire.protocol2 import decode_request, encode_call
@@ -251,17 +252,18 @@ class _EagerSession:
             run, outcome, workflow = self._run_once(task, resolved, fields, earlier=run)
             if not run.retry_calls:
                 break
-            if self._propagates and self.app._celeriac.is_eager_like_celery and isinstance(outcome.raised, Retry):
+            if self._propagates and follows_celery() and isinstance(outcome.raised, Retry):
                 raise outcome.raised
             fields = self.fields_of(run.retry_calls[-1])
         if isinstance(outcome.raised, Replaced):
             self.counter.register_chords(outcome.raised.headers)
             return outcome.raised.messages
-        _store(task, resolved, fields, outcome)
+        if not task._celeriac.stores_before_hooks(outcome.state):
+            _store(task, resolved, fields, outcome)
         self.metas[fields.id] = _meta(task, fields, run, outcome, self.serializer)
         if outcome.state == states.FAILURE and self.error is None:
             self.error = outcome.error
-            if self.app._celeriac.is_eager_like_celery and (fields.chain or fields.chord):
+            if follows_celery() and (fields.chain or fields.chord):
                 self._propagates = True
         if workflow is None:
             return ()
@@ -271,6 +273,12 @@ class _EagerSession:
                 record, self.accept | {record.content_type}
             )  # written by this process
         return workflow.messages
+
+    def _raise_before_hooks(self, outcome: Outcome) -> None:
+        """Raise the first error that propagates, in a program for Celery. It skips the hooks and error callbacks."""
+        is_first_failure = self.error is None and outcome.state == states.FAILURE
+        if is_first_failure and outcome.error is not None and self._propagates and follows_celery():
+            raise outcome.error
 
     def _run_once(
         self, task: TaskLike, resolved: ResolvedOptions, fields: RequestFields, earlier: Run | None
@@ -295,6 +303,9 @@ class _EagerSession:
             except Exception as error:  # noqa: BLE001 - the task fails if its next steps cannot be sent
                 if encoded.state == states.SUCCESS:
                     encoded = raised_outcome(error, outcome.runtime_s)
+            self._raise_before_hooks(encoded)
+            if task._celeriac.stores_before_hooks(encoded.state):
+                _store(task, resolved, fields, encoded)
             return encoded
 
         runner = CoroutineRunner()
@@ -307,7 +318,7 @@ class _EagerSession:
                 workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
             if workflow is not None and not isinstance(outcome.raised, Replaced):
                 workflow.count_in_chord(outcome)
-            if self.app._celeriac.is_eager_like_celery and not (self._propagates and outcome.state == states.FAILURE):
+            if follows_celery():
                 log_outcome(task, fields, outcome, has_follow_ups=bool(run.retry_calls))
         except BaseException:
             signals.postrun(None)

@@ -38,7 +38,7 @@ def pay(self, eta=None, countdown=None):
     MailTask().delay()  # warning: app.register_task
     make_task().delay()
     members = group()
-    members.tasks.append(pay.s())  # warning: are a tuple
+    members.tasks.append(pay.s())
 
 @task(max_retrie=3)
 @invoke.task(names=[])
@@ -181,7 +181,9 @@ def test_the_servers_are_checked_for_persistence_eviction_rights_and_reachabilit
     persistence, eviction = messages(findings, "server").splitlines()
     assert re.match(rf"warning: .*:{broker.port}.* appendonly off: tasks", persistence)
     assert re.match(rf"warning: .*:{store.port}.* allkeys-lru: .* evicts results", eviction)
-    assert "no worker consumes the queue celery" in messages(findings, "queue")
+    assert "no worker consumes the queue celery; start one with -Q celery if a task is sent without" in messages(
+        findings, "queue"
+    )
     store.stop()
     findings = check("narrow", 1)
     assert "error: the queue celery cannot be consumed" in messages(findings, "queue")

@@ -168,7 +168,7 @@ def _in_result_backend(app: Celeriac) -> Iterator[Override]:
         return
     cls = type(backend)
     names = inventory.uncalled_methods(cls) - {*results.STORING}
-    is_new_store = not any(one.__name__ == "RedisBackend" and _is_own(one) for one in cls.__mro__)
+    is_new_store = not any(one.__name__ in {"DatabaseBackend", "RedisBackend"} and _is_own(one) for one in cls.__mro__)
     for owner, name, method in _foreign_in(cls.__mro__, names):
         if not (is_new_store and name in inventory.NOT_NEEDED_BY_STORES and not _is_own(owner)):
             yield _uncalled(ResultStore, owner, name, method)

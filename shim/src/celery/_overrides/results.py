@@ -12,10 +12,9 @@ from typing import Any
 
 from celeriac._core.wire.serialization import registry
 from celeriac._settings import Settings
-from celeriac._settings.adapters import backend_url
+from celeriac._settings.adapters import backend_url, has_aliased_backend
 from celeriac._settings.serializers import RESULT_SERIALIZER_HOOKS
 from celeriac._state import get_current_app
-from celeriac.adapters.registry import BACKEND_ALIASES
 from celeriac.adapters.table import backend_row
 from celery._overrides.origin import has_foreign
 
@@ -43,8 +42,7 @@ def celery_class(conf: Settings) -> Any:
     """Return the class that stands for the app's built-in store, or None if a class of its own or no store is set."""
     if "celery.backends.base" not in sys.modules or not store_name(conf):
         return None
-    scheme = backend_url(conf).partition("://")[0]
-    if scheme in BACKEND_ALIASES or scheme in (conf["override_backends"] or ()):
+    if has_aliased_backend(conf):
         return None
     if store_name(conf) == "redis":
         return importlib.import_module("celery.backends.redis").RedisBackend

@@ -25,7 +25,7 @@ from celeriac._client.integration import Integration
 from celeriac._client.results import ResultConsumer
 from celeriac._core.system.machine import SYSTEM_NAME
 from celeriac._settings import Settings
-from celeriac._settings.adapters import broker_address, make_backend, result_formats
+from celeriac._settings.adapters import broker_address, has_aliased_backend, make_backend, result_formats
 from celeriac._settings.sources import read_source, resolve
 from celeriac._state import Forwarded
 from celeriac.adapters.table import broker_row
@@ -95,8 +95,6 @@ def _make_configured_backend(conf: Settings) -> Any:
 
 class _Internals(AppInternals):
     app: Celery
-    converts_only_models = True
-    is_eager_like_celery = True
 
     def load_tasks(self) -> Any:
         """Import the task modules through `loader`, and return all tasks by name."""
@@ -156,7 +154,7 @@ class _Internals(AppInternals):
         if options.get("mingle") is None:
             options["mingle"] = broker_row(broker_address(self.app.conf).url).name in _MINGLING_BROKERS
         config = super().worker_config(**native_worker_options(options))
-        if self._chooses_backend():
+        if self._chooses_backend() or has_aliased_backend(self.app.conf):
             is_disabled = not self.result_consumer.keeps_results()
             has_class = self.result_consumer.user_backend() is not None
             return replace(config, results=replace(config.results, is_disabled=is_disabled, written_by_task=has_class))

@@ -6,7 +6,7 @@ import base64
 import sys
 import threading
 from collections.abc import Mapping, Sequence
-from datetime import datetime
+from datetime import datetime, timezone
 from hashlib import sha256
 from typing import Any
 
@@ -38,6 +38,7 @@ from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, Sto
 from celeriac.adapters.base.key_value import KeyValueBackend, Stored
 from celeriac.adapters.base.kv_chords import CountedChords
 from celeriac.result import result_from_tuple
+from celeriac.result.backend import STORE_CLASSES
 from celery._overrides.origin import has_foreign
 from celery.backends._redis_chords import RedisChords, counts_on_redis
 
@@ -160,6 +161,8 @@ class CeleryBackendAdapter(KeyValueBackend):
         if name:
             extended = ExtendedFields(name, *map(meta.get, ("args", "kwargs", "worker", "retries", "queue")))
         head = RecordHead(task_id, children=meta.get("children"), extended=extended, serializer=serializer)
+        if done and isinstance(self.user_backend(), STORE_CLASSES.get("sql", ())):
+            done = done.replace(tzinfo=done.tzinfo or timezone.utc)  # its table has naive times in UTC
         done_at = done.timestamp() if done else None
         if isinstance(result, BaseException):
             return encode_failure(head, result, meta.get("traceback"), done_at, state)

@@ -213,6 +213,13 @@ class _ResultStore:
         return isinstance(exc, exceptions.BackendUnavailable)
 
 
+@extends(DisabledBackend)
+class _DisabledBackend:
+    @classmethod
+    def as_adapter(cls, url: str, options: Mapping[str, Any]) -> None:
+        """Return no adapter, so that an app which names this class stores no results."""
+
+
 class BaseBackend(ResultStore, ABC):
     """A result backend. Implement `_store_result`, `_get_task_meta_for` and `_forget`, and the same for groups."""
 

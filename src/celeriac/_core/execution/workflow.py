@@ -480,7 +480,7 @@ class Workflow(Struct, eq=False):
 def _call_to_end(task: Runnable, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     task._celeriac.ensure_preloaded()
     if (models := task._celeriac.models()) is not None:
-        args, kwargs = models.load_errback_arguments(args, kwargs)
+        args, kwargs = models.load_arguments(args, kwargs)
     value = task(*args, **kwargs)
     if type(value) is not CoroutineType:
         return

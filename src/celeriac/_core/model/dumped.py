@@ -17,9 +17,7 @@ DumpResult = Callable[[Any, Any], Any]
 class ErrbackLoader(Protocol):
     """The part of `celeriac._core.wire.arguments.TaskModels` that a workflow uses."""
 
-    def load_errback_arguments(
-        self, args: Sequence[Any], kwargs: Mapping[str, Any]
-    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    def load_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Sequence[Any], Mapping[str, Any]]:
         """Return the arguments of an error callback with their annotated types. Raises TypeError."""
         ...
 

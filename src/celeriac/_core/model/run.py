@@ -304,6 +304,10 @@ class RunnableInternals(ChordCounter, Protocol):
         """Like `ensure_preloaded`, without blocking the event loop."""
         ...
 
+    def stores_before_hooks(self, state: str) -> bool:
+        """Return whether a state is written before the task's hooks, which may then change it."""
+        ...
+
     def write_record(self, record: Record) -> None:
         """Write a record to the task's result backend."""
         ...

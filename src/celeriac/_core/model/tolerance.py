@@ -1,5 +1,8 @@
-"""The handling of mistakes that Celeriac refuses and Celery lets pass, such as a misspelled option, and of
-options that have no effect.
+"""The switch that makes a process follow Celery, and the handling of mistakes and of options without effect.
+
+Where Celeriac's own rule could break a program that is written for Celery, the code asks `follows_celery`. Importing the
+compatibility package turns that on for the whole process, because signatures, results and options need not belong to an
+app. Such a process also warns of the mistakes that Celeriac refuses and Celery lets pass, such as a misspelled option.
 """
 
 from __future__ import annotations
@@ -35,8 +38,8 @@ class Converter(Protocol):
 _converter: Converter | None = None
 
 
-def tolerate_mistakes(converter: Converter) -> None:
-    """Make this process convert values, and warn of mistakes. The ``celery`` compatibility package calls this."""
+def follow_celery(converter: Converter) -> None:
+    """Make this process follow Celery's rules. The ``celery`` compatibility package calls this."""
     global _converter
     _converter = converter
 
@@ -47,7 +50,7 @@ def get_converter() -> Converter | None:
 
 
 def follows_celery() -> bool:
-    """Return whether the compatibility package is in use, for the rules of objects that belong to no app."""
+    """Return whether the compatibility package has been imported, so that Celery's rules apply to every app."""
     return _converter is not None
 
 

@@ -29,7 +29,6 @@ from celeriac._core.wire.serialization.diagnose import GENERAL_ADVICE
 from celeriac._core.wire.serialization.models import (
     add_marks,
     by_name_option,
-    difference,
     holds_model,
     validate_marked,
     without_input,
@@ -90,26 +89,10 @@ class _LeftToOption(Form):
         return mark_models(value, transmit)
 
 
-class _LeftToSerializer(Form):
-    """Models that the worker does not make. An instance is refused unless the serializer keeps it, as a registered type."""
-
-    def load(self, data: Any, path: str) -> Any:
-        return without_marks(data)
-
-    def dump(self, value: Any, transmit: Transmit, path: str) -> Any:
-        if holds_model(value) and (change := difference(value, transmit(value), path)):
-            raise EncodeError(change)
-        return value
-
-
-def _task_codec(annotation: Any, *, only_models: bool, has_pydantic_option: bool, stays_plain: bool) -> Codec | None:
+def _task_codec(annotation: Any, *, has_pydantic_option: bool) -> Codec | None:
     codec = codec_of(annotation)
     if codec is None or not codec.is_needed:
         return None
-    if only_models and (has_pydantic_option or not codec.names_models):
-        return None
-    if stays_plain or (only_models and not codec.is_enforced):
-        return Codec(annotation, _LeftToSerializer())
     if has_pydantic_option and _names_base_model(annotation):
         return Codec(annotation, _LeftToOption(codec))
     return codec
@@ -135,9 +118,7 @@ class TaskModels:
         name: The task's name, for error messages.
         skip_first: Whether the first parameter is the task itself.
         hidden: Returns the arguments that errors must not show.
-        only_models: Whether other annotations have no effect, as on Celery.
         has_pydantic_option: Whether `with_pydantic_validation` takes care of pydantic's models.
-        stays_plain: Whether no model is made either. In a program for Celery, a decorator or a `__call__` may make them.
     """
 
     def __init__(
@@ -147,23 +128,15 @@ class TaskModels:
         skip_first: bool = False,
         hidden: Callable[[], HiddenArguments | None] = lambda: None,
         *,
-        only_models: bool = False,
         has_pydantic_option: bool = False,
-        stays_plain: bool = False,
     ) -> None:
-        self._stays_plain = stays_plain
         self._hidden = hidden
         self._name = name
-        self._only_models = only_models
         hints = resolved_hints(function)
-        codec_for = partial(
-            _task_codec, only_models=only_models, has_pydantic_option=has_pydantic_option, stays_plain=stays_plain
-        )
+        codec_for = partial(_task_codec, has_pydantic_option=has_pydantic_option)
         self.result = codec_for(hints.pop("return", None))
-        if self.result is not None:
-            is_dumped_by_option = has_pydantic_option and self.result.names_models
-            if is_dumped_by_option or (only_models and not self._is_enforced(self.result)):
-                self.result = None
+        if has_pydantic_option and self.result is not None and self.result.names_models:
+            self.result = None  # the option dumps it
         codecs = {key: codec for key, annotation in hints.items() if (codec := codec_for(annotation)) is not None}
         self.has_parameters = bool(codecs)
         self._by_name: dict[str, _Parameter | None] = {}
@@ -220,7 +193,7 @@ class TaskModels:
         def dump(name: str, codec: Codec, value: Any) -> Any:
             if _is_left_to(used, codec):
                 return value
-            must_fit = (validates and self._is_enforced(codec)) or (codec.names_models and holds_model(value))
+            must_fit = (validates and codec.is_enforced) or (codec.names_models and holds_model(value))
             try:
                 return (codec.dump if must_fit else codec.dump_if_fitting)(value, transmit, name)
             except EncodeError as exc:
@@ -244,13 +217,11 @@ class TaskModels:
             shifts: By how many positions a decorator could move the values to the right.
             serializer: The task's serializer.
         """
-        if self._stays_plain or not self.has_parameters or is_pickle(serializer):
+        if not self.has_parameters or is_pickle(serializer):
             return False
         others = [value for value, parameter in zip(args, self._by_position, strict=False) if parameter is None]
         if any(self._by_name.get(name) for name in missing) or holds_model(others):
             return True
-        if self._only_models:
-            return False
         if self._is_meant_for_later_parameter(args):
             return True
         if not self._changes_a_type(args) or (not missing and self._fits(args, 0)):
@@ -316,20 +287,11 @@ class TaskModels:
             return args, kwargs
         return self._converted(args, kwargs, self._load)
 
-    def load_errback_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Arguments:
-        """Like `load_arguments`, for an error callback that is called in place. On Celery, that gets plain data."""
-        if self._only_models:
-            return without_marks(args), without_marks(kwargs)
-        return self.load_arguments(args, kwargs)
-
-    def _is_enforced(self, codec: Codec) -> bool:
-        return codec.is_enforced and not self._stays_plain
-
     def _load(self, name: str, codec: Codec, data: Any) -> Any:
         try:
             return codec.load(data)
         except ValueError as exc:
-            if self._is_enforced(codec):
+            if codec.is_enforced:
                 raise TypeError(self._about_argument(name, exc)) from None
         return data
 

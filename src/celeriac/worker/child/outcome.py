@@ -9,7 +9,8 @@ requeued or made a dead letter.
 
 1. `OutcomeBuilder.finalize` is called after the body and before the hooks. It encodes the result or the error, and
    after a success also the next steps of the workflow. If that fails, the outcome becomes a failure, so `on_success` is
-   never called for a result that cannot be encoded.
+   never called for a result that cannot be encoded. The record is written at once if the result backend or the hooks
+   are written for Celery.
 2. `OutcomeBuilder.end_workflow` is called after the hooks. It adds the retries that hooks have requested. If there is
    no retry, it finishes the task's step in its workflow: it passes a failure on to the later steps, and counts the task
    in its chord.
@@ -201,7 +202,8 @@ class OutcomeBuilder(Struct, eq=False):
                 self.workflow.discard_success()
             self.store_error(failure, states.FAILURE)
             return failure
-        is_written = (env.results.written_by_task or self.policy.has_own_backend) and self._write(record)
+        may_write = env.results.written_by_task or self.policy.has_own_backend or self.run.hooks is not None
+        is_written = may_write and self._is_writer(states.SUCCESS) and self._write(record)
         self.run.record = None if is_written else record
         return outcome
 
@@ -325,12 +327,17 @@ class OutcomeBuilder(Struct, eq=False):
         bytes_max = self.env.results.body_bytes_max
         now = self.env.clock.wall()
         record = failure_record(self._head(), error, outcome.traceback, now, state, bytes_max)
-        is_writer = self.env.results.written_by_task or self.policy.has_own_backend
-        writes = is_writer and self.run.ended_by is None  # otherwise the node decides
+        writes = self._is_writer(state) and self.run.ended_by is None  # otherwise the node decides
         if writes and self._write(record):
             self.run.record = None
         else:
             self.run.record = record
+
+    def _is_writer(self, state: str) -> bool:
+        """Return whether this process writes the record of a state, instead of leaving it to the node."""
+        if self.env.results.written_by_task or self.policy.has_own_backend:
+            return True
+        return self.run.task._celeriac.stores_before_hooks(state)
 
     def _write(self, record: Record) -> bool:
         """Write a record from this process, as the current run, and return whether that succeeded."""
@@ -368,7 +375,7 @@ class OutcomeBuilder(Struct, eq=False):
                 self.run.durable.has_lost_state = True
             meta = {"pid": os.getpid(), "hostname": self.env.run_environment.hostname}
             record = encode_state(self._head(), state, meta if state == states.STARTED else None)
-            if self.env.results.written_by_task or self.policy.has_own_backend:
+            if self._is_writer(states.STARTED):
                 call_with_queries(partial(self._write, record))  # through the node, it could overwrite the outcome
             else:
                 self.run.started = DeferredStart(record, on_started)

@@ -107,14 +107,14 @@ def log_broker_notices(broker: Broker, queues: Collection[str]) -> None:
     Raises:
         OperationalError: The broker is unavailable.
     """
-    for notice in broker.notices():
-        log.warning("%s", notice, extra={"action": "broker_notice"})
     if broker.topology is not None:
         for queue in queues:
             try:
                 broker.topology.check_queue(queue)
             except BrokerRejected as exc:
                 log.warning("queue %s cannot be consumed: %s", queue, exc, extra={"action": "queue_unusable"})
+    for notice in broker.notices():  # last, because the caller repeats this function until the broker answers
+        log.warning("%s", notice, extra={"action": "broker_notice"})
 
 
 def log_shared_queues(policy: EnginePolicy, facts: BrokerFacts) -> None:

@@ -3,18 +3,22 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
 import sqlalchemy as sa
 from sqlalchemy import orm
 
+from celeriac._core.model.errors import BackendMisconfigured
 from celeriac._settings import Settings
+from celeriac._settings.adapters import backend_url
 from celeriac.app.base import Celeriac
-from celeriac.result.backend import STORE_CLASSES, ResultStore
+from celeriac.result.backend import STORE_CLASSES, ResultStore, write_state
+from celery._overrides.results import ENCODING, store_name
 from celery.app.base import Celery
 from celery.backends import base  # noqa: F401 - it extends `ResultStore`
+from celery.backends._adapter import CeleryBackendAdapter
 from celery.backends.database.models import Row, Task, TaskSet
 from celery.backends.database.session import SessionManager
 from celery.utils.time import maybe_iso8601, to_utc
@@ -22,6 +26,11 @@ from celery.utils.time import maybe_iso8601, to_utc
 __all__ = ["DatabaseBackend", "SessionManager", "Task", "TaskSet", "retry", "session_cleanup"]
 
 T = TypeVar("T")
+
+_BUILT_IN = dict.fromkeys(("db", "database"), "celeriac.adapters.sql.backend:SqlBackend")
+"""The `override_backends` with which a subclass reaches the database, and not itself again."""
+_ROW_FORMAT = ("task_cls", "taskset_cls", "_get_result_meta", *ENCODING)
+"""With these attributes, Celery's own methods build a row. Here the adapter builds it."""
 
 
 @contextmanager
@@ -51,23 +60,89 @@ class _FixedSettings(Settings):
         return self.changes[key] if key == "result_backend" else super().__getitem__(key)
 
 
+def _apps_by_url(_conf: Settings) -> dict[str, Celeriac]:
+    return {}
+
+
 def _app_with_results_at(app: Celeriac, url: str) -> Celeriac:
     """Return an app with the settings of `app`, which are read at its first use, and another result backend."""
-    other = Celery(app.main, set_as_current=False)
-    other.conf = _FixedSettings({"result_backend": url}, app.conf.without_defaults, owner=other)
-    return other
+    # Each thread has its own instance of a subclass, and they should share their connections.
+    apps = app.conf.derived(_apps_by_url) if app.conf.is_loaded else {}
+    if url not in apps:
+        other = Celery(app.main, set_as_current=False)
+        changes = {"result_backend": url, "override_backends": _BUILT_IN}
+        other.conf = _FixedSettings(changes, app.conf.without_defaults, owner=other)
+        apps[url] = other
+    return apps[url]
 
 
 class DatabaseBackend(ResultStore):
-    """The class of `app.backend` if results are in a SQL database. With a `url`, it uses that database."""
+    """The class of `app.backend` if results are in a SQL database. With a `url`, it uses that database.
 
+    A subclass that the app selects receives each state. Its inherited methods pass it on to Celeriac's adapter.
+    """
+
+    supports_autoexpire = False
     taskset_cls = TaskSet
 
     def __init__(self, app: Celeriac, url: str | None = None, dburi: str | None = None) -> None:
         super().__init__(app)
         url = url or dburi
+        if not url and type(self) is not DatabaseBackend and store_name(app.conf) == "sql":
+            url = backend_url(app.conf)
         if url:
-            self.app = _app_with_results_at(app, f"db+{url.removeprefix('db+')}")
+            self.app = _app_with_results_at(app, f"db+{url.removeprefix('db+').removeprefix('database+')}")
+
+    @classmethod
+    def as_adapter(cls, url: str, options: Mapping[str, Any]) -> CeleryBackendAdapter:
+        """Return the adapter through which Celeriac uses this class. Raises BackendMisconfigured."""
+        if "://" not in url:
+            raise BackendMisconfigured(f"result_backend: {cls.__name__} needs a database; write {url}+URL")
+        changed = [name for name in _ROW_FORMAT if getattr(cls, name) is not getattr(DatabaseBackend, name)]
+        if changed:
+            raise BackendMisconfigured(
+                f"result_backend: {cls.__name__}.{changed[0]} would have no effect; name other tables in "
+                "database_table_names, or subclass BaseBackend to write rows of your own"
+            )
+        return CeleryBackendAdapter(cls, url, options)
+
+    def store_result(
+        self: Any, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
+    ) -> Any:
+        """Store the state of a task, and return `result` in the form in which it is stored."""
+        encoded = self.encode_result(result, state)
+        is_subclass = type(self) is not DatabaseBackend
+        self._store_result(task_id, encoded if is_subclass else result, state, traceback, request=request)
+        return encoded
+
+    def _store_result(
+        self, task_id: str, result: Any, state: str, traceback: str | None = None, request: Any = None, **_: Any
+    ) -> None:
+        write_state(self.app, task_id, state, result, request, traceback)
+
+    def forget(self, task_id: str) -> None:
+        """Delete the record of a task."""
+        self._forget(task_id)
+
+    def save_group(self, group_id: str, result: Any) -> Any:
+        """Store a `GroupResult`."""
+        return self._save_group(group_id, result)
+
+    def restore_group(self, group_id: str, cache: bool = True) -> Any:
+        """Return a stored `GroupResult`, or None."""
+        return (self._restore_group(group_id) or {}).get("result")
+
+    def delete_group(self, group_id: str) -> None:
+        """Delete a stored `GroupResult`."""
+        self._delete_group(group_id)
+
+    _forget = ResultStore.forget
+    _save_group = ResultStore.save_group
+    _delete_group = ResultStore.delete_group
+
+    def _restore_group(self, group_id: str) -> dict[str, Any] | None:
+        group = super().restore_group(group_id)
+        return None if group is None else {"result": group}
 
     def as_uri(self, include_password: bool = False) -> str:
         """Return the database's SQLAlchemy URL, with the password masked unless `include_password` is true."""
@@ -75,6 +150,9 @@ class DatabaseBackend(ResultStore):
 
     def get_task_meta(self, task_id: str, cache: bool = True) -> dict[str, Any]:
         """Return the record of a task. Its ``date_done`` is a naive datetime in UTC, as in the table."""
+        return self._get_task_meta_for(task_id)
+
+    def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
         meta = super().get_task_meta(task_id)
         if done_at := maybe_iso8601(meta["date_done"]):
             meta["date_done"] = to_utc(done_at).replace(tzinfo=None)

@@ -50,7 +50,7 @@ Exit code: 0, or 1 if there is an error (with --strict, also a warning).
 _SKIPPED = frozenset({"node_modules", "site-packages", "build", "__pycache__"})
 _TESTS = frozenset({"test", "tests", "testing"})
 _REQUIRES_CELERY = re.compile(r"celery(?![\w.-])", re.IGNORECASE)
-_GUIDE = 'see "Installing it" in the guide Coming from Celery'
+_GUIDE = 'see "Installing it" in docs/reference/celery/compatibility-package.md'
 
 
 @click.command(cls=CliCommand, epilog=_EPILOG)

@@ -235,6 +235,8 @@ def _check_broker(app: Celeriac, tasks: Mapping[str, Any], source: Source, timeo
     else:
         for queue in idle:
             text = f"no worker consumes the queue {queue}; start one with -Q {queue}"
+            if queue == app.conf["task_default_queue"] and queue not in source.queues:
+                text += " if a task is sent without a queue"
             yield Finding("warning", "queue", text, queues[queue])
 
 
