@@ -26,7 +26,7 @@ INTERNALS = {
     "celeriac:Celeriac": "_config_source _task_from_function _tasks",
     "celeriac:Signature": "_by_kind _list_class node of_call parts",
     "celeriac:Task": "_celeriac",
-    "celeriac.app.internals:AppInternals": "load_tasks make_backend prepare_settings register worker_config",
+    "celeriac.app.internals:AppInternals": "follows_celery load_tasks make_backend prepare_settings register worker_config",
     "celeriac.app.task_internals:TaskInternals": """bind_on_use call_through check_arguments checks_arguments
         end_direct_call perform policy pydantic_options read_options retry_automatically runs_on_loop""",
     "celeriac._state:Proxy": "_get_current_object",

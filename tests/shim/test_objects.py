@@ -122,6 +122,15 @@ print(show.delay((1, 2), {7: 3}, {"cents": 5}, {"number": 4}).get())
 """
 
 
+def test_a_native_app_keeps_its_types_although_the_package_is_imported(tmp_path):
+    program = ANNOTATED.replace("app = Celery(", "import celeriac\napp = celeriac.Celeriac(")
+    program = program.replace("means: Card | Cash", "means: Cash").replace(
+        "[pair, stock, means, card]", "repr([pair, stock, card])"
+    )
+    printed = Project(PROJECTS / "objects", tmp_path, "memory://", PYTHON).run("python", "-c", program)
+    assert printed.strip() == "[(1, 2), {7: 3}, Card(number=4)]"
+
+
 def test_no_annotation_converts_a_value(tmp_path):
     printed = Project(PROJECTS / "objects", tmp_path, "memory://", PYTHON).run("python", "-c", ANNOTATED)
     assert printed.strip() == "[[1, 2], {'7': 3}, {'cents': 5}, {'number': 4}]"

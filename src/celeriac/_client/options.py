@@ -43,7 +43,6 @@ from celeriac._core.limits.definitions import check_same_definitions
 from celeriac._core.model.errors import MaxRetriesExceededError, NoEffectWarning, OperationalError
 from celeriac._core.model.options import CALL_DEFAULTS, OPTIONS
 from celeriac._core.model.policy import BATCH_POOL, GREEN_POOLS, Batching, TaskLimits, TaskPolicy
-from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.rules.options import ADDRESS, checked_options, drop_conflicting, override_route
 from celeriac._core.rules.prepare import SendDefaults
 from celeriac._core.runtime.event_loop import running_loop
@@ -444,7 +443,7 @@ def _resolve_send_defaults(app: AppLike, name: str, task: TaskLike | None) -> Se
     for key, setting in (("compression", "task_compression"), ("priority", "task_default_priority")):
         if conf[setting] is not None:
             options[key] = conf[setting]
-    if task is not None and "priority" in options and follows_celery():
+    if task is not None and "priority" in options and app._celeriac.follows_celery:
         task_options = {"priority": options["priority"], **task_options}  # as the task's own, it overrules a route's
     router = app._celeriac.router()
     static_route = checked_options(router.route(name)) if router.is_static else {}

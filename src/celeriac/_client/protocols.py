@@ -224,6 +224,11 @@ class AppInternalsLike(Protocol):
         """Return the router for the current settings."""
         ...
 
+    @property
+    def follows_celery(self) -> bool:
+        """See `AppInternals`."""
+        ...
+
     def signature_of_node(self, node: Node) -> Mapping[str, Any]:
         """Return the signature of a workflow node."""
         ...

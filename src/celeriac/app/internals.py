@@ -108,6 +108,9 @@ class AppInternals:
 
     result_features = ResultFeatures()
 
+    follows_celery = False
+    """Whether the app's tasks are written for Celery. See `celeriac._core.model.tolerance`."""
+
     def __init__(self, app: Celeriac, *, is_broker_none: bool) -> None:
         self.app = app
         self.is_fallback = False

@@ -77,7 +77,7 @@ from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.states import FAILURE, PENDING, RETRY, STARTED, SUCCESS
 from celeriac._core.model.streams import STREAMS_PROPERTY
-from celeriac._core.model.tolerance import follows_celery, refuse_or_warn
+from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
 from celeriac._core.rules.unfit import as_unfit
@@ -227,7 +227,7 @@ class TaskInternals:
 
     def _run_to_mark(self) -> Run | None:
         """Return the task's own run, except in a program for Celery, whose results stay as they are there."""
-        if follows_celery() or self.task.request.called_directly:
+        if self.task.app._celeriac.follows_celery or self.task.request.called_directly:
             return None
         return get_current_run()
 
@@ -473,7 +473,7 @@ class TaskInternals:
     def models(self) -> TaskModels | None:
         """Return the codecs of the task's annotations, or None if there are none. Celery ignores annotations."""
         read = self._read_models
-        if read is not None and not follows_celery():
+        if read is not None and not self.task.app._celeriac.follows_celery:
             models = read()
             self._models = models if models.has_parameters or models.result is not None else None
             self._read_models = None
@@ -684,7 +684,7 @@ class TaskInternals:
         message is still acknowledged last, together with the next steps, so a kill in between repeats the task and loses
         nothing. Tasks that Celery could not run keep their single commit.
         """
-        if not follows_celery() or self.own_hooks.isdisjoint(_HOOKS_AFTER.get(state, ())):
+        if not self.task.app._celeriac.follows_celery or self.own_hooks.isdisjoint(_HOOKS_AFTER.get(state, ())):
             return False
         return not (self.runs_on_loop or self.is_durable or self.is_atomic)
 

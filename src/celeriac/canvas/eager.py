@@ -35,7 +35,6 @@ from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
 from celeriac._core.model.result_handle import tuple_if_handle
 from celeriac._core.model.run import Outcome, ResultPolicy
-from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.wire.arguments import restore_result
 from celeriac._core.wire.local import LocalMessage, local_message
 from celeriac._core.wire.protocol2 import decode_request, encode_call
@@ -252,7 +251,7 @@ class _EagerSession:
             run, outcome, workflow = self._run_once(task, resolved, fields, earlier=run)
             if not run.retry_calls:
                 break
-            if self._propagates and follows_celery() and isinstance(outcome.raised, Retry):
+            if self._propagates and self.app._celeriac.follows_celery and isinstance(outcome.raised, Retry):
                 raise outcome.raised
             fields = self.fields_of(run.retry_calls[-1])
         if isinstance(outcome.raised, Replaced):
@@ -263,7 +262,7 @@ class _EagerSession:
         self.metas[fields.id] = _meta(task, fields, run, outcome, self.serializer)
         if outcome.state == states.FAILURE and self.error is None:
             self.error = outcome.error
-            if follows_celery() and (fields.chain or fields.chord):
+            if self.app._celeriac.follows_celery and (fields.chain or fields.chord):
                 self._propagates = True
         if workflow is None:
             return ()
@@ -277,7 +276,7 @@ class _EagerSession:
     def _raise_before_hooks(self, outcome: Outcome) -> None:
         """Raise the first error that propagates, in a program for Celery. It skips the hooks and error callbacks."""
         is_first_failure = self.error is None and outcome.state == states.FAILURE
-        if is_first_failure and outcome.error is not None and self._propagates and follows_celery():
+        if is_first_failure and outcome.error is not None and self._propagates and self.app._celeriac.follows_celery:
             raise outcome.error
 
     def _run_once(
@@ -318,7 +317,7 @@ class _EagerSession:
                 workflow.end(outcome)  # after the hooks, because a hook that retries keeps the workflow going
             if workflow is not None and not isinstance(outcome.raised, Replaced):
                 workflow.count_in_chord(outcome)
-            if follows_celery():
+            if self.app._celeriac.follows_celery:
                 log_outcome(task, fields, outcome, has_follow_ups=bool(run.retry_calls))
         except BaseException:
             signals.postrun(None)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
+from typing import cast
 
+from celeriac._client.protocols import TaskLike
 from celeriac._core.model.context import TASK_SCOPED, Run, get_worker_run
-from celeriac._core.model.tolerance import follows_celery
 
 _may_join: ContextVar[bool | None] = ContextVar("celeriac_may_join", default=None)
 TASK_SCOPED.append(_may_join)
@@ -55,7 +56,7 @@ def _is_applied_like_celery(run: Run) -> bool:
     while run.parent is not None:
         run = run.parent
     is_local = run.context.is_eager or run.context.called_directly
-    return is_local and follows_celery()
+    return is_local and cast("TaskLike", run.task).app._celeriac.follows_celery
 
 
 def waiting(task_ids: Collection[str] = ()) -> AbstractContextManager[None]:

@@ -95,6 +95,7 @@ def _make_configured_backend(conf: Settings) -> Any:
 
 class _Internals(AppInternals):
     app: Celery
+    follows_celery = True
 
     def load_tasks(self) -> Any:
         """Import the task modules through `loader`, and return all tasks by name."""

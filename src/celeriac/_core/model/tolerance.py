@@ -3,6 +3,9 @@
 Where Celeriac's own rule could break a program that is written for Celery, the code asks `follows_celery`. Importing the
 compatibility package turns that on for the whole process, because signatures, results and options need not belong to an
 app. Such a process also warns of the mistakes that Celeriac refuses and Celery lets pass, such as a misspelled option.
+
+How a task is called and run is decided by its app instead (`AppInternals.follows_celery`). An app of the class `Celeriac`
+must not lose the types of its arguments because some library has imported ``celery``.
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ def get_converter() -> Converter | None:
 
 
 def follows_celery() -> bool:
-    """Return whether the compatibility package has been imported, so that Celery's rules apply to every app."""
+    """Return whether the compatibility package has been imported."""
     return _converter is not None
 
 
