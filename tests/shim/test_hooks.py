@@ -39,14 +39,17 @@ def test_what_a_hook_does_to_the_stored_result_stays(tmp_path, redis_url, python
     ("workflow", "printed"),
     [("first | last", "paid"), pytest.param("group(first, echo.s(1)) | last", "['paid', 1]", marks=pytest.mark.proof)],
 )
-def test_a_kill_between_the_result_and_the_acknowledgement_loses_no_step(tmp_path, redis_url, workflow, printed):
+@pytest.mark.parametrize("ending", ["return", "return once"])
+def test_a_kill_between_the_result_and_the_acknowledgement_loses_no_step(
+    tmp_path, redis_url, workflow, printed, ending
+):
     project = Project(PROJECTS / "hooks", tmp_path, redis_url)
     with (project.folder / "jobs.py").open("a") as source:
         source.write("app.conf.worker_lease_s = 2\n")
     send = f"""
 from celery import group
 from jobs import app, echo, pay
-first = pay.s("on_success", "hang", "return").set(task_id="first")
+first = pay.s("on_success", "hang", "{ending}").set(task_id="first")
 last = echo.s().set(task_id="last")
 ({workflow}).delay()
 print(app.AsyncResult("first").get(40), app.AsyncResult("last").state)

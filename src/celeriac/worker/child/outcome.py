@@ -272,9 +272,10 @@ class OutcomeBuilder(Struct, eq=False):
         whose next chord could not be registered. Any other outcome is kept.
         """
         try:
-            if outcome.state != states.SUCCESS:
-                workflow.end(outcome)
-            workflow.count_in_chord(outcome)
+            passed_on = self._earlier_success(workflow, outcome) if outcome.state == states.IGNORED else outcome
+            if passed_on.state != states.SUCCESS:
+                workflow.end(passed_on)
+            workflow.count_in_chord(passed_on)
         except BackendError as error:
             log_tasks.chord_update_failed(self.fields, error)
             # A permanent error would recur, and requeueing would rerun the body forever.
@@ -289,6 +290,24 @@ class OutcomeBuilder(Struct, eq=False):
                 self.requeue_after_s = _UNCOUNTED_S
                 return raised_outcome(Reject(f"its chord could not be updated: {error}", requeue=True))
         return outcome
+
+    def _earlier_success(self, workflow: Workflow, ignored: Outcome) -> Outcome:
+        """Pass on the result that an interrupted run has stored, if there is one. Otherwise return `ignored`.
+
+        A task may raise `Ignore` when it finds that it has already succeeded. If its process wrote that result and
+        then died, the next steps have not been sent, and nothing else would send them. Raises BackendError.
+        """
+        if self.run.context.attempt == 1 or self.ignored or self.run.retry_calls or not self._is_writer(states.SUCCESS):
+            return ignored
+        state, value = self.run.task._celeriac.read_state(self.fields.id)
+        if state != states.SUCCESS:
+            return ignored
+        token = enter_run(self.run)
+        try:
+            workflow.succeed(value)
+        finally:
+            leave_run(token)
+        return Outcome(states.SUCCESS, value)
 
     def calls_in_place(self, outcome: Outcome) -> bool:
         """Return whether `end_workflow` may block, by calling error callbacks directly or by using the result store."""

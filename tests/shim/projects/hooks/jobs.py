@@ -6,6 +6,7 @@ from pathlib import Path
 
 from celery import Celery, Task
 from celery.backends.database import DatabaseBackend
+from celery.exceptions import Ignore
 
 app = Celery("jobs", task_track_started=True)
 
@@ -45,6 +46,8 @@ class Changing(Task):
 
 @app.task(bind=True, base=Changing)
 def pay(self, hook, change, ending):
+    if ending == "return once" and self.AsyncResult(self.request.id).successful():
+        raise Ignore
     if ending == "raise":
         raise ValueError("no funds")
     if ending == "retry":
