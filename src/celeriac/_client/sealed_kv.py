@@ -18,7 +18,7 @@ log = logging.getLogger("celeriac.client")
 _warnings = LogThrottle(1, 60.0)
 
 
-def warn_of_refusal(key: str, error: DecodeError) -> None:
+def warn_of_refusal(key: str, error: Exception) -> None:
     """Log that a stored value is left out, at most once a minute. The cause is often a missing key or certificate."""
     if _warnings.allow(time.monotonic()):
         log.warning("Ignored %r in the state store: %s", key, error, extra={"action": "stored_value_refused"})

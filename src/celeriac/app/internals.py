@@ -343,7 +343,7 @@ class AppInternals:
         from celeriac._features.durable.journals.store import revoke_durable_tasks, revoke_running
 
         revoke_running(self.app, running, set(revoked_ids), terminate=terminate)
-        begun = revoke_durable_tasks(self.app, task_ids, terminate=terminate)
+        begun = revoke_durable_tasks(self.app, task_ids, terminate=terminate).begun
         revoke_owned_tasks(self.app, revoked_ids, terminate=terminate)
         return begun
 

@@ -235,7 +235,7 @@ class RetryLetters(LetterAction):
         """Return the letters that have failed the calls of these durable tasks, the innermost first."""
         found: dict[str, DeadLetter] = {}
         while letters:
-            journals = journals_of(self._connections.app, _ids_of(letters))
+            journals = journals_of(self._connections.app, _ids_of(letters), unreadable=set())  # a retry needs no key
             steps = (step for each in journals for step in each.journal.open_steps.values())
             calls = [task_ids for step in steps if step.sent for task_ids in step.sent.task_ids]
             wanted = [task_id for ids in calls for task_id in ids if task_id not in found]
@@ -262,7 +262,7 @@ class RetryLetters(LetterAction):
         revoked = () if store is None else sorted(store.cancelled(_ids_of(ended)))
         refused = dict.fromkeys(_ids_of(expired), _EXPIRED) | dict.fromkeys(revoked, _REVOKED)
         refused |= dict.fromkeys(superseded_among(self._connections.app, _ids_of(ended)), _SUPERSEDED)
-        for stored in journals_of(self._connections.app, [*refused]):
+        for stored in journals_of(self._connections.app, [*refused], unreadable=set()):
             if stored.journal.owner is not None and not stored.journal.is_over:  # it goes on, or cleans up
                 refused.pop(stored.task_id, None)
         return refused

@@ -15,10 +15,12 @@ from msgspec.structs import replace
 from celeriac._client.control import make_control_channel
 from celeriac._client.hidden import hidden_of
 from celeriac._client.producer import MessageProducer
+from celeriac._client.protocols import AppLike
 from celeriac._core.control.client import NO_REPLY_TTL_S, request_replies, send_request
 from celeriac._core.control.messages import Request
 from celeriac._core.control.revocation import (
     can_revoke_waiting,
+    make_due,
     make_revoked_due,
     unclaimed_unfinished_ids,
     warn_of_unstored_revocation,
@@ -50,7 +52,8 @@ from celeriac._core.wire.saferepr import saferepr
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac._features.durable.journals.events import notify
 from celeriac._features.durable.journals.index import revoke_owned_tasks
-from celeriac._features.durable.journals.store import revoke_durable_tasks
+from celeriac._features.durable.journals.messages import is_continuation
+from celeriac._features.durable.journals.store import RevokedJournals, revoke_durable_tasks, wake
 from celeriac._features.durable.journals.views import JournalView, find_journal
 from celeriac._features.equal_calls.gate import forget_revoked_calls
 from celeriac._features.equal_calls.superseded import successor_of
@@ -443,11 +446,12 @@ class TaskOperations:
             )
         if not broker.facts.cancels:
             warn_of_unstored_revocation()
-        begun: set[str] = set()
+        journals = RevokedJournals(set(), {})
         # First, so that a terminated task does not begin to clean up when its message arrives as cancelled.
         with _warning_of_untold_journals():
-            begun = revoke_durable_tasks(app, ids, terminate=terminate)
-        options: dict[str, object] = {"terminate": terminate, "stored": broker.facts.cancels}
+            journals = revoke_durable_tasks(app, ids, terminate=terminate)
+        is_stored = broker.facts.cancels and not journals.sealed  # otherwise the workers write to the journals
+        options: dict[str, object] = {"terminate": terminate, "stored": is_stored}
         if signal is not None:
             options["signal"] = str(signal)
         try:
@@ -460,8 +464,10 @@ class TaskOperations:
         # Only now, so that a member of a chord wakes up knowing that its whole workflow is revoked.
         with _warning_of_untold_journals():
             revoke_owned_tasks(app, ids, terminate=terminate)
-        waiting = [task_id for task_id in ids if task_id not in begun]
-        forget_revoked_calls(app, ids, cleaning_up=begun)
+        if journals.sealed:
+            _wake_without_key(app, broker, journals)
+        waiting = [task_id for task_id in ids if task_id not in journals.begun]
+        forget_revoked_calls(app, ids, cleaning_up=journals.begun)
         if can_revoke_waiting(broker):
             self._write_revoked(broker.admin, waiting)
             make_revoked_due(broker, waiting)  # last, because a call that a node has claimed is left to that node
@@ -543,6 +549,15 @@ def _warning_of_untold_journals() -> Iterator[None]:
     except CeleriacError as error:
         text = "A durable task among the revoked ones may learn of that up to 12 hours later: %s"
         log.warning(text, error, extra={"action": "journals_not_revoked"})
+
+
+def _wake_without_key(app: AppLike, broker: Broker, journals: RevokedJournals) -> None:
+    """Wake durable tasks whose journals cannot be changed here. Their messages arrive as cancelled, which tells them."""
+    text = "This process has no key for the journals of %d revoked durable tasks, so they learn of that at their next message"
+    log.warning(text, len(journals.sealed), extra={"action": "journals_not_revoked"})
+    for wait in filter(None, journals.sealed.values()):
+        wake(app, wait)
+    make_due(broker, {task_id for task_id, wait in journals.sealed.items() if wait is None}, is_continuation)
 
 
 def _cancel(admin: BrokerAdmin, ids: Sequence[str]) -> None:

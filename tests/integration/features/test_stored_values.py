@@ -312,7 +312,7 @@ def test_a_value_that_the_state_store_refuses_counts_as_absent(open_bank, kind):
 
 @contextmanager
 def without_keys(app):
-    plain = {"task_serializer": "json", "result_serializer": "json"}
+    plain = {"task_serializer": "json", "result_serializer": "json", "accept_content": ["json"]}
     plain |= {"encryption_keys": None, "result_require_encryption": False}
     own = {name: app.conf[name] for name in plain}
     app.conf.update(plain)
@@ -330,6 +330,33 @@ def test_a_program_without_a_key_is_told_so_and_spoils_nothing(open_bank, kind, 
         assert len(bank.app.operations.durable.list(awaits="both").tasks) == 1
         bank.finish()
         assert bank.seen == {(way, "ann", "ann") for way in WAYS}
+
+
+@pytest.mark.parametrize("kind", ["signed messages", "encrypted"])
+def test_a_program_without_a_key_can_retry_and_revoke_a_durable_task_but_not_approve_it_early(open_bank, kind):
+    done = []
+    with open_bank(kind, []) as bank:
+
+        @bank.app.task(durable=True, shared=False)
+        def order():
+            if not done:
+                done.append("failed")
+                raise KeyError
+            try:
+                done.append(durable.wait_for("approval", str))
+            except durable.Cancelled:
+                durable.step("undo", done.append, "undone")
+                raise
+
+        with without_keys(bank.app):
+            bank.app.AsyncResult("order").notify("approval", "forged")
+        order.apply_async(task_id="order")
+        bank.sandbox.drain()
+        for act in (bank.app.operations.failures.retry, bank.app.operations.tasks.revoke):
+            with without_keys(bank.app):
+                act("order")
+            bank.sandbox.advance(WAIT_S)
+        assert (done, bank.app.AsyncResult("order").state) == (["failed", "undone"], "REVOKED")
 
 
 @pytest.mark.parametrize("family", ["durable:", "page:", "durable-call:"])

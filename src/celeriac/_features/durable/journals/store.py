@@ -34,6 +34,7 @@ from msgspec.structs import replace
 
 from celeriac._client.options import resolve_options_by_name
 from celeriac._client.protocols import AppLike
+from celeriac._client.sealed_kv import warn_of_refusal
 from celeriac._core.execution.failures import require_fit
 from celeriac._core.model.cancel_scope import revocable_ids
 from celeriac._core.model.dumped import DumpResult
@@ -99,6 +100,13 @@ def journal_key(task_id: str, task: str = "") -> str:
     return f"durable-of:{task}:{task_id}" if task else f"durable:{task_id}"
 
 
+def _is_plain_mailbox(stored: bytes) -> bool:
+    """Return whether a program without a key has sent events to a task that has not begun. No step is lost with them."""
+    with suppress(msgspec.MsgspecError):
+        return _decode_journal(stored).owner is None
+    return False
+
+
 def _digest(data: bytes) -> str:
     return hashlib.blake2b(data, digest_size=_DIGEST_BYTES).hexdigest()
 
@@ -158,6 +166,14 @@ class StoredJournal:
     def is_encrypted(self) -> bool:
         """Whether the journal was encrypted when it was last read or written."""
         return self._data is not None and sealing.is_encrypted(self._data)
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether this process has the key for changing the journal that it has read."""
+        with suppress(ImproperlyConfigured):
+            sealing.require_key(self._sealing, self._place, self._data or b"")
+            return True
+        return False
 
     @property
     def encrypts(self) -> bool:
@@ -294,6 +310,9 @@ class StoredJournal:
             return _decode_journal(unseal(self._sealing, self._place, stored))
         except (DecodeError, msgspec.MsgspecError) as error:
             sealing.require_key(self._sealing, self._place, stored)
+            if _is_plain_mailbox(stored):
+                warn_of_refusal(self._key, error)
+                return Journal()
             raise JournalLost(f"{self._key} in the state store cannot be read: {error}") from None
 
     def _steps_in(self, page: str, stored: bytes) -> dict[str, RecordedStep]:
@@ -419,7 +438,7 @@ def journals_of(app: AppLike, task_ids: Sequence[str], unreadable: set[str] | No
     Args:
         app: The app whose state store has them.
         task_ids: The ids.
-        unreadable: Receives the ids of the other journals that exist. Give it if they may be those of another app.
+        unreadable: Receives the ids of the other journals that exist.
 
     Raises:
         BackendUnavailable: The store cannot be reached.
@@ -465,7 +484,12 @@ def wake_if_due(stored: StoredJournal) -> None:
     journal = stored.journal
     if journal.wait is None or journal.end or rules.delay_s(journal, journal.wait, app._celeriac.times.wall()):
         return
-    wakeup = new_copy(journal.wait.messages[0])
+    wake(app, journal.wait)
+
+
+def wake(app: AppLike, wait: rules.Wait) -> None:
+    """Publish the continuation of a wait without a delay. Raises BrokerUnavailable."""
+    wakeup = new_copy(wait.messages[0])
     app._celeriac.producer.send_now(wakeup, resolve_options_by_name(app, wakeup.task).retries)
 
 
@@ -483,16 +507,31 @@ def revoke_running(app: AppLike, running: Sequence[Message], revoked_ids: set[st
             revoke_journal(find_stored(app, message.id, message.task), "terminate" if terminate else "cancel")
 
 
-def revoke_durable_tasks(app: AppLike, task_ids: Sequence[str], *, terminate: bool) -> set[str]:
-    """Revoke the tasks that have a journal. Return the ids of the started, unfinished ones, which a worker must end.
+class RevokedJournals(NamedTuple):
+    """What `revoke_durable_tasks` has found."""
+
+    begun: set[str]
+    """The ids of the started, unfinished tasks, which a worker must end."""
+    sealed: dict[str, rules.Wait | None]
+    """The tasks whose journals this process has no key for, each with its wait if that can be read."""
+
+
+def revoke_durable_tasks(app: AppLike, task_ids: Sequence[str], *, terminate: bool) -> RevokedJournals:
+    """Revoke the tasks that have a journal.
 
     Raises:
         BackendUnavailable: The state store cannot be reached.
         BrokerUnavailable: A task could not be woken. Its timer does that within 12 hours.
     """
-    unfinished_ids: set[str] = set()
-    for stored in journals_of(app, task_ids):
-        revoke_journal(stored, "terminate" if terminate else "cancel")
-        if stored.journal.owner is not None and not stored.journal.end:
-            unfinished_ids.add(stored.task_id)
-    return unfinished_ids
+    found = RevokedJournals(set(), {})
+    unreadable_ids: set[str] = set()
+    for stored in journals_of(app, task_ids, unreadable_ids):
+        if stored.is_writable:
+            revoke_journal(stored, "terminate" if terminate else "cancel")
+        elif stored.journal.is_unfinished:
+            found.sealed[stored.task_id] = stored.journal.wait
+        if stored.journal.is_unfinished:
+            found.begun.add(stored.task_id)
+    found.begun.update(unreadable_ids)
+    found.sealed.update(dict.fromkeys(unreadable_ids))
+    return found
