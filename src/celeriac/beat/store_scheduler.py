@@ -28,12 +28,14 @@ from celeriac._core.model.errors import (
     BackendUnavailable,
     BrokerRejected,
     BrokerUnavailable,
+    CeleriacError,
     ImproperlyConfigured,
     OperationalError,
     SchemaTooNew,
 )
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.iso import moment_at
+from celeriac._core.model.states import REVOKED
 from celeriac._core.model.ticks import waiting_key
 from celeriac._core.rules.schedule.ticks import plan_ticks
 from celeriac._core.runtime.backoff import Backoff
@@ -511,14 +513,24 @@ class StoreScheduler(Scheduler):
             return
         keys = [overlap_key(self.store, step.active.entry, step.active.key) for step in steps]
         values = self.store.kv().get_many([*keys, *map(waiting_key, keys)])
-        for step, running, waiting in zip(steps, values[: len(keys)], values[len(keys) :], strict=True):
-            if unfinished := running or waiting:
+        for step, key, running, waiting in zip(steps, keys, values[: len(keys)], values[len(keys) :], strict=True):
+            if waiting and not running and self._is_revoked(waiting.decode()):
+                self.store.kv().compare_and_set(waiting_key(key), waiting, None, None)
+            elif unfinished := running or waiting:
                 run_id = unfinished.partition(b" ")[0]
                 level = logging.INFO if run_id == step.active.blocked_by else logging.WARNING
                 text = "Periodic task %r is skipped: its run %s has not finished"
                 logger.log(level, text, step.active.entry.name, run_id.decode(), extra={"action": "beat.overlap"})
                 step.runs = []
                 step.active.blocked_by = run_id
+
+    def _is_revoked(self, run_id: str) -> bool:
+        """Return whether the stored result of a run says so. No worker sees a revoked retry before it is due."""
+        results = self.app._celeriac.result_consumer
+        with suppress(CeleriacError):  # its key expires
+            facts = results.facts()
+            return facts is not None and not facts.addressed and results.read_state(run_id) == REVOKED
+        return False
 
     def _rewind(self, active: _Active, recorded: float, now: float) -> float:
         """Return the cursor of an entry whose progress lies in the future, and record it."""

@@ -183,7 +183,7 @@ def test_a_dropped_copy_does_not_end_the_wait_of_its_run(app, kind):
     assert offsets_s(seen) == [0, 0, 300]
 
 
-@pytest.mark.parametrize(("fate", "next_s"), [("purged", 320), ("revoked", 320), ("deleted", 20), ("expires", 20)])
+@pytest.mark.parametrize(("fate", "next_s"), [("purged", 320), ("revoked", 20), ("deleted", 20), ("expires", 20)])
 def test_a_retry_that_will_never_run_stops_counting(app, fate, next_s):
     seen = retrying_once(app)
     with Sandbox(app) as sandbox:
