@@ -70,7 +70,13 @@ from celeriac._core.model.durable import COPY_PROPERTY, DurableControl
 from celeriac._core.model.errors import Retry
 from celeriac._core.model.exception_groups import soft_limit_in
 from celeriac._core.model.ids import new_id
-from celeriac._core.model.introspection import passes_arguments_on, signature_of, wrapper_keeps_self, wrapper_parameters
+from celeriac._core.model.introspection import (
+    passes_arguments_on,
+    signature_of,
+    wrapper_keeps_self,
+    wrapper_may_keep_self,
+    wrapper_parameters,
+)
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
@@ -127,6 +133,8 @@ class TaskInternals:
         self.batch_buffer: Any = None
         """The `BatchBuffer` of a batch task, from its first item in this process on."""
         self.checks_arguments = False
+        self._is_first_unclear = False
+        """Whether the first parameter is only assumed to get the task, which a wrapper may keep to itself."""
         self.hides_signature = False
         """Whether a decorator or a `__call__` stands before the function, and may supply some of its arguments."""
         self._consumed: Sequence[str] = ()
@@ -264,7 +272,9 @@ class TaskInternals:
             self._read_body()
         self._find_kind()
         checks = self.task.app.strict_typing if self.task.typing is None else self.task.typing
-        self.checks_arguments = checks and not self._calls_itself and not wrapper_keeps_self(self.task.run)
+        may_keep_task = wrapper_may_keep_self(self.task.run)
+        self.checks_arguments = checks and not self._calls_itself and not may_keep_task
+        self._is_first_unclear = checks and may_keep_task and not wrapper_keeps_self(self.task.run)
         self.retried_errors = error_classes(self.task, "autoretry_for")
         self._dont_autoretry_for = error_classes(self.task, "dont_autoretry_for")
         self.task.throws = error_classes(self.task, "throws")
@@ -406,6 +416,8 @@ class TaskInternals:
 
     def require_known_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if the keys or models of a call cannot be found, as when a supplied argument shifts them."""
+        if args and self._is_first_unclear:  # an argument too many shows that the function does not take the task
+            self.check_arguments(args, kwargs)
         self.require_unshifted_types(args, kwargs)
         self.require_unshifted_keys(args, kwargs)
         self._require_key_values(args, kwargs)

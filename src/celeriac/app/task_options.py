@@ -129,13 +129,13 @@ def find_ineffective_task_options(
     """
     code = getattr(inspect.unwrap(body), "__code__", None)
     read = getattr(code, "co_names", ())
-    has_own_base = follows_celery() and any(cls.__module__.partition(".")[0] not in _LIBRARY for cls in base.__mro__)
+    own_classes = [cls for cls in base.__mro__ if cls.__module__.partition(".")[0] not in _LIBRARY]
+    has_own_base = follows_celery() and bool(own_classes)
 
-    own_classes = [cls for cls in base.__mro__ if not cls.__module__.startswith("celeriac.")]
     for name, advice in _WITHOUT_EFFECT.items():
         declared = [vars(cls)[name] for cls in own_classes if name in vars(cls)]
         value = options.get(name) or (declared[0] if declared else None)
-        if value and not is_task_backend(value):
+        if value and not is_task_backend(value) and not hasattr(value, "__get__"):
             yield name, advice
     for name, value in options.items():
         advice = advice_on_name(name, TASK_OPTIONS)

@@ -124,3 +124,24 @@ def test_an_argument_is_hidden_whether_or_not_the_wrapper_keeps_the_task(app, sa
     app.conf.task_hidden_arguments = ["password"]
     app.task(wraps(login)(lambda task, *args: None), bind=True).delay("ann", "hunter2")
     assert b"hunter2" not in sandbox.sent[0].message.headers
+
+
+@pytest.mark.parametrize("annotation", [{}, {"ctx": Task}])
+def test_a_parameter_that_is_not_annotated_otherwise_is_taken_to_get_the_task(app, annotation):
+    def bound(ctx, folder: Path, url: str = ""):
+        return export(folder, url)
+
+    bound.__annotations__.update(annotation)
+    task = app.task(wraps(bound)(lambda self, *args: bound(self, *args)), bind=True, fair_by="url")  # noqa: PLW0108 - a wrapper
+    assert task.delay("exports", URL).get() == [True, URL]
+
+
+def test_a_wrapper_that_keeps_the_task_from_an_unannotated_parameter_shifts_no_type(app):
+    def save(url, folder: Path):
+        return export(folder, url)
+
+    task = app.task(keeping_task(save), bind=True)
+    with pytest.raises(TypeError, match="by keyword"):
+        task.delay(URL, "exports")
+    assert task.delay(url=URL, folder="exports").get() == [True, URL]
+    assert app.task(keeping_task(lambda url: url), bind=True).delay(URL).get() == URL

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cache
 from typing import Literal
 
@@ -43,13 +43,19 @@ def make_revoked_due(broker: Broker, ids: Sequence[str]) -> None:
     if backlog is None or not ids:
         return
     wanted = set(ids) if backlog.queues_held_up_by(ids) else set(filter(_may_be_step, ids))
-    if not wanted:
+    make_due(broker, wanted, _holds_up_others)
+
+
+def make_due(broker: Broker, wanted: set[str], is_urgent: Callable[[Message], bool]) -> None:
+    """Make those delayed messages of the `wanted` calls due that are urgent, if the broker can find them."""
+    backlog = broker.backlog
+    if backlog is None or not wanted:
         return
 
     def rewrite(view: ScannedMessage) -> Message | Literal["keep"]:
         message = view.message
         is_revoked = not wanted.isdisjoint(revocable_ids(message))
-        return replace(message, eta_at=time.time()) if is_revoked and _holds_up_others(message) else "keep"
+        return replace(message, eta_at=time.time()) if is_revoked and is_urgent(message) else "keep"
 
     for queue, cursor in backlog.seek_delayed(sorted(wanted)):
         backlog.change(queue, "delayed", cursor, SEEK_RANGE, Change(rewrite, makes_ready=True))

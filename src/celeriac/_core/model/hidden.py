@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -11,7 +12,11 @@ from typing import Any, TypeVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.introspection import signature_of, wrapper_keeps_self
+from celeriac._core.model.introspection import (
+    signature_of,
+    unbound_signature,
+    wrapper_may_keep_self,
+)
 
 MASK = "********"
 ENCRYPTED_TEXT = "<encrypted>"
@@ -42,12 +47,12 @@ class HiddenArguments(Struct, frozen=True):
         positions = []
         rest_from = None
         with suppress(TypeError, ValueError):  # built-in or compiled: it has no signature
-            for index, one in enumerate(signature_of(function).parameters.values() if function else ()):
+            for index, one in enumerate(_all_parameters(function).parameters.values() if function else ()):
                 if _matches(pattern, one.name) and one.kind is one.VAR_POSITIONAL:
                     rest_from = index
                 elif _matches(pattern, one.name) and one.kind in {one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD}:
                     positions.append(index)
-        if function is not None and wrapper_keeps_self(function):  # a secret must not depend on a parameter's name
+        if function is not None and wrapper_may_keep_self(function):  # a secret must not depend on a parameter's name
             positions += [index - 1 for index in positions if index]
             rest_from = rest_from and rest_from - 1
         return cls(pattern, tuple(positions), rest_from)
@@ -131,3 +136,7 @@ def hides_all(call: object) -> bool:
 @lru_cache(maxsize=4096)
 def _matches(pattern: str, name: str) -> bool:
     return re.fullmatch(pattern, name, re.IGNORECASE | re.DOTALL) is not None
+
+
+def _all_parameters(function: Callable[..., Any]) -> inspect.Signature:
+    return unbound_signature(function) if wrapper_may_keep_self(function) else signature_of(function)

@@ -38,13 +38,29 @@ else:
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Return the signature without evaluating annotations. Raises like `inspect.signature`."""
-    return _signature(_method_in(function).__func__ if wrapper_keeps_self(function) else function)
+    return unbound_signature(function) if wrapper_keeps_self(function) else _signature(function)
+
+
+def unbound_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of a bound method's function, with its first parameter."""
+    return _signature(_method_in(function).__func__)
 
 
 def wrapper_keeps_self(function: Callable[..., Any]) -> bool:
-    """Return whether a bound method is a wrapper, such as ``(task, *args)``, of a function that does not take the task.
+    """Like `wrapper_may_keep_self`, if the function declares it: its first parameter is annotated as something else."""
+    if not wrapper_may_keep_self(function):
+        return False
+    first = next(iter(unbound_signature(function).parameters.values()), None)
+    if first is None or first.kind not in (first.POSITIONAL_ONLY, first.POSITIONAL_OR_KEYWORD):
+        return True
+    annotation = resolved_hints(function).get(first.name, Any)
+    return annotation not in (Any, object) and not hasattr(annotation, "apply_async")
 
-    The function takes it if its first parameter has the same name as the wrapper's, or a usual one such as ``self``.
+
+def wrapper_may_keep_self(function: Callable[..., Any]) -> bool:
+    """Return whether a bound method is a wrapper, such as ``(task, *args)``, of a function that may not take the task.
+
+    The function does take it if its first parameter has the same name as the wrapper's, or a usual one such as ``self``.
     """
     if not hasattr(function, "__wrapped__"):
         return False
