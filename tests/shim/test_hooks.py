@@ -34,6 +34,17 @@ def test_what_a_hook_does_to_the_stored_result_stays(tmp_path, redis_url, python
     assert len(list(project.folder.glob("audit-*-FAILURE"))) == (6 if results == "subclass" else 0)
 
 
+def test_a_polled_chord_completes_although_a_hook_forgets_the_result_of_a_member(tmp_path, redis_url):
+    project = Project(PROJECTS / "hooks", tmp_path, redis_url)
+    project.environment["CELERY_RESULT_BACKEND"] = "db+sqlite:///results.db"
+    send = """
+from celery import chord
+from jobs import echo, pay
+print(chord([pay.s("after_return", "forget", "return"), echo.s(1)], echo.s())().get(40))
+"""
+    assert project.run_with_worker("jobs", "python", "-c", send).strip() == "['paid', 1]"
+
+
 @pytest.mark.never_rerun
 @pytest.mark.parametrize(
     ("workflow", "printed"),

@@ -56,7 +56,7 @@ from celeriac._core.limits.definitions import limit_costs
 from celeriac._core.limits.keys import argument_values, may_be_shifted
 from celeriac._core.model.blobs import BodyOffloader
 from celeriac._core.model.canvas import Leaf
-from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
+from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult, SharedForm
 from celeriac._core.model.context import (
     Run,
     awaited_in,
@@ -89,7 +89,7 @@ from celeriac._core.rules.retry import backoff_s, retries_automatically
 from celeriac._core.rules.unfit import as_unfit
 from celeriac._core.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
-from celeriac.canvas.shared_chords import share_chords
+from celeriac.canvas.shared_chords import share_chords, shared_form
 from celeriac.result import AsyncResult as Result
 from celeriac.result.backend import is_task_backend
 
@@ -699,6 +699,10 @@ class TaskInternals:
         if not self.task.app._celeriac.follows_celery or self.own_hooks.isdisjoint(_HOOKS_AFTER.get(state, ())):
             return False
         return not (self.runs_on_loop or self.is_durable or self.is_atomic)
+
+    def polls_chords(self) -> bool:
+        """See `RunnableInternals.polls_chords`."""
+        return shared_form(self.task.app) not in (None, SharedForm.COUNTER)
 
     def write_record(self, record: Record) -> None:
         """Write a record to the task's result backend, unless results are disabled."""

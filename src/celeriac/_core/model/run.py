@@ -308,6 +308,10 @@ class RunnableInternals(ChordCounter, Protocol):
         """Return whether a state is written before the task's hooks, which may then change it."""
         ...
 
+    def polls_chords(self) -> bool:
+        """Return whether the app's chords wait for the stored results of their members, instead of counting them."""
+        ...
+
     def write_record(self, record: Record) -> None:
         """Write a record to the task's result backend."""
         ...

@@ -356,7 +356,10 @@ class OutcomeBuilder(Struct, eq=False):
         """Return whether this process writes the record of a state, instead of leaving it to the node."""
         if self.env.results.written_by_task or self.policy.has_own_backend:
             return True
-        return self.run.task._celeriac.stores_before_hooks(state)
+        internals = self.run.task._celeriac
+        if not internals.stores_before_hooks(state):
+            return False
+        return not (self.fields.chord and internals.polls_chords())  # such a chord would wait for a forgotten result
 
     def _write(self, record: Record) -> bool:
         """Write a record from this process, as the current run, and return whether that succeeded."""
