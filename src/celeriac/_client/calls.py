@@ -48,7 +48,7 @@ from celeriac._client.retry_policy import PublishRetries
 from celeriac._client.signals import before_publish, has_publish_receivers
 from celeriac._core.model.call import Call
 from celeriac._core.model.cancel_scope import CancelScope
-from celeriac._core.model.context import Context, get_current_run, get_worker_run, peek_run
+from celeriac._core.model.context import Context, finished_run_id, get_current_run, get_worker_run, peek_run
 from celeriac._core.model.dumped import PassedResult
 from celeriac._core.model.durable import SENT_PROPERTY
 from celeriac._core.model.equal_calls import STAMP_PROPERTY, WAITING_PROPERTY, SendStamp
@@ -160,7 +160,11 @@ def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendSta
     if not policy.compares_calls or (call.retries and STAMP_PROPERTY in call.properties):
         return call
     stamp = stamp or SendStamp(
-        new_id(), app._celeriac.times.wall(), is_step=True, is_transactional=app._celeriac.producer.is_in_transaction()
+        new_id(),
+        app._celeriac.times.wall(),
+        is_step=True,
+        is_transactional=app._celeriac.producer.is_in_transaction(),
+        finished_run_id=finished_run_id(),
     )
     properties: dict[str, Any] = {**call.properties, STAMP_PROPERTY: stamp.encode()}
     if policy.debounce is not None:

@@ -7,12 +7,13 @@ that do, and sends each call in the first of these ways that applies:
 1. During the dry run of a durable task, the call is encoded but not published.
 2. A call whose option ``connection`` or ``producer`` names another broker goes to the producer for that broker.
 3. A call of a task with the option `unique_for` is published only if no equal call was sent within that time. Otherwise
-   the caller gets the result of the earlier call.
+   the caller gets the result of the earlier call. A call of a task with the option `debounce` is published with a delay,
+   and then recorded as the last of its burst.
 4. Any other call goes to the app's producer, which publishes it or adds it to the caller's open batch.
 
 The sender takes the third way only if the message is published at once, and not in a batch or a transaction,
 and if nothing depends on this particular message, as a chain or a given task id does. Otherwise it sends the call as
-usual, and a worker compares it with the equal ones, as it does with every call of a task with the option `debounce`.
+usual, and a worker compares it with the equal ones.
 """
 
 from __future__ import annotations
@@ -131,10 +132,15 @@ def _send_compared(
     uniqueness = resolved.policy.unique
     order = CallOrder(task, options)
     order.look_up(args, kwargs)
+    takes_shortcut = not any(map(options.get, _NEEDS_OWN_MESSAGE)) and producer.publishes_at_once()
+    if uniqueness is not None and uniqueness.until_finished and order.stamp.finished_run_id:
+        takes_shortcut = False  # the state store does not show yet that the run of this hook has finished
+    if takes_shortcut:
+        options = order.delay_until_due()
     encoded = make_call(app, resolved, args, kwargs, options, task, stamp=order.stamp)
     message = encoded.message
     key = None
-    if uniqueness is not None and not any(map(options.get, _NEEDS_OWN_MESSAGE)) and producer.publishes_at_once():
+    if uniqueness is not None and takes_shortcut:
         key = call_key("unique_for", uniqueness.by, task, args, kwargs)
     if key is None:
         producer.send(message, encoded.retries, encoded.on_published)

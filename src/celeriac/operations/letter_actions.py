@@ -23,7 +23,7 @@ from celeriac._core.model.ticks import read_tick_headers
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.batches import batched
 from celeriac._features.durable.journals.store import journals_of
-from celeriac._features.equal_calls.gate import BACKLOG_S
+from celeriac._features.equal_calls.rules import BACKLOG_S
 from celeriac._features.equal_calls.superseded import superseded_among
 from celeriac._features.equal_calls.unique import update_state
 from celeriac.operations.bulk import (

@@ -157,7 +157,7 @@ class _Gateway:
             with server_errors("encryption_digest_key"):
                 keyed = KeyedCall(task, body, self._caller(request), key, self._key_ttl_s)
             result = await send_once(task, keyed, send)
-        elif task._celeriac.policy.unique is not None:  # without a given id, equal calls get one id and one message
+        elif task._celeriac.policy.compares_calls:  # a given id would leave the comparison of equal calls to workers
             result = await send()
         else:
             result = await send(task_id=new_marked_id(name))

@@ -93,7 +93,7 @@ class World:
         WorkerRegistry(kv(one)).write(WorkerRecord("worker", (), time.time()))
         KeyedCall(one.tasks["plain"], (), "caller", "key", 60).begin()
         one.tasks["debounced"].delay()
-        last_call = "debounce-last:" + call_key("debounce", None, other.tasks["debounced"], (), {})
+        history_key = "equal:" + call_key("debounce", None, other.tasks["debounced"], (), {})
         verdicts = {
             "runs": len(runs) == 2,
             "entries": "stored" in entry_names(other),
@@ -101,7 +101,7 @@ class World:
             "limits": LimitTable(kv(other)).key_overrides("provider"),
             "workers": WorkerRegistry(kv(other)).read(),
             "idempotency": KeyedCall(other.tasks["plain"], (), "caller", "key", 60).begin() != "unsent",
-            "debounce": any(kv(other).get_many([last_call])),
+            "debounce": any(kv(other).get_many([history_key])),
             "unique": one.tasks["unique"].delay().id == other.tasks["unique"].delay().id,
         }
         assert not without_family(kv(one).scan(""))

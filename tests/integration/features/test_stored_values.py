@@ -49,7 +49,7 @@ VERDICTS = {
     "encrypted, and valid under any key of the family": {"digest-secret:"},
     "can drop, delay or repeat a call": {
         *("beat-started:", "id-seed", "identity:", "limit:", "migrate:", "operations:", "paused-tasks", "scope:"),
-        *("debounce-call:", "debounce-last:"),
+        "debounce-call:",
         *("retry-grant:", "unique-call:", "unique-expiry:", "unique-purge:", "unique-skipped:"),
     },
     "only shown": {"console:", "history:", "members:", "stats:", "warnings:", "warnings-probe", "workers:"},

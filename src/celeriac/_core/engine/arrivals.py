@@ -52,7 +52,6 @@ from celeriac._core.engine.state import (
 )
 from celeriac._core.engine.unfit import should_try
 from celeriac._core.limits.lanes import is_lane_of
-from celeriac._core.model.equal_calls import WAITING_BYTES
 from celeriac._core.model.internal_tasks import INTERNAL_TASKS, served_by
 from celeriac._core.model.message import Bury, Delivery, Head, history_of
 from celeriac._core.model.policy import LaneRule, TaskPolicy
@@ -89,7 +88,7 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         job = _accept(state, part, release_at, now, out)
         if job is None or (part.delivery.message.properties and not should_try(state, job, now, out)):
             continue
-        if job.task.limits is not None and (job.task.limits.is_paused or not _awaits_equal_call(job)):
+        if job.task.limits is not None and (job.task.limits.is_paused or not job.is_only_compared):
             limited.append(job)
         elif part.delivery.crashes:
             _queue_crashed(state, job, now)
@@ -104,11 +103,6 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         _learn_for_several_pools(state, event, first_seq)
     elif once_count or state.default_pool.once_share:
         _learn_once(state, state.default_pool, once_count, len(event.arrivals), first_seq)
-
-
-def _awaits_equal_call(job: InFlightJob) -> bool:
-    """Return whether a child will only compare the job with equal calls, and not run it."""
-    return job.task.compares_calls and WAITING_BYTES in job.arrival.delivery.message.properties
 
 
 def _pools_with_work(state: EngineState, limited: list[InFlightJob]) -> list[PoolState]:

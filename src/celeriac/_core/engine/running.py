@@ -8,7 +8,8 @@ following events. The death of a child is handled in `celeriac._core.engine.cras
   time limits. `fire_alarms` interrupts the job when one is due, and has the child killed if a job ignores a hard
   interrupt.
 - A job finishes (`on_finished`, or `on_succeeded` for many plain jobs). The engine normally *settles* it as the child
-  has reported: the result, the follow-up messages and the acknowledgement are committed together.
+  has reported: the result, the follow-up messages and the acknowledgement are committed together. A unique or
+  debounced call that the child has only compared with equal ones, and that is to run, is queued again for its turn.
 - A child returns jobs that it has not started (`on_returned`), usually because the engine has *recalled* them. They
   wait for a child again, or return to the broker.
 - A task is revoked or terminated, or its time limits are changed (`on_cancelled`, `on_terminated_to_keep`,
@@ -30,6 +31,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
+from celeriac._core.engine.admission import admit
 from celeriac._core.engine.children import begin_retirement, kill, leave_if_empty, mark_for_kill, unmark_for_kill
 from celeriac._core.engine.dispatch import recall
 from celeriac._core.engine.effects import FinalState, InterruptJob, OutcomeDropped, SettleItem
@@ -77,6 +79,7 @@ from celeriac._core.engine.state import (
 from celeriac._core.engine.unfit import on_unfit
 from celeriac._core.engine.waits import stop_waiting
 from celeriac._core.model.cancel_scope import scope_of
+from celeriac._core.model.equal_calls import WAITING_BYTES
 from celeriac._core.model.failures import UNSENT_REASON
 from celeriac._core.model.message import Bury, Release
 from celeriac._core.model.policy import TaskPolicy
@@ -178,6 +181,8 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         schedule_failure_path(state, out, now, job, ACK, final, again=True)
     elif event.state == SKIPPED and isinstance(event.verdict, Bury):
         on_unfit(state, job, event.verdict.reason, event.records, now, out)
+    elif event.state == SKIPPED and _may_stay_for_turn(state, job, event):
+        _queue_for_turn(state, job, event.follow_ups[0].properties, now, out)
     else:
         verdict = event.verdict
         # The failure path of an atomic task reports SUCCESS if it finds that the task had committed.
@@ -186,6 +191,32 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
             verdict = final_verdict(job, verdict)
         item = SettleItem(job.receipt, verdict, event.records, event.follow_ups, head=job.head)
         out.items.append(item)
+
+
+def _may_stay_for_turn(state: EngineState, job: InFlightJob, event: JobFinished) -> bool:
+    """Return whether a call that was compared with equal ones is to run, and can do so without another delivery."""
+    if not job.is_only_compared or job.is_failure_path or len(event.follow_ups) != 1:
+        return False
+    if state.stopping or job.interrupted or job.cancel is not None:
+        return False
+    # An acknowledged message would be lost with this node, so it must not wait here for a limit.
+    if job.acked and state.tasks.get(job.head.task, job.task).limits is not None:
+        return False
+    (copy,) = event.follow_ups
+    return copy.id == job.head.id and WAITING_BYTES not in copy.properties
+
+
+def _queue_for_turn(state: EngineState, compared: InFlightJob, properties: bytes, now: Now, out: StepOutput) -> None:
+    """Queue a message again with the properties of its copy. If that were published, it would wait behind any backlog."""
+    delivery = compared.arrival.delivery
+    delivery = replace(delivery, message=replace(delivery.message, properties=properties))
+    arrival = replace(compared.arrival, delivery=delivery)
+    task = state.tasks.get(compared.head.task, compared.task)
+    job = InFlightJob(state.take_seq(), arrival, compared.head, task, message_state=compared.message_state)
+    if task.limits is None:
+        requeue_jobs(state, out, now, [job])
+    else:
+        admit(state, [job], now, out)
 
 
 def on_refused(state: EngineState, event: OutcomeRefused, now: Now, out: StepOutput) -> None:
@@ -356,6 +387,8 @@ def _cancel_in_child(
                 jobs_to_recall.append(job)
         elif signal:
             terminate(state, child, job, signal, now, out)
+        elif job.is_only_compared:  # its body has not started
+            job.cancel = signal
     if jobs_to_recall:
         recall(child, jobs_to_recall, out)
 

@@ -48,6 +48,7 @@ from celeriac._core.engine.effects import Effect, ExitNode, FinalState, RequestM
 from celeriac._core.engine.events import Arrival
 from celeriac._core.engine.limiter import Limiter, LimitState
 from celeriac._core.limits.definitions import LimitCosts
+from celeriac._core.model.equal_calls import WAITING_BYTES
 from celeriac._core.model.message import Head, Receipt, Verdict
 from celeriac._core.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
 
@@ -185,6 +186,11 @@ class InFlightJob(Struct, gc=False):
     def is_at_most_once(self) -> bool:
         """Whether its message is acknowledged before it starts. In an ordered lane, that would free the lane."""
         return self.task.acks_late is False and not self.arrival.delivery.message.ordered
+
+    @property
+    def is_only_compared(self) -> bool:
+        """Whether a child will only compare the job with equal calls, and not run it."""
+        return self.task.compares_calls and WAITING_BYTES in self.arrival.delivery.message.properties
 
     @property
     def needs_idle_slot(self) -> bool:

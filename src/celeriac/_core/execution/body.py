@@ -233,6 +233,7 @@ def call_hooks(
         return  # the node decides the final state, and another run calls the hooks for it
     task = run.task
     state = outcome.state
+    run.has_final_state = state in states.READY_STATES and not run.retry_calls
     if state == states.SUCCESS or outcome.raised is None:
         _report_outcome(run, outcome, args, kwargs, hook_failed)
     else:

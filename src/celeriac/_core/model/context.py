@@ -540,6 +540,8 @@ class Run(Struct, eq=False):
     """The stream of an eager run whose result is not stored."""
     limited_call: Any = None
     """The `celeriac._client.named_limits.LimitedCall` of a task with named limits."""
+    has_final_state: bool = False
+    """Tells its hooks and signal receivers that no retry or replacement follows. Only a run that has any sets it."""
 
 
 _current: ContextVar[Run | None] = ContextVar("celeriac_run", default=None)
@@ -648,6 +650,12 @@ def get_worker_run() -> Run | None:
     while run is not None and (run.is_over or run.context.called_directly):
         run = run.parent
     return run
+
+
+def finished_run_id() -> str:
+    """Return the id of the current run if the caller is a hook or signal receiver for its final state, else ""."""
+    run = get_worker_run()
+    return (run.context.id or "") if run is not None and run.has_final_state else ""
 
 
 def is_in_dry_run() -> bool:

@@ -14,7 +14,7 @@ STAMP_PROPERTY = "celeriac_call"
 WAITING_PROPERTY = "celeriac_waiting"
 """Marks a message that is only compared with others, and so takes no turn under its task's limits.
 
-Before it may run, it goes to the back of its queue without the mark.
+If it may run, the child returns a copy without the mark, which the node then admits like any other message.
 """
 WAITING_BYTES = f'"{WAITING_PROPERTY}":'.encode("ascii")
 
@@ -35,7 +35,11 @@ class SendStamp(Struct, frozen=True, omit_defaults=True):
     is_transactional: bool = False
     """Whether it was sent in a transaction, which may have committed at any time before its arrival."""
     arrived_at: float | None = None
-    """When a worker first saw it."""
+    """When it was first compared with equal calls."""
+    is_delayed_by_sender: bool = False
+    """Whether it was published with the delay until its burst is due, so that it is due when a worker receives it."""
+    finished_run_id: str = ""
+    """If it was sent by the hooks for a final state, the id of that run, whose end is not stored yet."""
 
     @property
     def order(self) -> Moment:

@@ -39,7 +39,6 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "chord:": Owner.ID,
     "console:": Owner.BROKER,  # unfinished actions on its queues
     "debounce-call:": Owner.ID,
-    "debounce-last:": Owner.BROKER,
     "digest-secret:": Owner.STORE,  # the keys of limits derive from it
     "django-task:": Owner.ID,
     "durable:": Owner.ID,

@@ -15,13 +15,12 @@ leaves its outcome in the state store. An equal call returns to its queue with a
 then ends with the same outcome under its own id, and its callbacks and its workflow go on. An owner counts only while
 its record exists, so if it is lost, revoked, deleted or forgotten, the next call runs.
 
-A superseded call on which no callback or workflow depends needs no outcome, so the child revokes it instead. Workers know
-only the calls that they have seen. A debounced call is therefore published without a delay, and when it is due, it goes to
-the back of its queue once more, behind any call of its burst that is still there (ADR 94).
+A superseded call on which no callback or workflow depends needs no outcome, so the child revokes it instead.
 
-The sender of a unique call takes a *shortcut* if nothing depends on the call and it is published at once. That is, the
-call has no given id, callback or workflow, is no retry, and is not sent in a transaction or in ``app.batch()``. It is then
-not published if an equal one was, and its sender gets the result of that one (ADR 91).
+A sender takes a *shortcut* if nothing depends on the call and it is published at once. That is, the call has no given id,
+callback or workflow, is no retry, and is not sent in a transaction or in ``app.batch()``. A unique call is then not
+published if an equal one was, and its sender gets the result of that one (ADR 91). A debounced call is published with its
+delay and then entered in its burst, which a worker otherwise does when it first sees the call (ADR 94).
 
 Stored keys
 -----------
@@ -39,7 +38,7 @@ While an owner runs, its record lasts for 5 minutes, or for a day if the task is
 it every 30 seconds. While it waits for a retry, the record lasts until a day after that is due. That of a waiting
 durable task lasts for 31 days.
 
-Senders use these keys:
+The sender of a debounced call also writes ``equal:KEY`` and ``debounce-call:ID``. That of a unique call uses these keys:
 
 | Key | Value | Lifetime |
 |---|---|---|
@@ -47,7 +46,6 @@ Senders use these keys:
 | ``unique-call:ID`` | The call's queue, and the last purge of that queue. | The period; 366 days after a move. |
 | ``unique-expiry:ID`` | The time at which the call expires, if it does. | The period. |
 | ``unique-purge:QUEUE`` | A name for the last purge, and the ids that workers held then. | 366 days. |
-| ``debounce-last:KEY`` | The last call with a logical time, which the next one has to follow. | A day. |
 
 Messages carry two properties. The feature has no SQL table of its own.
 
@@ -64,7 +62,8 @@ Read `rules.py` first, and then `gate.py`.
 - `gate.py` applies those rules to one delivery, and keeps the history and the owner's record in the state store.
 - `guard.py` is the worker's part. It turns the decision of the gate into a run, a delay or a shared outcome.
 - `unique.py` computes the key of a call, has the shortcut for unique tasks, and frees the keys of deleted calls.
-- `stamps.py` is the sender's part in putting calls in order, whatever the clocks say.
+- `stamps.py` is the sender's part in putting calls in order, whatever the clocks say, and in delaying debounced ones.
+- `bursts.py` enters a debounced call in the stored history, for its sender or for the gate.
 - `superseded.py` finds the call that has superseded another, for operators.
 
 Outside this folder
@@ -80,6 +79,8 @@ Outside this folder
 - `app/task_internals.py` creates the guard, and `worker/node/permits.py` requires a state store at the start.
 - `_core/engine/arrivals.py` lets a message with ``celeriac_waiting`` pass the limits. With `_core/engine/settle.py`, it
   leaves the final state of a unique call to a child, which has to update the owner's record.
+- `_core/engine/running.py` gives such a message its turn under the limits once a child has found that it is to run.
+- `_core/execution/body.py` notes a final state before the hooks, whose calls are then stamped as following that run.
 - `_core/model/run.py` and `worker/child/outcome.py` keep the result of a unique task longer by its period, because
   equal calls read it.
 - `result/in_tasks.py` refuses a unique task's wait for its own result, and `result/diagnosis.py` explains why a call

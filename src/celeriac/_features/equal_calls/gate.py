@@ -64,7 +64,17 @@ from celeriac._core.wire.headers import aware
 from celeriac._core.wire.signatures import iter_task_ids, node_of, plain
 from celeriac._features.durable.rules import JOURNAL_S
 from celeriac._features.equal_calls import rules
-from celeriac._features.equal_calls.rules import Burst, ComparedCall, KeyHistory, Successor, decode
+from celeriac._features.equal_calls.bursts import join_burst, store_successor
+from celeriac._features.equal_calls.rules import (
+    BACKLOG_S,
+    HISTORY_KEY,
+    SUCCESSOR_KEY,
+    Burst,
+    ComparedCall,
+    KeyHistory,
+    Successor,
+    decode,
+)
 from celeriac._features.equal_calls.unique import (
     CALL_KEY,
     RUN_KEY,
@@ -82,8 +92,6 @@ log = logging.getLogger("celeriac.client")
 
 LEASE_S = 300.0
 """A running owner that is silent for this long counts as lost. So does the last call of a burst that is this late."""
-BACKLOG_S = 86400.0
-"""The time that a message is expected to spend in its queue at most."""
 _WAIT_MAX_S = 7 * 86400.0
 _CHILD_WAIT_MAX_S = 10.0
 """The longest wait of a call that its owner has sent, and so may be waiting for."""
@@ -93,10 +101,8 @@ _DATE_ERROR_S = 2e-6
 """More than the error of a result's date, which is rounded to microseconds."""
 _EXPLAIN_S = 3600.0
 """For how long the successor of a revoked call can be looked up."""
-_HISTORY_KEY = "equal:"
-SUCCESSOR_KEY = "debounce-call:"
 _TRIES_MAX = 100
-"""A try fails only because another worker has succeeded."""
+"""A try fails only because another process has succeeded."""
 _STORE_ERRORS = (BackendError, OperationalError, ImproperlyConfigured)
 
 _encode = msgspec.msgpack.encode
@@ -207,7 +213,7 @@ Decision = Postponed | SharedOutcome | Superseded | None
 
 
 class _ConflictError(Exception):
-    """Another worker has changed what a decision was based on."""
+    """Another process has changed what a decision was based on."""
 
 
 class CallGate:
@@ -247,7 +253,7 @@ class CallGate:
     @cached_property
     def _own_run(self) -> _Run | None:
         """The record of this call, if it is an owner. Another call may have the same id."""
-        history_data, run_data = self._store.get_many([_HISTORY_KEY + self._key, self._run_key])
+        history_data, run_data = self._store.get_many([HISTORY_KEY + self._key, self._run_key])
         history = decode(history_data, KeyHistory) or KeyHistory()
         is_owner = self._is_continued or history.has_started(self._call)
         return decode(run_data, _Run) if is_owner else None
@@ -280,7 +286,7 @@ class CallGate:
     def is_superseded(self) -> bool:
         """Return whether a debounced call is due to be revoked, for an operator who has stopped the workers."""
         assert isinstance(self._rule, Debounce)
-        history = _history_for_operators(self._store, self._key)
+        history = _read_history(self._store, self._key)
         (mark,) = self._store.get_many([self._mark_key])
         if self._known_successor(history, mark) is not None:
             return True
@@ -290,7 +296,7 @@ class CallGate:
 
     def _try_to_decide(self, *, must_finish: bool) -> Decision:
         """Give way to a later call, follow an owner, wait for a burst, or else become an owner. Raises _ConflictError."""
-        history_key = _HISTORY_KEY + self._key
+        history_key = HISTORY_KEY + self._key
         history_data, run_data, mark = self._store.get_many([history_key, self._run_key, self._mark_key])
         history = decode(history_data, KeyHistory) or KeyHistory()
         has_started = history.has_started(self._call)
@@ -312,7 +318,7 @@ class CallGate:
                 return self._follow(owner, run)
 
         if isinstance(self._rule, Debounce) and not (has_started or self._is_continued):
-            history, history_data, burst = self._join_burst(history, history_data, self._rule)
+            history, history_data, burst = self._join_burst(history_data, self._rule)
             if decision := self._await_burst(history, burst, self._rule):
                 return decision
 
@@ -324,7 +330,7 @@ class CallGate:
         run = _Run(self._key, self._call.nesting, debounced_call=self._call if self._policy.debounce else None)
         # The record comes first, because an owner without one counts as lost.
         self._swap(self._run_key, run_data, run, LEASE_S)
-        self._swap(_HISTORY_KEY + self._key, history_data, history, self._keep_s)
+        self._swap(HISTORY_KEY + self._key, history_data, history, self._keep_s)
         self._own_run = run
 
     def _may_be_revoked(self, history: KeyHistory) -> bool:
@@ -441,22 +447,11 @@ class CallGate:
         text = f"{self._option}: {self._task.name}[{self._call.id}] shares the run of {owner.id}, which {problem}"
         return SharedOutcome(owner.id, error=error_class(text))
 
-    def _join_burst(
-        self, before: KeyHistory, before_data: bytes | None, debounce: Debounce
-    ) -> tuple[KeyHistory, bytes | None, Burst]:
-        """Enter this call. Return the history, its stored form and the call's burst. Raises _ConflictError."""
-        history, burst = rules.with_debounced(before, self._call, debounce)
-        if history == before:
-            return before, before_data, burst
-        self._swap(_HISTORY_KEY + self._key, before_data, history, self._keep_s)
-        # In a long backlog, the history has forgotten this burst by the time that the displaced call comes back.
-        displaced = rules.displaced_call(before, burst)
-        if displaced is not None and rules.may_be_revoked(history, displaced):
-            self._store_successor(displaced, burst.last.id, self._keep_s)
-        return history, _encode(history), burst
-
-    def _store_successor(self, call: ComparedCall, successor_id: str, ttl_s: float) -> None:
-        self._store.set(SUCCESSOR_KEY + call.id, _encode(Successor(successor_id, call.stamp.token)), ttl_s)
+    def _join_burst(self, history_data: bytes | None, debounce: Debounce) -> tuple[KeyHistory, bytes | None, Burst]:
+        joined = join_burst(self._store, self._key, history_data, self._call, debounce)
+        if joined is None:
+            raise _ConflictError
+        return joined
 
     def _await_burst(self, history: KeyHistory, burst: Burst, debounce: Debounce) -> Decision:
         """Wait until the burst is due. A superseded call that needs an outcome waits until the last call has started."""
@@ -464,7 +459,7 @@ class CallGate:
         later = self._expected_call(history, burst, late_s, debounce)
         if later is not None and self._may_be_revoked(history):
             return Superseded(later.id)
-        if late_s < -_EARLY_S:
+        if late_s < -_EARLY_S and not self._call.stamp.is_delayed_by_sender:
             return self._postponed(min(-late_s, debounce.wait_s))
         return None if later is None else self._postponed(rules.poll_delay_s(late_s))
 
@@ -564,7 +559,7 @@ class CallGate:
         """Leave the work to a later call, and name that for operators."""
         self.withdraw()
         with self._logging_errors():
-            self._store_successor(self._call, successor_id, _EXPLAIN_S)
+            store_successor(self._store, self._call, successor_id, _EXPLAIN_S)
 
     def withdraw(self) -> None:
         """Leave the work to an equal call."""
@@ -690,18 +685,14 @@ def _date_of_result(app: AppLike, task_id: str) -> float | None:
 
 def last_end_of(app: AppLike, store: AtomicKvStore, key: str, *, sent_since: float) -> Moment | None:
     """Return when a run of a key has last finished. Of the runs before the newest, older calls are left out."""
-    (data,) = store.get_many([_HISTORY_KEY + key])
-    owners = (decode(data, KeyHistory) or KeyHistory()).owners
+    owners = _read_history(store, key).owners
     recent = [owner for owner in owners if owner is owners[-1] or owner.stamp.sent_at > sent_since]
     return max(filter(None, (_end_of(app, store, owner) for owner in recent)), default=None)
 
 
-def _history_for_operators(store: AtomicKvStore, key: str) -> KeyHistory:
-    """Return the history of a debounced key, with the last call that a sender has noted, which no worker may have seen."""
-    history_data, last_data = store.get_many([_HISTORY_KEY + key, rules.LAST_KEY + key])
-    history = decode(history_data, KeyHistory) or KeyHistory()
-    last = decode(last_data, ComparedCall)
-    return history if last is None else replace(history, bursts=(Burst(last.stamp.sent_at, last), *history.bursts))
+def _read_history(store: AtomicKvStore, key: str) -> KeyHistory:
+    (data,) = store.get_many([HISTORY_KEY + key])
+    return decode(data, KeyHistory) or KeyHistory()
 
 
 def successors_of_runs(store: AtomicKvStore, task_ids: Sequence[str]) -> dict[str, str]:
@@ -710,7 +701,7 @@ def successors_of_runs(store: AtomicKvStore, task_ids: Sequence[str]) -> dict[st
     calls = [(run.debounced_call, run.key) for run in runs if run is not None and run.debounced_call is not None]
     successors = {}
     for call, key in calls:
-        if later := rules.successor_of_run(_history_for_operators(store, key), call):
+        if later := rules.successor_of_run(_read_history(store, key), call):
             successors[call.id] = later.id
     return successors
 

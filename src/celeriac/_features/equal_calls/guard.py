@@ -61,7 +61,7 @@ class EqualCallGuard(RunGuard):
             skips_limits = builder.policy.limits is not None and not message.ordered
             return _requeue(message, builder, decision, is_waiting=skips_limits or builder.policy.debounce is not None)
         if WAITING_PROPERTY in builder.fields.properties:
-            # A due message may have passed a backlog, in which the later calls of its burst have not been seen yet.
+            # It needs its turn under the task's limits. The node publishes this copy only if it cannot keep the message.
             return _requeue(message, builder, Postponed(0.0), is_waiting=False)
         return None
 
@@ -123,9 +123,8 @@ def _requeue(message: Message, builder: OutcomeBuilder, postponed: Postponed, *,
         message = replace(message, properties=encode_mapping("properties", properties))
     elif builder.policy.acks_late is not False:
         return JobResult(states.SKIPPED, Release(postponed.delay_s))
-    eta_at = builder.env.clock.wall() + postponed.delay_s if postponed.delay_s else None
     # Without the exchange, which could route it to other queues again.
-    copy = replace(message, eta_at=eta_at, exchange="", routing_key="")
+    copy = replace(message, eta_at=builder.env.clock.wall() + postponed.delay_s, exchange="", routing_key="")
     return JobResult(states.SKIPPED, ACK, follow_ups=(copy,))
 
 

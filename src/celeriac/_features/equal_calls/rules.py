@@ -23,8 +23,11 @@ from celeriac._core.model.policy import Debounce, Uniqueness
 
 T = TypeVar("T")
 
-LAST_KEY = "debounce-last:"
-SKEW_MAX_S = 86400.0
+HISTORY_KEY = "equal:"
+SUCCESSOR_KEY = "debounce-call:"
+BACKLOG_S = 86400.0
+"""The time that a message is expected to spend in its queue at most."""
+_SKEW_MAX_S = 86400.0
 """The greatest difference between clocks that logical times make up for."""
 _REMEMBERED_MAX = 16
 """The number of owners, and of bursts, that a key keeps. A call that belongs to an older one may run."""
@@ -113,9 +116,19 @@ def decode(data: bytes | None, kind: type[T]) -> T | None:
 
 def stamped_after(stamp: SendStamp, event: Moment | None) -> SendStamp:
     """Give a call the logical time that puts it after an event."""
-    if event is None or event < (stamp.sent_at, stamp.token) or event[0] > stamp.sent_at + SKEW_MAX_S:
+    if event is None or event < (stamp.sent_at, stamp.token) or not _can_follow(stamp, event):
         return replace(stamp, logical_at=stamp.sent_at)
     return replace(stamp, logical_at=math.nextafter(event[0], math.inf))
+
+
+def stamped_last(stamp: SendStamp, history: KeyHistory) -> SendStamp:
+    """Give a debounced call the logical time that puts it after the calls of a history."""
+    known = (*history.owners, *(burst.last for burst in history.bursts))
+    return stamped_after(stamp, max((call.order for call in known if _can_follow(stamp, call.order)), default=None))
+
+
+def _can_follow(stamp: SendStamp, event: Moment) -> bool:
+    return event[0] <= stamp.sent_at + _SKEW_MAX_S
 
 
 def with_end(history: KeyHistory, finished: ComparedCall) -> KeyHistory:
@@ -125,7 +138,9 @@ def with_end(history: KeyHistory, finished: ComparedCall) -> KeyHistory:
 
 
 def is_after_end(call: ComparedCall, owner: ComparedCall, parent_id: str | None) -> bool:
-    """Return whether a call was made after an owner had finished. The steps that follow the owner always were."""
+    """Return whether a call was made after an owner had finished. Its next steps and the calls of its hooks were."""
+    if call.stamp.finished_run_id == owner.id:
+        return True
     is_next_step = call.stamp.is_step and parent_id == owner.id
     return owner.ended is not None and (is_next_step or call.order > owner.ended)
 
@@ -186,8 +201,14 @@ def owners_for(history: KeyHistory, call: ComparedCall, rule: Uniqueness | Debou
 
 
 def _later_owners(history: KeyHistory, call: ComparedCall) -> list[ComparedCall]:
-    committed_by = _committed_by(call.stamp)
-    return [owner for owner in history.owners if supersedes(owner, call) and owner.started_at >= committed_by]
+    return [owner for owner in history.owners if supersedes(owner, call) and _has_started_after(owner, call.stamp)]
+
+
+def _has_started_after(owner: ComparedCall, stamp: SendStamp) -> bool:
+    """Return whether the run of a later call sees what the sender of an earlier one had done."""
+    if stamp.logical_at is not None and _can_follow(stamp, owner.order):
+        return True  # whatever the clocks say, since the sender has put its call after all that had started
+    return owner.started_at >= _committed_by(stamp)
 
 
 def _is_duplicate(call: ComparedCall, owner: ComparedCall, rule: Uniqueness) -> bool:

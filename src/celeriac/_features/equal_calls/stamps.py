@@ -3,8 +3,11 @@
 Workers have to know which of two debounced calls is the later one, and whether a call with `unique_until` was made
 before or after a run has finished. The time of sending answers that only as well as the clocks agree. A sender therefore
 looks up the last such event of the call's key in the state store, and gives the call a *logical time*, which is its own
-time unless that would be before the event. It decides nothing by that, so a sender that stalls or dies affects no other
-call.
+time unless that would be before the event.
+
+If nothing depends on a debounced call, its sender also does what a worker would do on first seeing it, so that the call
+waits in its queue only once. It gives the call the delay until its burst is due, and enters it in the history of its key.
+That happens after the publish, so a sender that stalls or dies causes at most an extra run.
 
 A call in a workflow, a batch or a transaction goes by the clock alone. A batch must not cost a request for each call, and
 a transaction may hold a lock on the state store.
@@ -19,9 +22,10 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
-import msgspec
+from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike, TaskLike
+from celeriac._core.model.context import finished_run_id
 from celeriac._core.model.equal_calls import Moment, SendStamp
 from celeriac._core.model.errors import BackendError, OperationalError
 from celeriac._core.model.ids import new_id
@@ -30,13 +34,22 @@ from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.shield import shield
 from celeriac._core.model.ticks import TICK_HEADER
 from celeriac._core.runtime.throttle import LogThrottle
-from celeriac._features.equal_calls.rules import LAST_KEY, SKEW_MAX_S, ComparedCall, decode, stamped_after
+from celeriac._features.equal_calls.bursts import join_burst
+from celeriac._features.equal_calls.rules import (
+    HISTORY_KEY,
+    ComparedCall,
+    KeyHistory,
+    decode,
+    stamped_after,
+    stamped_last,
+    with_debounced,
+)
 from celeriac._features.equal_calls.unique import call_key
 
 log = logging.getLogger("celeriac.client")
 
 _TRIES_MAX = 100
-"""A try fails only because another sender has succeeded."""
+"""A try fails only because another process has succeeded."""
 _warnings = LogThrottle(1, 60.0)
 
 
@@ -59,6 +72,7 @@ def new_stamp(app: AppLike, options: Mapping[str, Any]) -> SendStamp:
         app._celeriac.times.wall(),
         is_step=bool(options.get("task_id")) and not options.get("add_to_parent", True),
         is_transactional=app._celeriac.producer.is_in_transaction(),
+        finished_run_id=finished_run_id(),
     )
 
 
@@ -79,8 +93,9 @@ class CallOrder:
         self._options = options
         self._rule = rule
         self._option = "debounce" if isinstance(rule, Debounce) else "unique_for"
-        self._last_key = ""
-        self._last_data: bytes | None = None
+        self._debounce_key = ""
+        self._history_data: bytes | None = None
+        self._history = KeyHistory()
 
     def look_up(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Give the stamp its logical time, if it gets one. Raises ImproperlyConfigured without a state store."""
@@ -99,29 +114,37 @@ class CallOrder:
             return
         with self._using_store():
             if isinstance(rule, Debounce):
-                (self._last_data,) = self._store().get_many([LAST_KEY + key])
-                self._last_key = LAST_KEY + key
-                last = decode(self._last_data, ComparedCall)
-                self.stamp = stamped_after(self.stamp, None if last is None else last.order)
+                (self._history_data,) = self._store().get_many([HISTORY_KEY + key])
+                self._debounce_key = key
+                self._history = decode(self._history_data, KeyHistory) or KeyHistory()
+                self.stamp = stamped_last(self.stamp, self._history)
             else:
                 from celeriac._features.equal_calls.gate import last_end_of  # imported lazily: few senders need it
 
                 self.last_end = last_end_of(task.app, self._store(), key, sent_since=self.stamp.sent_at - rule.for_s)
                 self.stamp = stamped_after(self.stamp, self.last_end)
 
+    def delay_until_due(self) -> Mapping[str, Any]:
+        """Return the call's options. A debounced call whose history was read gets a countdown, which its stamp notes."""
+        options = self._options
+        if not self._debounce_key or options.get("eta") is not None or options.get("countdown") is not None:
+            return options
+        assert isinstance(self._rule, Debounce)
+        self.stamp = replace(self.stamp, arrived_at=self.stamp.sent_at, is_delayed_by_sender=True)
+        _, burst = with_debounced(self._history, ComparedCall("", self.stamp), self._rule)
+        return {**options, "countdown": min(burst.due_at(self._rule) - self.stamp.sent_at, self._rule.wait_s)}
+
     def record_published(self, task_id: str) -> None:
-        """Store a debounced call as the one that the next has to follow, unless a later one has overtaken it."""
-        if not self._last_key:
+        """Enter a call that `delay_until_due` has delayed in its burst, because no worker sees it before it is due."""
+        if not self.stamp.is_delayed_by_sender:
             return
-        call_data = msgspec.msgpack.encode(ComparedCall(task_id, self.stamp))
+        assert isinstance(self._rule, Debounce)
+        call = ComparedCall(task_id, self.stamp)
         with self._using_store():
             for _ in range(_TRIES_MAX):
-                if self._store().compare_and_set(self._last_key, self._last_data, call_data, SKEW_MAX_S):
+                if join_burst(self._store(), self._debounce_key, self._history_data, call, self._rule):
                     return
-                (self._last_data,) = self._store().get_many([self._last_key])
-                last = decode(self._last_data, ComparedCall)
-                if last is not None and last.order > self.stamp.order:
-                    return
+                (self._history_data,) = self._store().get_many([HISTORY_KEY + self._debounce_key])
 
     def _store(self) -> AtomicKvStore:
         return self._task.app._celeriac.state_store.open(f"option {self._option} of task {self._task.name}")

@@ -10,8 +10,8 @@ from contextlib import suppress
 
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
-from celeriac._features.equal_calls.gate import SUCCESSOR_KEY, successors_of_runs
-from celeriac._features.equal_calls.rules import Successor, decode
+from celeriac._features.equal_calls.gate import successors_of_runs
+from celeriac._features.equal_calls.rules import SUCCESSOR_KEY, Successor, decode
 
 
 def superseded_among(app: AppLike, task_ids: Sequence[str]) -> list[str]:

@@ -67,10 +67,11 @@ def test_a_unique_or_debounced_send_takes_few_round_trips(postgres_server):
         unique.delay("creates the tables")
         probe = SqlProbe(app._celeriac.producer.broker())
         ids = []
-        for task in (unique, unique, debounced, debounced):
+        # The second debounced call also marks the one that it supersedes.
+        for task, requests in [(unique, 4), (unique, 4), (debounced, 3), (debounced, 4)]:
             probe.requests.clear()
             ids.append(task.delay(1).id)
-            assert len(probe.requests) == (4 if task is unique else 3), probe.requests
+            assert len(probe.requests) == requests, probe.requests
         assert ids[0] == ids[1]
 
 

@@ -98,6 +98,9 @@ def test_a_burst_runs_once_although_a_backlog_lies_between_its_calls(shop):
     eventually(lambda: first.ready() and last.ready())
     assert (first.state, started(shop, "last")) == ("REVOKED", [2])
     eventually(lambda: f"[{first.id}] revoked: superseded by a later call" in worker.output())
+    limited = tasks["debounced"].delay("debounced", 3)
+    eventually(lambda: f"[{limited.id}] succeeded" in worker.output())
+    assert worker.output().count(f"[{limited.id}] received") == 1
 
 
 def test_revoking_a_ready_call_frees_its_key_without_a_worker(shop):

@@ -275,8 +275,9 @@ def test_the_later_call_runs_last_although_the_clocks_differ(app, sandbox, offse
         with clock_off_by(sandbox, offset_s):
             index.delay(revision)
         sandbox.advance(pause_s)
-    sandbox.advance(10)
-    assert [revision for _, revision in runs] == ([1] if pause_s == 1 else [0, 1])
+    sandbox.advance(100)
+    was_first_due = pause_s > 5 + offsets_s[0]
+    assert [revision for _, revision in runs] == ([0, 1] if was_first_due else [1])
 
 
 def test_a_call_that_is_rolled_back_supersedes_nothing(app, sandbox):
@@ -305,6 +306,37 @@ def test_each_burst_of_a_backlog_runs_once_although_a_key_remembers_fewer(app, s
     app.operations.queues.resume("celery")
     sandbox.advance(10)
     assert [revision for _, revision in runs] == [*range(20)]
+
+
+@pytest.mark.parametrize("options", [{}, {"max_concurrency": 1}, {"rate_limit": "1/h"}, {"acks_late": False}], ids=str)
+@pytest.mark.parametrize(("sender", "messages"), [("delay", 1), ("batch", 2), ("transaction", 2)])
+def test_a_due_call_runs_without_returning_to_its_queue(app, sandbox, sender, messages, options):
+    index, runs = define(app, sandbox, **options)
+    *_, last = [SENDERS[sender](index, revision) for revision in range(4)]
+    sandbox.advance(5)
+    assert runs == [(5, 3)]
+    assert [sent.message.id for sent in sandbox.sent].count(last.id) == messages
+
+
+@pytest.mark.parametrize("options", [{}, {"acks_late": False}, {"limit_by": "revision"}], ids=str)
+def test_due_calls_keep_to_their_rate_limit(app, sandbox, options):
+    index, runs = define(app, sandbox, rate_limit="6/m", **options)
+    for doc in [*range(8)] * 2:
+        index.delay(doc=doc)
+    sandbox.advance(100)
+    assert [round(at) for at, _ in runs] == [*range(5, 85, 10)]
+
+
+def test_a_call_supersedes_another_before_a_worker_has_seen_it(app, sandbox):
+    index, runs = define(app, sandbox)
+    app.operations.queues.pause("slow")
+    first = index.delay(1)
+    index.apply_async([2], queue="slow")
+    sandbox.advance(60)
+    assert (first.state, runs) == ("REVOKED", [])
+    app.operations.queues.resume("slow")
+    sandbox.advance(5)
+    assert [revision for _, revision in runs] == [2]
 
 
 def test_a_superseded_call_does_not_wait_for_the_later_run(app, sandbox):
@@ -388,13 +420,13 @@ def before_request(patch, app, number, action):
         real = getattr(owner, name)
         patch.setattr(owner, name, request)
 
-    for name in ("get_many", "compare_and_set"):
+    for name in ("get_many", "compare_and_set", "set"):
         watch(store, name)
     watch(broker, "publish")
     return happened
 
 
-@pytest.mark.parametrize("number", range(3))
+@pytest.mark.parametrize("number", range(4))
 @pytest.mark.parametrize("error", [Killed, BackendUnavailable])
 def test_a_sender_that_fails_at_any_step_loses_no_call(app, sandbox, monkeypatch, error, number):
     index, runs = define(app, sandbox)
@@ -414,7 +446,7 @@ def test_a_sender_that_fails_at_any_step_loses_no_call(app, sandbox, monkeypatch
     assert runs[-1][1] >= last
 
 
-@pytest.mark.parametrize("number", range(3))
+@pytest.mark.parametrize("number", range(4))
 @pytest.mark.parametrize("stall_s", [0, 4, 6])
 def test_a_run_follows_a_call_that_is_made_while_another_sender_stalls(app, sandbox, monkeypatch, stall_s, number):
     index, runs = define(app, sandbox)

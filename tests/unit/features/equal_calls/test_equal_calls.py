@@ -9,7 +9,7 @@ from functools import wraps
 import pydantic
 import pytest
 
-from celeriac import Celeriac, durable, group
+from celeriac import Celeriac, Task, durable, group
 from celeriac.exceptions import (
     EncodeError,
     Ignore,
@@ -697,6 +697,33 @@ def test_the_step_after_a_finished_run_runs_too(app, sandbox):
     work, runs = define(app, UNTIL_FINISHED)
     (work.si(1) | work.si(2) | work.si(3)).delay().get()
     assert runs == [1, 2, 3]
+
+
+@pytest.mark.parametrize("send", [Task.delay, in_batch, in_chain])
+@pytest.mark.parametrize(
+    ("hook", "ending", "later_runs"),
+    [
+        ("on_success", "success", [2]),
+        ("after_return", "success", [2]),
+        ("on_failure", "last retry", [2]),
+        ("on_failure", "dead letter", [2]),
+        ("on_failure", "durable failure", [2]),
+        ("on_retry", "last retry", []),
+    ],
+)
+def test_the_hooks_for_a_final_state_can_call_again(app, sandbox, hook, ending, later_runs, send):
+    def call_twice(task, *_):
+        if task.request.args[0] == 1:
+            send(task, 2)
+            send(task, 2)
+
+    body, more, _, _ = FINAL_STATES[ending]
+    base = type("Hooked", (Task,), {hook: call_twice})
+    work, runs = define(app, UNTIL_FINISHED, lambda task, n: body(task, n) if n == 1 else n, base=base, **more)
+    work.kill = sandbox.kill
+    work.delay(1).get(1000, propagate=False)
+    sandbox.advance(60)
+    assert [revision for revision in runs if revision != 1] == later_runs
 
 
 def test_a_coroutine_with_a_model_can_be_called_again(app, sandbox):
