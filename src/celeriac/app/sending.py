@@ -142,14 +142,17 @@ def _send_compared(
     key = None
     if uniqueness is not None and takes_shortcut:
         key = call_key("unique_for", uniqueness.by, task, args, kwargs)
-    if key is None:
+    if key is None and not order.stamp.is_delayed_by_sender:
         producer.send(message, encoded.retries, encoded.on_published)
-        order.record_published(message.id)
         return encoded, message.id
 
-    assert uniqueness is not None
-    publish = partial(producer.send_now, message, encoded.retries)
-    first_id = send_once(app, key, uniqueness, encoded, publish, last_end=order.last_end)
+    publish = partial(producer.send_now, message, encoded.retries)  # confirmed, because other calls give way to it
+    if uniqueness is not None and key is not None:
+        first_id = send_once(app, key, uniqueness, encoded, publish, last_end=order.last_end)
+    else:
+        publish()
+        order.record_published(message.id)
+        first_id = message.id
     if encoded.on_published is not None and first_id == message.id:
         encoded.on_published()
     return encoded, first_id

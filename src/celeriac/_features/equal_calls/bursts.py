@@ -36,4 +36,5 @@ def join_burst(
 def store_successor(store: AtomicKvStore, call: ComparedCall, successor_id: str, ttl_s: float) -> None:
     """Record which call has superseded `call`."""
     successor = Successor(successor_id, call.stamp.token)
-    store.set(rules.SUCCESSOR_KEY + call.id, msgspec.msgpack.encode(successor), ttl_s)
+    # Unlike `set`, this is a single request on PostgreSQL.
+    store.set_many([(rules.SUCCESSOR_KEY + call.id, msgspec.msgpack.encode(successor))], ttl_s)

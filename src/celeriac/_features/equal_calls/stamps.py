@@ -136,8 +136,6 @@ class CallOrder:
 
     def record_published(self, task_id: str) -> None:
         """Enter a call that `delay_until_due` has delayed in its burst, because no worker sees it before it is due."""
-        if not self.stamp.is_delayed_by_sender:
-            return
         assert isinstance(self._rule, Debounce)
         call = ComparedCall(task_id, self.stamp)
         with self._using_store():

@@ -420,7 +420,7 @@ def before_request(patch, app, number, action):
         real = getattr(owner, name)
         patch.setattr(owner, name, request)
 
-    for name in ("get_many", "compare_and_set", "set"):
+    for name in ("get_many", "compare_and_set", "set_many"):
         watch(store, name)
     watch(broker, "publish")
     return happened
