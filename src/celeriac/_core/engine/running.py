@@ -167,6 +167,11 @@ def _was_cancelled_in_run(job: InFlightJob, event: JobFinished) -> bool:
     return job.task.is_durable and not (job.is_failure_path or event.is_superseded)
 
 
+def _has_found_commit(job: InFlightJob, event: JobFinished) -> bool:
+    """Return whether the failure path of an atomic task has found that the task had committed."""
+    return job.is_failure_path and event.state == SUCCESS
+
+
 def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
     """Settle a job with the outcome that its child has reported, unless the node knows better."""
     was_stopped = job.interrupted and event.state in _CUT_SHORT
@@ -185,8 +190,7 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         _queue_for_turn(state, job, event.follow_ups[0].properties, now, out)
     else:
         verdict = event.verdict
-        # The failure path of an atomic task reports SUCCESS if it finds that the task had committed.
-        has_committed = job.task.is_atomic and job.is_failure_path and event.state == SUCCESS
+        has_committed = job.task.is_atomic and _has_found_commit(job, event)
         if not has_committed and (job.verdict is not None or type(verdict) is Bury):
             verdict = final_verdict(job, verdict)
         item = SettleItem(job.receipt, verdict, event.records, event.follow_ups, head=job.head)
