@@ -80,9 +80,10 @@ def test_the_option_of_a_call_takes_precedence(make_app, confirmed, rabbit_vhost
     assert len(rabbit_vhost.take("celery")) == len(calls)
 
 
-def test_unique_tasks_are_always_confirmed(make_app, confirmed, tmp_path):
+@pytest.mark.parametrize("options", [{"unique_for": 60}, {"debounce": 60}])
+def test_unique_and_debounced_tasks_are_always_confirmed(make_app, confirmed, tmp_path, options):
     app = make_app("?confirm_publish=false", state_backend=f"sqlite:///{tmp_path}/state.db")
-    app.task(name="t", shared=False, unique_for=60)(lambda: None).apply_async(confirm_publish=False)
+    app.task(name="t", shared=False, **options)(lambda: None).apply_async(confirm_publish=False)
     assert confirmed == [1]
 
 
