@@ -29,7 +29,7 @@ NOT_FOREIGN = {
     "adapters/extra/stomp.py": "_connection",
     "app/": "_before_annotations _default_send_task _entered _has_preload_option _max_retries _pushed _tasks",
     "beat/": "_connection _do_sync",
-    "canvas/": "_added _blank _class_of _copy _hold _is_bare _is_empty _list_class _primitive",
+    "canvas/": "_added",
     "cli/": "_is_forbidden _restore",
     "_features/": "_lost _not_compared",
     "contrib/tryton.py": "_request",

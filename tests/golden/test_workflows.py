@@ -180,4 +180,4 @@ def test_captured_signatures_are_read_and_written_the_same(name):
         for key in ("callbacks", "errbacks", "chain"):
             for mapping in body[2][key] or ():
                 assert mapping_of(node_of(mapping)) == mapping
-                assert signature(mapping).__json__() == mapping
+                assert dict(signature(mapping)) == mapping

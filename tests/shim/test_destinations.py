@@ -30,15 +30,4 @@ def test_the_late_changes_of_a_signature_reach_the_workflows_that_they_do_in_cel
         for python in (celery_python(), PYTHON)
     )
     assert set(theirs.values()) == {True, False}
-    # In Celery these copies share their keyword arguments, so that a change for one call overwrites those of another.
-    shared_arguments = [
-        "original of deepcopy, kwargs",
-        "callback, cloned, kwargs, after",
-        "callback, cloned, kwargs, after, as found",
-        "error callback of a chain, cloned, kwargs, after",
-        "error callback of a chain, cloned, kwargs, after, as found",
-    ]
-    lost_queue = "workflow of a member, nested, set"  # Celery drops the options of a group in a group
-    assert ours.keys() == theirs.keys()
-    differences = {case: is_applied for case, is_applied in ours.items() if is_applied != theirs[case]}
-    assert differences == {**dict.fromkeys(shared_arguments, False), lost_queue: True}
+    assert ours == theirs

@@ -31,9 +31,7 @@ def copy_as_signatures(app: AppLike, value: Any) -> Any:
     """Return a node or a signature, or a list of them, as signatures that a hook may change."""
     if isinstance(value, (list, tuple)):
         return [copy_as_signatures(app, item) for item in value]
-    if isinstance(value, NODES):
-        return app._celeriac.signature_of_node(value)
-    return value.clone() if hasattr(value, "clone") else copy(value)
+    return app._celeriac.signature_of_node(value) if isinstance(value, NODES) else copy(value)
 
 
 def with_declared_options(resolved: ResolvedOptions, options: Mapping[str, Any]) -> dict[str, Any]:

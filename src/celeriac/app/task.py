@@ -35,6 +35,7 @@ from celeriac._client.other_brokers import producer_for
 from celeriac._client.retry import collect_retry, durable_run_of, retry_terms_of, shown_arguments
 from celeriac._client.unawaited import logged_unless_awaited
 from celeriac._core.model.call_options import RetryOptions
+from celeriac._core.model.canvas import Leaf
 from celeriac._core.model.context import (
     Context,
     Run,
@@ -292,13 +293,13 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
         """
         if type(self).signature is not _DEFAULT_SIGNATURE:
             return self.signature(args, kwargs)
-        return Signature.of_call(self.name, args, kwargs, self.app)
+        return Signature.wrap_node(Leaf(self.name, args, kwargs), self.app)
 
     def si(self, *args: P.args, **kwargs: P.kwargs) -> Signature[R]:
         """Create an immutable signature, which ignores the previous result and any arguments given later."""
         if type(self).signature is not _DEFAULT_SIGNATURE:
             return self.signature(args, kwargs, immutable=True)
-        return Signature.of_call(self.name, args, kwargs, self.app, immutable=True)
+        return Signature.wrap_node(Leaf(self.name, args, kwargs, immutable=True), self.app)
 
     def signature(
         self,

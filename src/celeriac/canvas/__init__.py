@@ -7,13 +7,11 @@ task. `Signature.link` and `Signature.link_error` add callbacks for success and 
 Read `signature.py` first. `sending.py` sends a workflow, and `eager.py` runs tasks in the caller's process instead. The
 rules of workflows are in `_core/rules/workflow/`.
 
-Signatures and nodes
---------------------
+Late changes of a signature
+---------------------------
 
-A signature is an ordinary dictionary. It holds its steps, members, body and callbacks as signatures in ordinary lists, so
-a program can change any of them at any time. They are copied where Celery copies them. Each send builds a *node*, an
-immutable tree of what the signature holds at that moment, and gives the ids to that node. Only `Signature.freeze` writes
-ids into signatures.
+A program may change a signature after it has built a workflow from it. The workflow holds an immutable copy, so
+`sources.py` repeats the change there when the workflow is next read.
 """
 
 from __future__ import annotations

@@ -1,27 +1,26 @@
 """The `chord` primitive: parallel tasks followed by one task that receives all their results."""
 
-# ruff: noqa: SLF001 - a signature calls the private methods of the signatures that it holds
-
 from __future__ import annotations
 
-import builtins
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
+
+from msgspec.structs import replace
 
 from celeriac._client.other_brokers import broker_choice
 from celeriac._client.producer import current_batch
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.model.call_options import CallOptions
-from celeriac._core.model.canvas import Chain, Chord, Group, Node, apply_partial, is_empty
+from celeriac._core.model.canvas import NODES, Chain, Chord, Group, Node, apply_partial, is_empty
 from celeriac._core.model.context import is_in_dry_run
-from celeriac._core.model.ids import new_id
-from celeriac._core.rules.workflow.build import split_chord
-from celeriac._core.rules.workflow.start import freeze, with_distinct_ids
-from celeriac.canvas.mapping import signature_if_task
-from celeriac.canvas.primitives import Composite, chain, collect_parts, copy_if_repeated, group, make_signatures
+from celeriac._core.rules.workflow.changes import count_tasks
+from celeriac.canvas.mapping import as_node, signature_if_task
+from celeriac.canvas.primitives import collect_parts, group
 from celeriac.canvas.shared_chords import shared_form
-from celeriac.canvas.signature import Signature, as_signature, find_app, options_of_node
+from celeriac.canvas.signature import Signature, find_app
+from celeriac.canvas.sources import sources_of
 from celeriac.canvas.streaming import HeaderSource, stream_chord
 from celeriac.result import AsyncResult
 
@@ -32,7 +31,7 @@ R = TypeVar("R")
 R2 = TypeVar("R2")
 
 
-class chord(Composite[R], node=Chord):  # noqa: N801 - Celery's public name
+class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
     """A group of parallel tasks (the header) followed by one task (the body) that receives their results.
 
     ``chord(header)(body)`` sends the chord. ``chord(header, body)`` and ``group(...) | body`` create it as a signature.
@@ -51,9 +50,10 @@ class chord(Composite[R], node=Chord):  # noqa: N801 - Celery's public name
         **options: Call options, and `app`, the app that sends the chord.
     """
 
-    __slots__ = ()
+    __slots__ = ("_lazy",)
 
-    _primitive = "chord"
+    _lazy: tuple[chord[Any], HeaderSource] | None
+    """While `stored_node` is unset: the chord without its members, and the iterator that yields them."""
 
     @overload
     def __init__(self: chord[R2], header: Any, body: Signature[R2], **options: Any) -> None: ...
@@ -68,156 +68,50 @@ class chord(Composite[R], node=Chord):  # noqa: N801 - Celery's public name
         own = body if isinstance(body, Signature) else None
         self._app: AppLike | None = options.pop("app", None) or find_app((*parts, own))
         if is_lazy and parts:
-            header = HeaderSource(itertools.chain(parts, header))
-        else:
-            header = _as_header([member._copy(shares_members=True) for member in make_signatures(parts, self._app)])
-        body = None if body is None else as_signature(body, self._app)
-        self._hold({"kwargs": {}, "header": header, "body": body}, options)
+            self._lazy = (chord((), body, app=self._app, **options), HeaderSource(itertools.chain(parts, header)))
+            return
+        members = tuple(map(as_node, parts))
+        body_node = Chain() if body is None else as_node(body)
+        self.stored_node = apply_partial(Chord(build_header_group(members), body_node), options=options)
+        self.linked_sources = sources_of((*parts, body), (*members, body_node), copied=range(len(parts)))
 
-    def _load_node(self, node: Node) -> None:
-        assert isinstance(node, Chord)
-        header = _as_header([Signature.of(node.header, self._app)])
-        body = None if is_empty(node.body) else Signature.of(node.body, self._app)
-        parts: dict[str, Any] = {"kwargs": {}, "header": header, "body": body}
-        self._hold(parts, options_of_node(node), node.immutable)
+    if not TYPE_CHECKING:  # a type checker would accept every attribute
 
-    def _build_node(self, fields: dict[str, Any], options: dict[str, Any]) -> Node:
-        header = cast("Group", self._header_group().node)
-        body = self.body
-        node = Chord(header, Chain() if body is None else body.node, options, self.immutable)
-        return apply_partial(node, self.args, self.kwargs.get("kwargs"))
-
-    def _held_header(self) -> group[Any] | list[Signature[Any]]:
-        """Return the header, which is a list until it needs an id or options. A generated one is read to its end."""
-        header = self["kwargs"]["header"]
-        if isinstance(header, HeaderSource):
-            header = self["kwargs"]["header"] = _as_header([Signature.of(member, self._app) for member in header])
-        return header if isinstance(header, group) else self._list("header")
-
-    def _header_group(self) -> group[Any]:
-        """Return the header as a group, through which its members and their list can be changed."""
-        header = self._held_header()
-        if isinstance(header, group):
-            return header
-        view: group[Any] = group._blank(self._app)
-        view._hold({"tasks": header}, {})
-        return view
+        def __getattr__(self, name: str) -> Any:
+            """Read the rest of a generated header when anything other than sending needs the node."""
+            if name == "_lazy":
+                return None
+            if name != "stored_node" or self._lazy is None:
+                return object.__getattribute__(self, name)
+            headless, members = self._lazy
+            header = build_header_group(members)
+            self.stored_node = replace(headless.node, header=header)
+            self.linked_sources = [replace(body, position=count_tasks(header)) for body in headless.linked_sources]
+            self._lazy = None
+            return self.stored_node
 
     @property
-    def tasks(self) -> list[Signature[Any]]:
-        """The signatures in the header. Changing the list changes the chord."""
-        return self._header_group().tasks
-
-    @tasks.setter
-    def tasks(self, tasks: Iterable[Signature[Any]]) -> None:
-        self.kwargs["header"] = tasks
+    def tasks(self) -> tuple[Signature[Any], ...]:
+        """The signatures in the header."""
+        return self.header.parts()
 
     @property
     def id(self) -> str | None:
         """The id of the body, or None if the chord has neither been frozen nor given an id."""
-        last = self._header_group() if self.body is None else self.body
-        return self.options.get("task_id") or last.id
+        return self.node.options.get("task_id") or Signature.of(_chord_of(self).body).id
 
     @property
     def header(self) -> group[Any]:
         """The header, as a group."""
-        header = self.kwargs["header"] = self._header_group()
+        header, _ = self.parts()
+        assert isinstance(header, group)
         return header
 
     @property
     def body(self) -> Signature[R] | None:
         """The body, or None if it has not been set."""
-        kwargs = self["kwargs"]
-        if kwargs.get("body") is None:
-            return None
-        body = kwargs["body"] = as_signature(kwargs["body"], self._app)
-        return body
-
-    @body.setter
-    def body(self, body: Signature[R] | None) -> None:
-        self.kwargs["body"] = body
-
-    def parts(self) -> list[Signature[Any]]:
-        """Return the header as a group, and the body if it has a task."""
-        body = self.body
-        return [self._header_group()] if body is None or body._is_empty() else [self._header_group(), body]
-
-    def items(self) -> Any:
-        """Return a view of the keys and their values. `json.dumps` calls this, so a generated header is read first."""
-        self._held_header()
-        return super().items()
-
-    def _copy_parts(self, shares_members: bool) -> dict[str, Any]:
-        header = self._held_header()
-        if isinstance(header, group):
-            header = header._copy(shares_members)
-        else:
-            header = [member._copy(shares_members) for member in make_signatures(header, self._app)]
-        body = None if self.body is None else self.body._copy(shares_members)
-        return {"kwargs": {**self.kwargs.get("kwargs", {})}, "header": header, "body": body}
-
-    def _with_parts(self, **parts: Any) -> chord[Any]:
-        """Return a chord for one send, which shares all but `parts` with this one."""
-        made = cast("chord[Any]", (self._copy_class or chord)._blank(self._app))
-        made.update(self, kwargs={**self.kwargs, **parts})
-        return made
-
-    def _is_header(self) -> bool:
-        body = self.body
-        return body is None or (isinstance(body, chain) and not body.tasks)
-
-    def _as_steps(self) -> list[Signature[Any]]:
-        return self._without_options()._header_group()._as_steps() if self._is_header() else [self]
-
-    def _followed_by(self, other: Signature[Any], app: AppLike | None) -> Signature[Any]:
-        if not self._is_header() and isinstance(other, (chain, group)):
-            return super()._followed_by(other, app)
-        made = self._without_options()
-        made._app = app
-        made.body = other if made.body is None or made._is_header() else made.body._followed_by(other, app)
-        return made
-
-    def _without_options(self) -> chord[Any]:
-        """Return a copy whose header and body have the chord's options, so that they do not reach a further step."""
-        if not self.options:
-            return self._copy(shares_members=True)
-        header, body = split_chord(cast("Chord", self.node))
-        return cast("chord[Any]", Signature.of(Chord(header, body, immutable=self.immutable), self._app))
-
-    def _add_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        if not self.immutable:
-            self._header_group()._add_arguments(args, kwargs)
-
-    def _add_callback(self, option: str, callback: Mapping[str, Any]) -> None:
-        self._require_tasks()
-        parts = self.parts()
-        on_header = option == "link_error" and self.app.conf["task_allow_error_cb_on_chord_header"]
-        for part in parts if on_header else parts[-1:]:
-            if not part._is_empty():
-                part._add_callback(option, callback)
-
-    def _copy_repeated(self, seen: builtins.set[int]) -> None:
-        if self.body is not None:
-            self.body = copy_if_repeated(self.body, seen)
-        self._header_group()._copy_repeated(seen)
-
-    def _assign_ids(self, task_id: str | None) -> None:
-        task_id = self._take_result_id(task_id)
-        # Chords that shared a header's id would count each other's members.
-        self.kwargs["header"] = self._header_group()._copy(shares_members=True)
-        for part in reversed(self.parts()):
-            part._assign_ids(task_id)
-            task_id = None
-        members = self.header.tasks
-        nodes = [freeze(member.node, new_id) for member in members]
-        for index, node in enumerate(with_distinct_ids(nodes, new_id)):
-            if node is not nodes[index]:
-                members[index] = Signature.of(node, self._app)
-
-    def set_immutable(self, immutable: bool) -> None:
-        """Set whether the chord and its header tasks ignore the previous result and any arguments given later."""
-        super().set_immutable(immutable)
-        self._header_group().set_immutable(immutable)
+        _, body = self.parts()
+        return None if is_empty(body.node) else body
 
     @overload
     def __call__(self, body: Signature[R2], **options: Any) -> AsyncResult[R2]: ...
@@ -227,7 +121,13 @@ class chord(Composite[R], node=Chord):  # noqa: N801 - Celery's public name
         """Send the chord, using `body` if it is given. See `apply_async` for the options, result and errors."""
         if body is None:
             return self.apply_async(**options)
-        return self._with_parts(body=body).apply_async(**options)
+        node = _chord_of(self if self._lazy is None else self._lazy[0])
+        chosen = self._copy_with_node(Chord(node.header, as_node(signature_if_task(body)), node.options))
+        if self._lazy is not None:
+            _, source = self._lazy
+            chosen._lazy = (copy(chosen), source)  # noqa: SLF001 - same class
+            del chosen.stored_node
+        return chosen.apply_async(**options)
 
     def apply_async(
         self,
@@ -254,34 +154,35 @@ class chord(Composite[R], node=Chord):  # noqa: N801 - Celery's public name
             NotImplementedError: The result backend does not support chords. See `Signature.apply_async` for other
                 errors.
         """
-        header = self.kwargs["header"]
+        lazy = self._lazy
         app = self.app
         is_batched = current_batch() is not None or "transaction" in options or bool(broker_choice(options))
         needs_whole_header = is_batched or app.conf["task_always_eager"] or is_in_dry_run()
-        has_body = self.body is not None and not self.body._is_empty()
-        has_arguments = self.args or self.kwargs.get("kwargs") or self.immutable
-        can_stream = isinstance(header, HeaderSource) and has_body and not has_arguments
-        if not can_stream or needs_whole_header or shared_form(app) is not None:
+        if lazy is None or lazy[0].body is None or needs_whole_header or shared_form(app) is not None:
             return super().apply_async(args, kwargs, route_name, **options)
-        headless = cast("Chord", self._with_parts(header=[]).node)
-        result = stream_chord(headless, header, app, tuple(args or ()), kwargs or {}, options)
+        headless, members = lazy
+        result = stream_chord(_chord_of(headless), members, app, tuple(args or ()), kwargs or {}, options)
         return cast("AsyncResult[R]", result)
 
     def __len__(self) -> int:
-        return len(self._header_group())
+        return len(_chord_of(self).header.members)
 
     def __bool__(self) -> bool:
         return True  # the body runs even if the header is empty
 
     def __repr__(self) -> str:
         try:
-            return f"chord({self._header_group().tasks!r}, {self.body!r})"
+            return f"chord({list(self.tasks)!r}, {self.body!r})"
         except RecursionError:
             return "chord(...)"
 
 
-def _as_header(members: list[Signature[Any]]) -> group[Any] | list[Signature[Any]]:
-    """Return the header with these members. A group that is the only member is the header itself."""
-    if len(members) != 1 or not isinstance(members[0], group):
-        return members
-    return members[0].tasks if members[0]._is_bare() else members[0]
+def _chord_of(signature: chord[Any]) -> Chord:
+    assert isinstance(signature.node, Chord)
+    return signature.node
+
+
+def build_header_group(parts: Iterable[Any]) -> Group:
+    """Return the header members as a group. A single member that is a group is returned unchanged."""
+    members: tuple[Node, ...] = tuple(part if isinstance(part, NODES) else as_node(part) for part in parts)
+    return members[0] if len(members) == 1 and isinstance(members[0], Group) else Group(members)

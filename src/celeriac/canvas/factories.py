@@ -26,13 +26,12 @@ def signature(varies: Any, *args: Any, **kwargs: Any) -> Signature[Any]:
     app: AppLike | None = kwargs.pop("app", None)
     if isinstance(varies, Signature):
         copy = varies.clone(*args, **kwargs)
-        if app is not None:
-            copy._app = app  # noqa: SLF001 - this function is a constructor
-        return copy
+        return copy if app is None else copy.wrap_node(copy.node, app)
     if isinstance(varies, Mapping):
         made: Signature[Any] = Signature.from_dict(varies, app)
         return made.clone(*args, **kwargs) if args or kwargs else made
-    return Signature(varies, *args, **kwargs, app=app)  # type: ignore[misc]  # `args` ends before `app`
+    made = Signature(varies, *args, **kwargs)
+    return made if app is None else Signature.of(made.node, app)
 
 
 subtask = signature

@@ -1,71 +1,269 @@
-"""The dictionary that a signature is, and its conversion to the immutable node that is sent."""
+"""The dictionary interface of a signature: the six keys of its serialized form."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any, ClassVar, Protocol, cast
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial, partialmethod
+from typing import Any, ClassVar, NoReturn, Protocol, TypeVar, cast
 
 from celeriac._client.options import TaskOptions
-from celeriac._core.model.canvas import E_NESTED, Leaf, Node, add_error_link, add_link, as_signatures
-from celeriac._core.model.errors import DecodeError, EncodeError
-from celeriac._core.model.tolerance import follows_celery
-from celeriac._core.wire.signatures import KEYS, NOT_OPTIONS, mapping_of, node_of
+from celeriac._core.model.canvas import Group, Leaf, Node, as_signatures
+from celeriac._core.model.errors import DecodeError
+from celeriac._core.wire.signatures import KEYS, mapping_of, node_of
+from celeriac.canvas.sources import LinkedNode, add_source, rearrange, revisions
 
-CALLBACK_OPTIONS = ("link", "link_error")
-_KEY_COUNT = len(KEYS)
+M = TypeVar("M", bound="NodeMapping")
+
+_CALLBACK_OPTIONS = ("link", "link_error")
+_DICT_REMOVALS = ("__delitem__", "clear", "pop", "popitem")
+_LIST_CHANGES = (
+    "__setitem__",
+    "__delitem__",
+    "__iadd__",
+    "append",
+    "clear",
+    "extend",
+    "insert",
+    "pop",
+    "remove",
+    "reverse",
+    "sort",
+)
 
 
-class SignatureDict(dict[str, Any]):
-    """A dictionary with the six keys of a signature, and attributes for them."""
+class ObservedList(list[Any]):
+    """A copy of a list, whose changes are applied to the current contents of the original.
+
+    Args:
+        read: Returns the contents of the original.
+        write: Replaces them.
+    """
+
+    __slots__ = ("_read", "_write")
+
+    def __init__(self, read: Callable[[], Iterable[Any]], write: Callable[[list[Any]], object]) -> None:
+        super().__init__(read())
+        self._read = read
+        self._write = write
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return (list, (list(self),))
+
+    def __json__(self) -> list[Any]:
+        """Return a plain list, for serializers that refuse subclasses."""
+        return list(self)
+
+    def _change(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        super().__setitem__(slice(None), self._read())
+        result = getattr(list, method)(self, *args, **kwargs)
+        self._write(list(self))
+        return result
+
+
+class ObservedDict(dict[str, Any]):
+    """A copy of a signature's dictionary. Changing it, or one of its lists of signatures, changes the signature.
+
+    Only the changed entries are written, because the signature may have changed since the copy was made.
+
+    Args:
+        signature: The signature that it belongs to.
+        key: ``options`` or ``kwargs``.
+    """
+
+    __slots__ = ("_key", "_signature")
+
+    def __init__(self, signature: NodeMapping, key: str) -> None:
+        self._signature = signature
+        self._key = key
+        super().__init__(self._current())
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(name) or (self._holds_signatures(name) and name in self._current())
+
+    def __getitem__(self, name: str) -> Any:
+        if self._holds_signatures(name) and isinstance(self._reloaded(name), list):
+            return ObservedList(partial(self._reloaded, name), partial(self.__setitem__, name))
+        return super().__getitem__(name)
+
+    def get(self, name: str, default: Any = None, /) -> Any:
+        """Return the value of `name`, or `default`."""
+        return self[name] if name in self else default  # noqa: SIM401 - this is `get`
+
+    def setdefault(self, name: str, default: Any = None, /) -> Any:
+        """Set `name` to `default` if the signature lacks it, and return its value."""
+        self[name] = self._current().get(name, default)
+        return self[name]
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        self.update({name: value})
+
+    def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
+        self.update(other)
+        return self
+
+    def update(self, /, *others: Any, **values: Any) -> None:
+        """Set several entries, like `dict.update`."""
+        entries = dict(*others, **values)
+        self._signature[self._key] = {**self._current(), **entries}
+        super().update(entries)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return (dict, (self.__json__(),))
+
+    def __json__(self) -> dict[str, Any]:
+        """Return a plain dictionary, for serializers that refuse subclasses."""
+        return dict(self.items())
+
+    def _remove(self, method: str, *args: Any) -> Any:
+        super().update({**self._current(), **self.__json__()})  # a newer entry can be removed too
+        old_names = set(self)
+        result = getattr(dict, method)(self, *args)
+        removed = old_names - set(self)
+        self._signature[self._key] = {name: value for name, value in self._current().items() if name not in removed}
+        return result
+
+    def _current(self) -> dict[str, Any]:
+        values: dict[str, Any] = self._signature.__json__()[self._key]
+        return values
+
+    def _reloaded(self, name: str) -> Any:
+        current = self._current()
+        if name in current:  # an empty list is not, nor are callbacks that a workflow passed on to its tasks
+            super().__setitem__(name, current[name])
+        return super().__getitem__(name)
+
+    def _holds_signatures(self, name: object) -> bool:
+        if self._key == "options":
+            return name in _CALLBACK_OPTIONS
+        return name == "tasks" and not isinstance(self._signature.node, Leaf)
+
+
+for _name in _LIST_CHANGES:
+    setattr(ObservedList, _name, partialmethod(ObservedList._change, _name))  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+for _name in _DICT_REMOVALS:
+    setattr(ObservedDict, _name, partialmethod(ObservedDict._remove, _name))  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
+
+
+class _EncoderGuard:
+    """A placeholder that is stored in the underlying dict and cannot be serialized.
+
+    Some encoders written in C bypass the methods of a dict subclass. The placeholder makes them fail instead of writing
+    an empty signature. `__json__` returns the real contents.
+    """
+
+    __slots__ = ()
+
+
+_ENCODER_GUARD = _EncoderGuard()
+
+
+class NodeMapping(LinkedNode):
+    """A dictionary view of a workflow node, in its serialized form.
+
+    The six keys are fixed. Setting a value updates the node: ``sig["args"] = (1, 2)``, ``sig.options["queue"] =
+    "slow"``.
+    """
 
     __slots__ = ()
 
     kind: ClassVar[str] = ""
     """The ``subtask_type`` that the class was registered under, or an empty string."""
 
-    @property
-    def node(self) -> Node:
-        """An immutable value of what the signature holds now. It is built at each read."""
-        fields = {**self}  # a plain dictionary is faster to read
-        if len(fields) != _KEY_COUNT and not follows_celery():
-            raise TypeError(f"a signature has the keys {', '.join(KEYS)}, not {[*fields]}; give options to set()")
-        options = fields["options"]
-        try:
-            if not options:
-                return self._build_node(fields, {})
-            node = self._build_node(fields, {name: value for name, value in options.items() if name not in NOT_OPTIONS})
-            for callback in as_signatures(options.get("link")):
-                node = add_link(node, as_node(callback))
-            for errback in as_signatures(options.get("link_error")):
-                node = self._with_errback(node, as_node(errback))
-        except RecursionError:
-            raise EncodeError(E_NESTED) from None
-        return node
+    def __new__(cls: type[M], *_args: Any, **_kwargs: Any) -> M:  # noqa: PYI019 - typing has Self from 3.11 only
+        """Create an instance whose node is not set yet."""
+        made = dict.__new__(cls)
+        dict.__setitem__(made, "task", _ENCODER_GUARD)
+        made.linked_parts = ()
+        made.container = None
+        made.linked_sources = ()
+        made.is_source = False
+        made.node_revision = revisions.latest
+        return made
 
-    def _build_node(self, fields: dict[str, Any], options: dict[str, Any]) -> Node:
-        """Return the node for the signature's `fields`, with these options in place of those that have callbacks."""
-        task = fields["task"]
-        args = fields["args"]
-        kwargs = fields["kwargs"]
-        if task and type(task) is str and type(args) is tuple and type(kwargs) is dict and not fields["subtask_type"]:
-            return Leaf(task, args, {**kwargs}, options, fields["immutable"] or False)
-        return as_node({**fields, "options": options, "subtask_type": None if self.kind else fields["subtask_type"]})
+    # writing
 
-    def _with_errback(self, node: Node, errback: Node) -> Node:
-        return add_error_link(node, errback)
+    def __setitem__(self, key: str, value: Any) -> None:
+        if key not in KEYS:
+            raise KeyError(f"{key!r} is not a signature key; the keys are {', '.join(KEYS)}")
+        node = as_node({**mapping_of(self.node), key: value})
+        if key == "kwargs" and not isinstance(node, Leaf):  # they hold the tasks of a workflow
+            rearrange(self, node)
+        else:
+            self.set_node(node)
+        if key == "options" and isinstance(value, Mapping):
+            self._follow_callbacks(value)
+
+    def _follow_callbacks(self, options: Mapping[str, Any]) -> None:
+        """Let later changes of the callbacks in `options` apply. As in Celery, a group has copies instead."""
+        for name in _CALLBACK_OPTIONS:
+            if name in options and not isinstance(self.node, Group):
+                for callback in as_signatures(options[name]):
+                    add_source(self, callback, callback_option=name)
+
+    def update(self, *others: Any, **values: Any) -> None:
+        """Set several keys, like `dict.update`."""
+        for key, value in dict(*others, **values).items():
+            self[key] = value
+
+    def setdefault(self, key: str, default: Any = None, /) -> Any:
+        """Return the value of `key`. The default is never used, because all six keys always exist."""
+        return self[key]
+
+    def _refuse(self, *_args: Any) -> NoReturn:
+        raise TypeError(f"cannot remove keys from a signature ({', '.join(KEYS)}); set a key to None to empty it")
+
+    __delitem__ = pop = popitem = clear = _refuse
+
+    # reading
 
     def __json__(self) -> dict[str, Any]:
         """Return the serialized form, made of plain dictionaries and lists."""
         mapping = mapping_of(self.node)
         return {**mapping, "subtask_type": self.kind} if self.kind else mapping
 
+    def __getitem__(self, key: str) -> Any:
+        if key in ("options", "kwargs"):
+            return ObservedDict(self, key)
+        return self.__json__()[key]
+
+    def get(self, key: str, default: Any = None, /) -> Any:
+        """Return the value of `key`, or `default` if it is not a signature key."""
+        return self[key] if key in KEYS else default
+
+    def copy(self) -> dict[str, Any]:
+        """Return the contents as a plain dictionary."""
+        return self.__json__()
+
+    def __contains__(self, key: object) -> bool:
+        return key in KEYS
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(KEYS)
+
+    def __reversed__(self) -> Iterator[str]:
+        return reversed(KEYS)
+
+    def __len__(self) -> int:
+        return len(KEYS)
+
+    def keys(self) -> Any:
+        """Return a view of the six keys."""
+        return dict.fromkeys(KEYS).keys()
+
+    def items(self) -> Any:
+        """Return a view of the keys and their values."""
+        return self.__json__().items()
+
+    def values(self) -> Any:
+        """Return a view of the six values."""
+        return self.__json__().values()
+
     # attribute access
 
     @property
     def task(self) -> str:
         """The name of the task."""
-        name: str = self["task"]
-        return name
+        return str(self["task"])
 
     name = task
 
@@ -107,7 +305,7 @@ class SignatureDict(dict[str, Any]):
     @property
     def immutable(self) -> bool:
         """Whether the signature ignores the result of the previous task."""
-        return bool(self["immutable"])
+        return self.node.immutable
 
     @immutable.setter
     def immutable(self, immutable: bool) -> None:
@@ -116,17 +314,17 @@ class SignatureDict(dict[str, Any]):
     @property
     def id(self) -> str | None:
         """The task id, or None if the signature has neither been frozen nor given an id."""
-        return self.options.get("task_id")
+        return self.node.options.get("task_id")
 
     @property
     def parent_id(self) -> str | None:
         """The id of the parent task, if it was set."""
-        return self.options.get("parent_id")
+        return self.node.options.get("parent_id")
 
     @property
     def root_id(self) -> str | None:
         """The id of the first task of the workflow, if it was set."""
-        return self.options.get("root_id")
+        return self.node.options.get("root_id")
 
 
 REPAIR_HOOKS: list[Callable[[Any, TypeError], Node]] = []
@@ -139,6 +337,8 @@ def as_node(signature: object) -> Node:
     Raises:
         TypeError: The value is not a signature.
     """
+    if isinstance(signature, NodeMapping):
+        return signature.node
     try:
         return node_of(signature)
     except DecodeError as exc:
@@ -151,7 +351,7 @@ def as_node(signature: object) -> Node:
 class _MakesSignatures(Protocol):
     """A task, as `signature_if_task` uses it."""
 
-    def s(self) -> SignatureDict:
+    def s(self) -> NodeMapping:
         """Create a signature without arguments."""
         ...
 

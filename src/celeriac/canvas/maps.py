@@ -27,7 +27,7 @@ class _Mapped(Signature[list[R]]):
         self, task: TypedTask[R] | Signature[R] | Mapping[str, Any], it: Iterable[Any], **options: Any
     ) -> None:
         self._app: AppLike | None = options.pop("app", None) or _app_of(task)
-        self._load_node(mapped(_node_of(task), it, starred=self._starred, options=options))
+        self.stored_node = mapped(_node_of(task), it, starred=self._starred, options=options)
 
     def __repr__(self) -> str:
         mapping = self.kwargs
@@ -81,11 +81,13 @@ class chunks(group[list[R]]):  # noqa: N801 - Celery's public name
         if n < 1:
             raise ValueError(f"chunks needs a chunk size of 1 or more, got n={n}")
         self._app: AppLike | None = options.pop("app", None) or _app_of(task)
-        self._load_node(chunked(_node_of(task), it, n, options))
+        self.stored_node = chunked(_node_of(task), it, n, options)
 
     def group(self) -> group[list[R]]:
         """Return the chunks as a plain `group`."""
-        return self._copy()
+        made = Signature.of(self.node, self._app)
+        assert isinstance(made, group)
+        return made
 
     @classmethod
     def apply_chunks(

@@ -97,12 +97,12 @@ def send_node(
         with BatchBlock(app._celeriac.producer, options["transaction"]):
             return send_node(node, app, args, kwargs, without(options, "transaction"))
     if isinstance(node, Leaf):
-        leaf = with_links(node, options) if options else node
+        leaf = with_links(node, options)
         assert isinstance(leaf, Leaf)
         check_errbacks(app, leaf.errlinks)
         if leaf.task in MAP_TASKS:
             check_maps(app, leaf)
-        return send_leaf(app, SendCall(leaf), args, kwargs, options and without(options, "link", "link_error"))
+        return send_leaf(app, SendCall(leaf), args, kwargs, without(options, "link", "link_error"))
     if app.conf.derived(_workflow_settings).always_eager:
         return apply_node(node, app, args, kwargs, options)
     if blocking_detector.is_on:
@@ -138,11 +138,10 @@ def _send_flat_chain(
         task = tasks.get(step.task)
         if task is None:
             return None
-        internals = task._celeriac
-        policy = internals.policy
-        if policy.has_own_backend or (internals.hides_signature and policy.key_arguments):
+        policy = task._celeriac.policy
+        if policy.has_own_backend or (task._celeriac.hides_signature and policy.key_arguments):
             return None
-        if (models := internals.models()) is not None and models.has_parameters:
+        if (models := task._celeriac.models()) is not None and models.has_parameters:
             return None
         if step.options:
             check_node_options(step, app)

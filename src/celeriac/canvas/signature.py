@@ -1,45 +1,48 @@
 """The `Signature` class: a task call, possibly with partial arguments, that can be passed around and combined."""
 
 # ruff: noqa: PYI019 - typing has Self from 3.11 only
-# ruff: noqa: SLF001 - a signature calls the private methods of the signatures that it holds
 
 # A signature creates chains and stamps itself, so these modules import each other, lazily or for types only.
 
 from __future__ import annotations
 
-import builtins
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from copy import copy, deepcopy
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import deepcopy
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Protocol, TypeVar, cast, overload
+
+from msgspec.structs import replace
 
 from celeriac._client.blocking import count_internal_frames
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._client.unawaited import logged_unless_awaited
 from celeriac._core.model.call_options import CallOptions
 from celeriac._core.model.canvas import (
-    E_NESTED,
     Chain,
     Chord,
     Group,
     Leaf,
     Node,
+    add_error_link,
+    add_link,
     apply_partial,
     as_signatures,
-    merge_node_options,
+    has_chord,
     parts_of,
+    set_immutable,
 )
-from celeriac._core.model.errors import EncodeError, NoEffectWarning
+from celeriac._core.model.errors import NoEffectWarning
 from celeriac._core.model.ids import new_id
-from celeriac._core.model.tolerance import follows_celery
-from celeriac._core.rules.workflow.build import keeps_own_id
-from celeriac._core.rules.workflow.start import freeze
-from celeriac._core.wire.signatures import KEYS, plain, plain_list
+from celeriac._core.rules.workflow.build import concatenate, keeps_own_id
+from celeriac._core.rules.workflow.start import NewId, freeze
+from celeriac._core.wire.signatures import KEYS
 from celeriac._settings.adapters import broker_url
 from celeriac._state import get_current_app
-from celeriac.canvas.mapping import CALLBACK_OPTIONS, SignatureDict, as_node, signature_if_task
+from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
 from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
+from celeriac.canvas.sources import sources_of
 from celeriac.result import AsyncResult
 
 if TYPE_CHECKING:
@@ -56,12 +59,6 @@ R2 = TypeVar("R2")
 S = TypeVar("S", bound="Signature[Any]")
 C = TypeVar("C", bound="Signature[Any] | Mapping[str, Any]")
 
-# Each step of a chain is created and copied with these, so they are looked up only once.
-_new_dict: Callable[[type[Any]], Any] = dict.__new__
-_fill_dict: Callable[[Any, dict[str, Any]], None] = dict.update
-
-_NODE_TYPES: dict[str, type[Node]] = {"chain": Chain, "group": Group, "chord": Chord}
-
 
 class TypedTask(TaskLike, Protocol[R_co]):
     """A task whose result has the type `R_co`."""
@@ -71,15 +68,15 @@ class TypedTask(TaskLike, Protocol[R_co]):
         ...
 
 
-class Signature(SignatureDict, Generic[R_co]):
+class Signature(NodeMapping, Generic[R_co]):
     """A task call that has not been sent yet: a task name, arguments and options.
 
     A signature is a dictionary with the keys ``task, args, kwargs, options, subtask_type, immutable``. It can be passed
     as a task argument, written as JSON, and read back with `signature`.
 
-    A signature holds its callbacks, and a workflow its tasks, as signatures in ordinary lists. They are read at each
-    send, so a change to any of them applies until then. Methods such as `set`, `link` and `freeze` work in place, also
-    on the signatures that a workflow holds. Combining and cloning create new signatures.
+    Combining and cloning create new signatures. Methods such as `set`, `link` and `freeze` change this signature in
+    place, and never one that it was created from. They also change a workflow that it was obtained from, as in
+    ``workflow.tasks[0]``, and one that it was put in, unless Celery would have copied it there.
 
     Args:
         task: A task, a task name, or the dictionary form of a signature.
@@ -99,12 +96,6 @@ class Signature(SignatureDict, Generic[R_co]):
     """Signature classes by node type, or by the name of the built-in task that they call."""
     _by_kind: ClassVar[dict[str, type[Signature[Any]]]] = {}
     """The classes added with `register_type`, by name."""
-    _copy_class: ClassVar[type[Signature[Any]] | None] = None
-    """The nearest primitive or registered class, which copies have. None stands for `Signature`."""
-    _primitive: ClassVar[str] = ""
-    """``chain``, ``group`` or ``chord``, or an empty string for a single task."""
-    _list_class: ClassVar[type[list[Any]]] = list
-    """The class of a workflow's `tasks` where Celery has a tuple. The compatibility package replaces it."""
 
     def __init__(
         self,
@@ -129,83 +120,20 @@ class Signature(SignatureDict, Generic[R_co]):
         if more:
             before: Mapping[str, Any] = given.get("options") or {}
             given["options"] = {**before, **more}
-        self._load(given)
-        if self["subtask_type"] and self.__class__ is Signature:
-            # The dictionary of a workflow needs the methods of that workflow's class.
-            workflow: Signature[Any] = Signature.from_dict(given, self._app)
-            self.__class__ = workflow.__class__
-            self.update(workflow)
-
-    def _load(self, given: Mapping[str, Any]) -> None:
-        """Take the contents of a dictionary form. Raises TypeError if it is invalid."""
-        kwargs = given.get("kwargs")
-        args = given.get("args")
-        if args is None:
-            args = ()
-        elif isinstance(args, list) or (follows_celery() and isinstance(args, Iterable)):
-            args = tuple(args)
-        as_node({**given, "args": args, "subtask_type": None if self.kind else given.get("subtask_type")})
-        self.update(
-            task=given.get("task"),
-            args=args,
-            kwargs={} if kwargs is None else kwargs,
-            options=dict(given.get("options") or {}),
-            subtask_type=self.kind or given.get("subtask_type"),
-            immutable=bool(given.get("immutable")),
-        )
+        self.stored_node = as_node(given)
+        if more or options:
+            self._follow_callbacks(given.get("options") or {})
 
     def __init_subclass__(cls, node: type[Any] | str | None = None, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
         if node is not None:
             Signature._class_of[node] = cls
-            cls._copy_class = cls
 
     @classmethod
     def of(cls, node: Node, app: AppLike | None = None) -> Signature[Any]:
         """Return a signature for `node`, of the class that matches the node's kind."""
         kind = node.task if isinstance(node, Leaf) else type(node)
-        made = Signature._class_of.get(kind, Signature)._blank(app)
-        try:
-            made._load_node(node)
-        except RecursionError:
-            raise EncodeError(E_NESTED) from None
-        return made
-
-    @staticmethod
-    def of_call(
-        task: str, args: tuple[Any, ...], kwargs: dict[str, Any], app: AppLike | None, immutable: bool = False
-    ) -> Signature[Any]:
-        """Return the signature of a single task, without the checks of the constructor."""
-        made: Signature[Any] = _new_dict(Signature)
-        made._app = app
-        fields = {
-            "task": task,
-            "args": args,
-            "kwargs": kwargs,
-            "options": {},
-            "subtask_type": None,
-            "immutable": immutable,
-        }
-        _fill_dict(made, fields)
-        return made
-
-    @classmethod
-    def _blank(cls: type[S], app: AppLike | None) -> S:
-        """Return an instance without keys. Subclasses have constructors with other parameters."""
-        made = dict.__new__(cls)
-        made._app = app
-        return made
-
-    def _load_node(self, node: Node) -> None:
-        """Take the contents of a node of this class's kind."""
-        assert isinstance(node, Leaf)
-        options = options_of_node(node)
-        if node.links:
-            options["link"] = [Signature.of(link, self._app) for link in node.links]
-        if node.errlinks:
-            options["link_error"] = [Signature.of(link, self._app) for link in node.errlinks]
-        values = (node.task, node.args, {**node.kwargs}, options, self.kind or None, node.immutable)
-        self.update(zip(KEYS, values, strict=True))
+        return Signature._class_of.get(kind, Signature).wrap_node(node, app)
 
     @staticmethod
     def register_type(name: str | None = None) -> Callable[[type[S]], type[S]]:
@@ -220,7 +148,6 @@ class Signature(SignatureDict, Generic[R_co]):
 
         def register(cls: type[S]) -> type[S]:
             cls.kind = name or cls.__name__
-            cls._copy_class = cls
             Signature._by_kind[cls.kind] = cls
             return cls
 
@@ -240,17 +167,26 @@ class Signature(SignatureDict, Generic[R_co]):
         Raises:
             TypeError: The dictionary does not describe a signature.
         """
-        kind = str(d.get("subtask_type"))
-        if kind == "chunks":
+        kind = d.get("subtask_type")
+        found = Signature._by_kind.get(kind) if isinstance(kind, str) else None
+        if found is None:
             return cast("S", Signature.of(as_node(d), app))
-        found = Signature._by_kind.get(kind) or Signature._class_of.get(_NODE_TYPES.get(kind, str(d.get("task"))))
-        made = (found or Signature)._blank(app)
-        try:
-            given = {**d, "options": _copy_option(d.get("options")), "kwargs": copy(d.get("kwargs"))}
-            made._load(given)
-        except RecursionError:
-            raise TypeError("not a signature: it contains itself or is nested too deeply") from None
-        return cast("S", made)
+        return cast("S", found.wrap_node(as_node({**d, "subtask_type": found.base_kind()}), app))
+
+    @classmethod
+    def wrap_node(cls, node: Node, app: AppLike | None) -> Signature[Any]:
+        """Return an instance of exactly this class for `node`, without calling `__init__`."""
+        made: Signature[Any] = cls.__new__(cls)
+        made.stored_node = node
+        made._app = app
+        return made
+
+    @classmethod
+    def base_kind(cls) -> str | None:
+        """Return the ``subtask_type`` of the primitive that this class extends, or None for a single task."""
+        nodes = {found: node for node, found in cls._class_of.items() if isinstance(node, type)}
+        node = next((nodes[base] for base in cls.__mro__ if base in nodes), None)
+        return None if node is None else node.__name__.lower()
 
     # attributes
 
@@ -264,28 +200,21 @@ class Signature(SignatureDict, Generic[R_co]):
         """The task object. Raises NotRegistered if the task is not registered in this process."""
         return self.app.tasks[self.task]
 
-    def parts(self) -> Sequence[Signature[Any]]:
-        """Return the signatures that a workflow holds, without callbacks."""
-        return ()
-
-    def callbacks(self, option: str) -> Sequence[Signature[Any]]:
-        """Return the signatures in the option ``link`` or ``link_error``, in which they replace plain dictionaries."""
-        held = self.options.get(option)
-        found = [as_signature(callback, self._app) for callback in as_signatures(held)]
-        if isinstance(held, list):
-            held[:] = found
-        elif held is not None:
-            self.options[option] = found
-        return found
-
-    def _is_empty(self) -> bool:
-        return False
+    def parts(self) -> tuple[Signature[Any], ...]:
+        """Return the component signatures, without callbacks. Changing one in place changes this signature."""
+        if not self.linked_parts:
+            linked_parts = tuple(Signature.of(node, self._app) for node in parts_of(self.node))
+            for part_index, part in enumerate(linked_parts):
+                part.container = self
+                part.part_index = part_index
+            self.linked_parts = linked_parts
+        return cast("tuple[Signature[Any], ...]", self.linked_parts)
 
     # calling
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Call the task directly in this process, as a plain function, and return its value."""
-        node = apply_partial(self.node, args, kwargs)
+        node = apply_partial(self._leaf(), args, kwargs)
         assert isinstance(node, Leaf)
         return self.type(*node.args, **node.kwargs)
 
@@ -368,34 +297,7 @@ class Signature(SignatureDict, Generic[R_co]):
             kwargs: Keyword arguments that override the stored ones.
             **options: Call options that override the stored ones. `link` and `link_error` add callbacks.
         """
-        made = self._copy(shares_members=follows_celery() and not (args or kwargs))
-        if follows_celery():  # its signatures may have further keys, which a clone does not get
-            for key in made.keys() - KEYS:
-                del made[key]
-        if args or kwargs:
-            made._add_arguments(args or (), kwargs or {})
-        for name in CALLBACK_OPTIONS:
-            for callback in as_signatures(options.pop(name, None)):
-                made._add_callback(name, callback)
-        made._merge_options(options)
-        return made
-
-    def _copy(self: S, shares_members: bool = False) -> S:
-        """Return a copy of all that the signature holds. With `shares_members`, groups keep theirs, as in Celery."""
-        made: S = _new_dict(self._copy_class or Signature)
-        made._app = self._app
-        fields = {**self}
-        fields["kwargs"] = {**(fields["kwargs"] or {})}
-        try:
-            fields["options"] = _copy_option(fields["options"]) if fields["options"] else {}
-        except RecursionError:
-            raise EncodeError(E_NESTED) from None
-        _fill_dict(made, fields)
-        return made
-
-    def _add_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        if not self["immutable"]:
-            self.update(args=(*args, *self["args"]), kwargs={**self["kwargs"], **kwargs})
+        return self._copy_with_node(_with_options(apply_partial(self.node, tuple(args or ()), kwargs), options))
 
     partial = clone
 
@@ -412,10 +314,9 @@ class Signature(SignatureDict, Generic[R_co]):
             kwargs: The new keyword arguments, or None to keep the stored ones.
             options: The new call options, or None to keep the stored ones.
         """
-        made = self.clone()
-        given = {"args": args, "kwargs": kwargs, "options": options}
-        made._load({**made, **{key: value for key, value in given.items() if value is not None}})
-        return made
+        given = self.__json__()
+        given.update({k: v for k, v in (("args", args), ("kwargs", kwargs), ("options", options)) if v is not None})
+        return self._copy_with_node(as_node(given))
 
     @overload  # type: ignore[override]
     def __or__(self, other: Signature[R2]) -> chain[R2]: ...
@@ -425,29 +326,13 @@ class Signature(SignatureDict, Generic[R_co]):
     def __or__(self, other: Mapping[str, Any]) -> chain[Any]: ...
     def __or__(self, other: Any) -> Any:
         """Return a chain that passes this signature's result to `other`. After a group, `other` is a chord's body."""
-        if type(other) is Signature and other._app is self._app:
-            return self._followed_by(other, self._app)
         other = signature_if_task(other)
         if not isinstance(other, Mapping):
             return NotImplemented
-        return self._followed_by(as_signature(other, self._app), find_app((self, other)))
-
-    def _followed_by(self, other: Signature[Any], app: AppLike | None) -> Signature[Any]:
-        steps = self._as_steps()
-        for step in other._as_steps():
-            append_step(steps, step, app)
-        made: chain[Any] = _new_dict(Signature._class_of[Chain])
-        made._app = app
-        made._hold({"tasks": self._list_class(steps)}, {})
-        return made
-
-    def _as_steps(self) -> list[Signature[Any]]:
-        """Return the steps that the signature contributes to a longer chain."""
-        return [self]
-
-    def _is_header(self) -> bool:
-        """Return whether a step that follows this one is the body of a chord."""
-        return False
+        nodes = (self.node, as_node(other))
+        workflow = Signature.of(concatenate(*nodes), find_app((self, other)))
+        workflow.linked_sources = sources_of((self, other), nodes, _copied_operands(*nodes))
+        return workflow
 
     def __ior__(self, other: Any) -> Any:  # type: ignore[misc]
         """Treat ``a |= b`` as ``a = a | b``, leaving the original signature unchanged."""
@@ -463,27 +348,20 @@ class Signature(SignatureDict, Generic[R_co]):
 
         Args:
             immutable: Whether the signature is immutable, or None to leave that unchanged.
-            **options: Call options, as for `Task.apply_async`. `link` and `link_error` replace the callbacks in
-                this signature's own options.
+            **options: Call options, as for `Task.apply_async`. On a single task, `link` and `link_error` replace the
+                existing callbacks.
 
         Returns:
             This signature.
         """
-        if immutable is not None:
-            self.set_immutable(immutable)
-        self._merge_options(options)
+        node = self.node if immutable is None else set_immutable(self.node, immutable)
+        self.set_node(_with_options(node, options, replace_links=True))
+        self._follow_callbacks(options)
         return self
-
-    def _merge_options(self, later: Mapping[str, Any]) -> None:
-        if later:
-            options = self.options
-            merged = merge_node_options(options, later)
-            options.clear()
-            options.update(merged)
 
     def set_immutable(self, immutable: bool) -> None:
         """Set whether the signature ignores the result of the previous task and any arguments given later."""
-        self["immutable"] = immutable
+        self.set_node(set_immutable(self.node, immutable))
 
     def link(self, callback: C) -> C:
         """Add a callback that runs after success, with the result as its first argument.
@@ -497,7 +375,8 @@ class Signature(SignatureDict, Generic[R_co]):
         Returns:
             The callback. Use the original signature, not this value, to send the task.
         """
-        self._add_callback("link", callback)
+        self.set_node(add_link(self.node, as_node(callback)))
+        self._follow_callbacks({"link": callback})
         return callback
 
     def link_error(self, errback: C) -> C:
@@ -518,16 +397,10 @@ class Signature(SignatureDict, Generic[R_co]):
 
     def on_error(self: S, errback: Mapping[str, Any]) -> S:
         """Add an error callback like `link_error`, but return this signature so that calls can be chained."""
-        self._add_callback("link_error", errback)
+        on_headers = has_chord(self.node) and bool(self.app.conf["task_allow_error_cb_on_chord_header"])
+        self.set_node(add_error_link(self.node, as_node(errback), on_headers=on_headers))
+        self._follow_callbacks({"link_error": errback})
         return self
-
-    def _add_callback(self, option: str, callback: Mapping[str, Any]) -> None:
-        added = as_signature(callback, self._app)
-        held = self.options.get(option)
-        if not isinstance(held, list):
-            held = self.options[option] = [*as_signatures(held)]
-        if added not in held:
-            held.append(added)
 
     def stamp(self: S, visitor: StampingVisitor | None = None, append_stamps: bool = False, **headers: Any) -> S:
         """Add stamps to all messages of this signature and its callbacks. Tasks can be revoked by their stamps.
@@ -540,17 +413,16 @@ class Signature(SignatureDict, Generic[R_co]):
         Returns:
             This signature.
         """
-        from celeriac.canvas.stamping import Stamper
+        from celeriac.canvas.stamping import stamp_node
 
-        self._copy_repeated(set())
-        Stamper(visitor, append_stamps).stamp(self, headers)
+        self.set_node(stamp_node(self.node, partial(Signature.of, app=self._app), visitor, append_stamps, headers))
         return self
 
     def flatten_links(self) -> list[Signature[Any]]:
         """Return this signature and all its success callbacks, recursively."""
         found: list[Signature[Any]] = [self]
-        for link in self.callbacks("link"):
-            found.extend(link.flatten_links())
+        for link in self.node.links if isinstance(self.node, Leaf) else ():
+            found.extend(Signature.of(link, self._app).flatten_links())
         return found
 
     def freeze(
@@ -563,8 +435,6 @@ class Signature(SignatureDict, Generic[R_co]):
         group_index: int | None = None,
     ) -> AsyncResult[R_co]:
         """Assign the ids that the signature and all its parts will be sent with.
-
-        Later changes still apply, and keep the ids. A group or a chord's header first replaces its members by copies.
 
         Args:
             _id: The id to use. By default a new one is generated.
@@ -584,18 +454,12 @@ class Signature(SignatureDict, Generic[R_co]):
             "parent_id": parent_id,
             "group_index": group_index,
         }
-        task_id = None if keeps_own_id(self.node) else _id
-        self._merge_options({name: value for name, value in position.items() if value is not None})
-        self._copy_repeated({id(callback) for callback in _within_callbacks(self)})
-        self._assign_ids(task_id)
-        return cast("AsyncResult[R_co]", build_result(freeze(self.node, new_id), self.app))
-
-    def _copy_repeated(self, seen: builtins.set[int]) -> None:
-        """Replace each part whose `id()` has been seen by a copy, so that every use can get values of its own."""
-
-    def _assign_ids(self, task_id: str | None) -> None:
-        """Give an id to every task and group that has none. `task_id` replaces that of the signature's result."""
-        self.options["task_id"] = task_id or self.options.get("task_id") or new_id()
+        make: NewId = new_id
+        node = apply_partial(self.node, options={name: value for name, value in position.items() if value is not None})
+        self.set_node(freeze(node, make, None if keeps_own_id(node) else _id))
+        if isinstance(node, Group):
+            self.linked_sources = ()  # as in Celery, a frozen group has copies of its members
+        return cast("AsyncResult[R_co]", build_result(self.node, self.app))
 
     @property
     def graph(self) -> Drawing:
@@ -607,9 +471,7 @@ class Signature(SignatureDict, Generic[R_co]):
     def __eq__(self, other: object) -> bool:
         if isinstance(other, Signature):
             return bool(self.node == other.node)
-        if not isinstance(other, Mapping):
-            return NotImplemented
-        return other in ({**self}, self.__json__())
+        return self.__json__() == other if isinstance(other, Mapping) else NotImplemented
 
     def __ne__(self, other: object) -> bool:
         return not self == other
@@ -617,69 +479,56 @@ class Signature(SignatureDict, Generic[R_co]):
     __hash__ = None  # type: ignore[assignment]
 
     def __copy__(self: S) -> S:
-        return self._copy()
+        return self._copy_with_node(self.node)
 
     def __deepcopy__(self: S, memo: dict[int, Any]) -> S:
-        made = self._copy()
-        made.update(deepcopy({**made}, memo))
-        return made
+        return self._copy_with_node(deepcopy(self.node, memo))
 
     def __reduce__(self) -> tuple[Any, ...]:
         return (_unpickled, (self.__json__(),))
 
     def __repr__(self) -> str:
-        arguments = [repr(arg) for arg in self.args]
-        arguments += (f"{name}={value!r}" for name, value in self.kwargs.items())
-        return f"{self.task}({', '.join(arguments)})"
+        leaf = self._leaf()
+        arguments = [repr(arg) for arg in leaf.args]
+        arguments += (f"{name}={value!r}" for name, value in leaf.kwargs.items())
+        return f"{leaf.task}({', '.join(arguments)})"
+
+    def _leaf(self) -> Leaf:
+        assert isinstance(self.node, Leaf)
+        return self.node
+
+    def _copy_with_node(self: S, node: Node) -> S:
+        return cast("S", self.wrap_node(node, self._app) if self.kind else Signature.of(node, self._app))
 
 
-def as_signature(part: Any, app: AppLike | None) -> Signature[Any]:
-    """Return a signature itself, or a new one for a task or a dictionary form. Raises TypeError for anything else."""
-    if issubclass(type(part), Signature):  # `isinstance` would accept a mock
-        return part  # type: ignore[no-any-return]
-    part = signature_if_task(part)
-    if issubclass(type(part), Mapping):
-        return Signature.from_dict(part, getattr(part, "_app", app))._copy()
-    return Signature.of(as_node(part), app)
+def _copied_operands(left: Node, right: Node) -> tuple[int, ...]:
+    """Return the indexes of the operands that Celery copies in ``left | right``."""
+    if isinstance(left, Group):
+        return (0,)
+    shares_left = isinstance(left, Leaf) or (isinstance(left, Chord) and isinstance(right, (Chain, Group)))
+    copied = () if shares_left else (0,)
+    return (*copied, 1) if isinstance(right, Chain) else copied
 
 
-def append_step(steps: list[Signature[Any]], step: Signature[Any], app: AppLike | None) -> None:
-    """Add a step to those of a new chain. After a group, it becomes the body of a chord."""
-    if steps and steps[-1]._is_header():
-        steps[-1] = steps[-1]._followed_by(step, app)
-    else:
-        steps.append(step)
-
-
-def options_of_node(node: Node) -> dict[str, Any]:
-    """Return a copy of a node's options, with dictionaries in place of the nodes among them."""
-    options = {**node.options}
-    if options.get("chain") is not None:
-        options["chain"] = plain_list(options["chain"])
-    if options.get("chord") is not None:
-        options["chord"] = plain(options["chord"])
-    return options
-
-
-def _copy_option(value: Any) -> Any:
-    """Copy signatures, lists and dictionaries at any depth. Other values, such as a connection, are shared."""
-    if type(value) is dict:
-        return {name: _copy_option(item) for name, item in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(map(_copy_option, value))
-    return value._copy() if issubclass(type(value), Signature) else value
-
-
-def _within_callbacks(signature: Signature[Any], is_callback: bool = False) -> Iterator[Signature[Any]]:
-    """Yield the callbacks of a signature and of its parts, and all signatures that those hold."""
-    if is_callback:
-        yield signature
-    for part in signature.parts():
-        yield from _within_callbacks(part, is_callback)
-    for option in CALLBACK_OPTIONS:
-        for callback in as_signatures(signature.options.get(option)):
-            if isinstance(callback, Signature):
-                yield from _within_callbacks(callback, is_callback=True)
+def _with_options(node: Node, options: Mapping[str, Any], *, replace_links: bool = False) -> Node:
+    """Return the node with `options` applied. Callbacks are added; with `replace_links` they replace a task's own."""
+    if not options:
+        return node
+    own = dict(options)
+    callbacks = own.pop("link", None)
+    errbacks = own.pop("link_error", None)
+    node = apply_partial(node, options=own)
+    if replace_links and isinstance(node, Leaf):
+        node = replace(
+            node,
+            links=node.links if callbacks is None else (),
+            errlinks=node.errlinks if errbacks is None else (),
+        )
+    for callback in as_signatures(callbacks):
+        node = add_link(node, as_node(callback))
+    for errback in as_signatures(errbacks):
+        node = add_error_link(node, as_node(errback))
+    return node
 
 
 def _unpickled(mapping: Mapping[str, Any]) -> Signature[Any]:

@@ -6,7 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from celeriac._core.model.canvas import as_signatures
+from msgspec.structs import replace
+
+from celeriac._core.model.canvas import Chain, Chord, Group, Leaf, Node, as_signatures, parts_of
 
 if TYPE_CHECKING:
     from celeriac.canvas.signature import Signature
@@ -45,11 +47,15 @@ class StampingVisitor(ABC):
 
     def on_chord_header_start(self, sig: Signature[Any], **header: Any) -> Headers | None:
         """Return the stamps for a whole chord. Called before its header is visited; defaults to `on_group_start`."""
-        return self.on_group_start(sig.parts()[0], **header)
+        node = sig.node
+        assert isinstance(node, Chord)
+        return self.on_group_start(sig.of(node.header, sig.app), **header)
 
     def on_chord_header_end(self, sig: Signature[Any], **header: Any) -> None:
         """Handle the end of a chord's header. Defaults to `on_group_end`."""
-        self.on_group_end(sig.parts()[0], **header)
+        node = sig.node
+        assert isinstance(node, Chord)
+        self.on_group_end(sig.of(node.header, sig.app), **header)
 
     def on_chord_body(self, sig: Signature[Any], **header: Any) -> Headers | None:
         """Return the stamps for the body of a chord."""
@@ -64,6 +70,25 @@ class StampingVisitor(ABC):
         return {}
 
 
+def stamp_node(
+    node: Node,
+    to_signature: Callable[[Node], Signature[Any]],
+    visitor: StampingVisitor | None,
+    append: bool,
+    given: Headers,
+) -> Node:
+    """Return the node with stamps added to all its tasks and their callbacks.
+
+    Args:
+        node: The workflow to stamp.
+        to_signature: Converts a node to the signature that the visitor receives.
+        visitor: Adds stamps for each part. The body of a chord is stamped only if there is a visitor.
+        append: Collect repeated values of a stamp in a list, instead of keeping the last one.
+        given: The stamps for all tasks.
+    """
+    return _Stamper(to_signature, visitor, append).stamp(node, _add_stamps(given, {}, append))
+
+
 class _NullVisitor(StampingVisitor):
     """A visitor that adds no stamps."""
 
@@ -71,61 +96,55 @@ class _NullVisitor(StampingVisitor):
         return None
 
 
-class Stamper:
-    """Adds stamps to the tasks of a workflow and to their callbacks, in place.
+class _Stamper:
+    """One stamping pass over a workflow."""
 
-    Args:
-        visitor: Adds stamps for each part. The body of a chord is stamped only if there is a visitor.
-        append: Collect repeated values of a stamp in a list, instead of keeping the last one.
-    """
-
-    def __init__(self, visitor: StampingVisitor | None, append: bool) -> None:
+    def __init__(
+        self, to_signature: Callable[[Node], Signature[Any]], visitor: StampingVisitor | None, append: bool
+    ) -> None:
+        self._to_signature = to_signature
         self._visitor = _NullVisitor() if visitor is None else visitor
         self._with_bodies = visitor is not None
         self._append = append
 
-    def stamp(self, sig: Signature[Any], given: Headers) -> None:
-        """Stamp a signature and all that it holds with `given`, and with what the visitor adds."""
+    def stamp(self, node: Node, given: Headers) -> Node:
         visitor = self._visitor
-        given = _add_stamps(given, {}, self._append)
-        primitive = sig._primitive  # noqa: SLF001 - this implements `Signature.stamp`
-        if primitive == "chord":
-            self._stamp_chord(sig, given)
-        elif primitive:
-            is_chain = primitive == "chain"
-            given = self._visit(sig, given, visitor.on_chain_start if is_chain else visitor.on_group_start)
-            self.stamp_callbacks(sig, given)
-            for part in sig.parts():
-                self.stamp(part, given)
-            end = visitor.on_chain_end if is_chain else visitor.on_group_end
-            end(sig, **given)
-        else:
-            self.stamp_callbacks(sig, given)
-            given = self._visit(sig, given, visitor.on_signature)
-            sig.options.update(_stamp_options(sig.options, given, self._append))
+        if isinstance(node, Leaf):
+            links = tuple(self._stamp_callback(link, given, visitor.on_callback) for link in node.links)
+            errlinks = tuple(self._stamp_callback(link, given, visitor.on_errback) for link in node.errlinks)
+            node, given = self._visit(replace(node, links=links, errlinks=errlinks), given, visitor.on_signature)
+            stamped: Node = replace(node, options=_stamp_options(node.options, given, self._append))
+            return stamped
+        if isinstance(node, Chord):
+            return self._chord(node, given)
+        is_chain = isinstance(node, Chain)
+        start = visitor.on_chain_start if is_chain else visitor.on_group_start
+        node, given = self._visit(node, given, start)
+        parts = tuple(self.stamp(part, given) for part in parts_of(node))
+        end = visitor.on_chain_end if is_chain else visitor.on_group_end
+        end(self._to_signature(node), **given)
+        return replace(node, steps=parts) if isinstance(node, Chain) else replace(node, members=parts)
 
-    def stamp_callbacks(self, sig: Signature[Any], given: Headers) -> None:
-        """Stamp the callbacks and error callbacks in the signature's own options."""
-        for option, hook in (("link", self._visitor.on_callback), ("link_error", self._visitor.on_errback)):
-            for callback in sig.callbacks(option):
-                self.stamp(callback, self._visit(callback, given, hook))
-
-    def _stamp_chord(self, sig: Signature[Any], given: Headers) -> None:
+    def _chord(self, node: Chord, given: Headers) -> Node:
         visitor = self._visitor
-        given = self._visit(sig, given, visitor.on_chord_header_start)
-        self.stamp_callbacks(sig, given)
-        header, *bodies = sig.parts()
-        self.stamp_callbacks(header, given)
-        for member in header.parts():
-            self.stamp(member, given)
-        visitor.on_chord_header_end(sig, **given)
-        if self._with_bodies and bodies:
-            given = self._visit(sig, given, visitor.on_chord_body)
-            self.stamp(bodies[0], given)
+        _, given = self._visit(node, given, visitor.on_chord_header_start)
+        header = Group(tuple(self.stamp(member, given) for member in node.header.members), node.header.options)
+        node = replace(node, header=header)
+        visitor.on_chord_header_end(self._to_signature(node), **given)
+        if not self._with_bodies:
+            return node
+        _, given = self._visit(node, given, visitor.on_chord_body)
+        return replace(node, body=self.stamp(node.body, given))
 
-    def _visit(self, sig: Signature[Any], given: Headers, hook: Callable[..., Headers | None]) -> Headers:
-        """Call a visitor method, and return the stamps with those that it adds."""
-        return _add_stamps(given, hook(sig, **given) or {}, self._append)
+    def _stamp_callback(self, node: Node, given: Headers, hook: Callable[..., Headers | None]) -> Node:
+        node, given = self._visit(node, given, hook)
+        return self.stamp(node, given)
+
+    def _visit(self, node: Any, given: Headers, hook: Callable[..., Headers | None]) -> tuple[Any, Headers]:
+        """Call a visitor method. Return the node, which the visitor may have changed, and its stamps."""
+        sig = self._to_signature(node)
+        added = hook(sig, **given)
+        return sig.node, _add_stamps(given, added or {}, self._append)
 
 
 def _add_stamps(given: Mapping[str, Any], more: Mapping[str, Any], append: bool) -> Headers:

@@ -19,8 +19,7 @@ from celeriac._core.model.chords import ChordHeader
 from celeriac._core.model.derived_ids import DerivedIds
 from celeriac._core.model.errors import EncodeError
 from celeriac._core.rules.workflow.build import flatten, split_chord
-from celeriac._core.rules.workflow.start import StartAction, freeze_members, streamed_starts, with_distinct_ids
-from celeriac._core.wire.signatures import plain_list
+from celeriac._core.rules.workflow.start import StartAction, freeze_members, streamed_starts
 from celeriac.canvas.mapping import as_node, signature_if_task
 from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import (
@@ -55,10 +54,6 @@ class HeaderSource:
         while index < len(self._members) or self._read_next():
             yield self._members[index]
             index += 1
-
-    def __json__(self) -> Any:
-        """Return all members, for a serializer that finds this object in the dictionary of a chord."""
-        return plain_list([*self])
 
     def _read_next(self) -> bool:
         if self._error is not None:  # a generator that has raised looks exhausted, which would cut the header short
@@ -186,9 +181,7 @@ def stream_chord(
     def members_to_send() -> Iterator[Node]:
         parts = (_prepare_part(app, part, is_encrypted=is_encrypted) for part in source)
         flat_members = flatten(parts, header.options)
-        member_ids = DerivedIds.random()
-        frozen_members = freeze_members(flat_members, member_ids, app._celeriac.result_consumer.address())
-        for member in with_distinct_ids(frozen_members, member_ids):
+        for member in freeze_members(flat_members, DerivedIds.random(), app._celeriac.result_consumer.address()):
             members.append(member)
             yield apply_partial(member, args, kwargs) if args or kwargs else member
 

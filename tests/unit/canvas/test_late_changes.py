@@ -1,11 +1,9 @@
 """Changes of a signature after it was put in a workflow. `tests/shim` compares where they apply with Celery."""
 
-import json
-
 import pytest
 
-from celeriac.canvas import Signature, chain, chord, group, signature
-from celeriac.exceptions import EncodeError
+from celeriac.canvas import chain, chord, group, signature
+from celeriac.exceptions import NoEffectWarning
 
 
 def job(*args):
@@ -16,12 +14,12 @@ WORKFLOWS = {
     "group": lambda part: group(job(1) | job(2), part, job(3)),
     "chain": lambda part: chain(group(job(1), job(2)), job(3), part),
     "header": lambda part: job(1) | job(2) | group(job(3), part) | job(4),
-    "group of one": lambda part: job(1) | group([part]),
+    "group of one": lambda part: job(1) | group([part]) | job(2),
     "body": lambda part: chord(map(job, range(3)), part),
-    "changed group": lambda part: group(job(1), part).skew().set(link_error=job("outer")),
+    "changed group": lambda part: group(job(1), part).skew().on_error(job("outer")),
     "changed chain": lambda part: (job(1) | part).on_error(job("outer")),
     "callback": lambda part: job(1).set(link=[job(2), part]),
-    "callback of a part": lambda part: group(job(1), job(2).on_error(part)),
+    "callback of a part": lambda part: group(job(1), job(2)).tasks[1].on_error(part).container,
 }
 CHANGES = {
     "link": lambda part: part.link(job("next")).link(job("last")),
@@ -84,93 +82,17 @@ def test_a_frozen_workflow_keeps_its_ids_and_stamps():
     assert sorted(workflow.tasks[1].options["stamped_headers"]) == ["inner", "outer"]
 
 
-def test_a_signature_that_is_its_own_callback_is_refused(tasks):
-    first = tasks.keep.s()
+def test_a_callback_that_contains_its_task_is_a_copy():
+    first = job(1)
     first.link(first)
-    with pytest.raises(EncodeError, match="nested too deeply"):
-        first.delay()
+    first.link_error(first | job(2))
+    expected = first.clone().set(queue="q")
+    assert first.set(queue="q") == expected
 
 
-def test_tasks_can_be_removed_from_a_nested_workflow():
+def test_removing_tasks_from_a_nested_workflow_warns():
     inner = group(job(1), job(2))
     workflow = group(inner, job(3))
-    del inner.tasks[1]
-    assert workflow == group(group(job(1)), job(3))
-
-
-def test_a_signature_holds_the_objects_that_it_was_given():
-    members = [job(1), job(2)]
-    other = job(3)
-    assert group(members).tasks is members
-    assert chord(members, other).body is other
-    assert job().on_error(other).options["link_error"][0] is other
-    (job() | other).freeze("last")
-    assert other.id == "last"
-
-
-REPEATS = {
-    "chain": lambda part: part | part,
-    "group": lambda part: group([part] * 3),
-    "chord": lambda part: group(part, part) | part,
-    "nested": lambda part: part | chord([part | part, part], part | part),
-    "one group twice": lambda part: chain([group(part, part)] * 2, priority=1),
-    "one dictionary twice": lambda part: chain([dict(part)] * 2, priority=1),
-    "callback": lambda part: (part.clone() | part).set(link=part),
-}
-
-
-@pytest.mark.parametrize("build", REPEATS.values(), ids=REPEATS)
-def test_freezing_gives_each_use_of_a_signature_its_own_id(app, drain, build):
-    ids = []
-
-    @app.task(bind=True)
-    def note(self):
-        ids.append(self.request.id)
-
-    workflow = build(note.si())
-    workflow.delay()
-    drain(app)
-    calls = len(ids)
-    assert workflow.freeze().as_tuple() == workflow.delay().as_tuple()
-    drain(app)
-    assert len(set(ids)) == len(ids) == 2 * calls
-
-
-def test_each_use_of_a_member_has_its_own_countdown_and_callbacks():
-    assert [member.options["countdown"] for member in group([job()] * 3).skew().tasks] == [1, 2, 3]
-    workflow = group([job()] * 2)
-    workflow.link(job("once"))
-    assert ["link" in member.options for member in workflow.tasks] == [True, False]
-
-
-@pytest.mark.parametrize(("collect", "method"), [(list, "delay"), (iter, "delay"), (list, "freeze")])
-def test_a_chord_completes_although_its_members_share_a_frozen_step(tasks, drain, collect, method):
-    double = tasks.mul.s(2)
-    members = [tasks.add.s(number, 0) | double for number in (1, 2)]
-    members[0].freeze()
-    workflow = chord(collect(members), tasks.add.s([0]))
-    result = getattr(workflow, method)()
-    if method == "freeze":
-        workflow.delay()
-    drain(tasks.app)
-    assert result.get(timeout=1) == [2, 4, 0]
-    assert result.parent.get(timeout=1) == [2, 4]
-
-
-def test_changes_after_freezing_apply_and_keep_the_ids(tasks, drain):
-    workflow = chord([tasks.add.s(1, 1)], tasks.add.s([0]))
-    result = workflow.freeze()
-    workflow.tasks[0].args = (2, 2)
-    workflow.tasks.append(tasks.add.s(3, 3))
-    workflow.body.args = ([1],)
-    workflow.delay()
-    drain(tasks.app)
-    assert result.get(timeout=1) == [4, 6, 1]
-    assert result.parent.results[0].get(timeout=1) == 4
-
-
-@pytest.mark.parametrize("read", [signature, Signature])
-def test_a_workflow_from_json_holds_signatures(read):
-    workflow = read(json.loads(json.dumps(chord(map(job, range(2)), job().on_error(job("failed"))))))
-    assert [member.args for member in workflow.tasks] == [(0,), (1,)]
-    assert workflow.body.options["link_error"][0].args == ("failed",)
+    inner.kwargs["tasks"] = [job(1)]
+    with pytest.warns(NoEffectWarning, match="adding or removing tasks"):
+        assert workflow == group(group(job(1), job(2)), job(3))

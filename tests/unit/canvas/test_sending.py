@@ -271,10 +271,10 @@ def test_the_values_of_a_signature_travel_as_plain_data(app, drain, serializer):
     def run(*values, **_):
         received.extend(values)
 
-    work = run.s(size=1).set(link=[run.s("after")])
+    work = run.s(size=1).set(link=run.s("after"))
     run.delay(work.kwargs, work.options["link"])
     drain(app)
-    assert received == [{"size": 1}, [run.s("after").__json__()]]
+    assert received == [{"size": 1}, [dict(run.s("after"))]]
 
 
 @pytest.mark.parametrize("serializer", ["json", "msgpack", "yaml", "pickle"])

@@ -67,11 +67,11 @@ def test_a_visitor_stamps_each_part_and_is_called_in_order(tasks):
     work = chain(tasks.add.s(1, 1), chord([tasks.mul.s(2)], tasks.keep.s()))
     work.link(tasks.on_error.s())
     first, joined = work.stamp(visitor=visitor, tenant="acme").tasks
-    assert visitor.seen == ["chain", "t.on_error", "t.add", "group", "t.mul", "group end", "body", "t.keep"]
+    assert visitor.seen == ["chain", "t.add", "group", "t.mul", "group end", "body", "t.on_error", "t.keep"]
     assert stamps_of(first) == {"tenant": "acme", "line": 1, "name": "t.add"}
     assert first.options["headers"] == {"origin": "visitor"}
     assert stamps_of(joined.tasks[0]) == {"tenant": "acme", "line": 1, "side": 1, "name": "t.mul"}
-    (link,) = work.options["link"]
+    (link,) = joined.body.options["link"]
     assert link["options"]["linked"] is True
 
 

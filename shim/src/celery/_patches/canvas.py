@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -11,12 +12,15 @@ from msgspec.structs import replace
 import celeriac
 from celeriac import Signature, chain, chord, chunks, group, xmap, xstarmap
 from celeriac._client.maps import expands
-from celeriac._core.model.canvas import as_signatures
+from celeriac._core.model.canvas import Chain, Leaf, as_signatures
 from celeriac._core.model.tolerance import warn_no_effect
 from celeriac._core.rules.options import ADDRESS
+from celeriac._core.rules.workflow.changes import count_tasks
 from celeriac.app.base import Celeriac
+from celeriac.canvas.chord_signature import build_header_group
+from celeriac.canvas.mapping import ObservedList, as_node
 from celeriac.canvas.sending import send_node
-from celeriac.canvas.stamping import Stamper
+from celeriac.canvas.sources import add_source, rearrange
 from celery._attributes import extends
 
 _apply = Signature.apply
@@ -38,27 +42,40 @@ def _option(name: str, attribute: Any) -> property:
     return attribute.setter(lambda self, value: self.options.__setitem__(name, value))
 
 
-class _Tasks(list[Any]):
-    """A list that equals a tuple of its items, because Celery's `tasks` is often a tuple, and tests compare it so."""
+class _Parts(ObservedList):
+    """``workflow.tasks``: a list whose changes are written to the workflow."""
 
     def __eq__(self, other: object) -> bool:
+        # Celery's is a tuple or a list, depending on how the workflow was built.
         return super().__eq__(list(other) if isinstance(other, tuple) else other)
 
     def __ne__(self, other: object) -> bool:
         return not self == other
 
-    __hash__ = None
+    __hash__ = None  # type: ignore[assignment]
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return (list, (list(self),))
 
-    def __json__(self) -> list[Any]:
-        return list(self)
+def _tasks(attribute: Any, field: str, build: Callable[[Any], Any]) -> property:
+    """Return `tasks` as a list that can be changed or assigned. `build` makes the value of the node's `field`."""
+
+    def assign(self: Any, tasks: Iterable[Any]) -> None:
+        parts = list(tasks)
+        nodes = tuple(map(as_node, parts))
+        own_parts = {id(part) for part in attribute.fget(self)}
+        rearrange(self, replace(self.node, **{field: build(nodes)}))
+        position = 0
+        for part, node in zip(parts, nodes, strict=True):
+            if id(part) not in own_parts:
+                add_source(self, part, position=position)
+            position += count_tasks(node)
+
+    return property(
+        lambda self: _Parts(partial(attribute.fget, self), partial(assign, self)), assign, doc=attribute.__doc__
+    )
 
 
 @extends(Signature)
 class _Signature:
-    _list_class = _Tasks
     TYPES = ChainMap(Signature._by_kind, _BUILT_IN_TYPES)  # noqa: RUF012, SLF001
     task, subtask_type = _key("task", Signature.task), _key("subtask_type", Signature.subtask_type)
     id = _option("task_id", Signature.id)
@@ -76,7 +93,7 @@ class _Signature:
     def reprcall(self: Any, *args: Any, **kwargs: Any) -> str:
         """Return the call as text, with further arguments."""
         args, kwargs, _ = self._merge(args, kwargs, force=True)
-        return repr(Signature.of_call(self.task, args, kwargs, None))
+        return repr(Signature.wrap_node(Leaf(self.task, args, kwargs), None))
 
     def append_to_list_option(self: Any, key: str, value: Any) -> Any:
         """Add a value to the list in an option, unless it is there, and return the value."""
@@ -89,17 +106,24 @@ class _Signature:
         self.options[key] = [*as_signatures(self.options.get(key)), *as_signatures(value)]
 
     def stamp_links(self: Any, visitor: Any, append_stamps: bool = False, **headers: Any) -> None:
-        """Stamp the signature's callbacks and error callbacks, but not its tasks."""
-        Stamper(visitor, append_stamps).stamp_callbacks(self, headers)
+        """Stamp the callbacks and error callbacks of each task, but not the tasks."""
+        for part in self.parts():
+            part.stamp_links(visitor, append_stamps, **headers)
+        if isinstance(self.node, Leaf):
+            stamped = self.clone().stamp(visitor, append_stamps, **headers).node
+            self.set_node(replace(self.node, links=stamped.links, errlinks=stamped.errlinks))
 
 
 @extends(chain)
 class _Chain:
+    tasks = _tasks(chain.tasks, "steps", tuple)
     id = _option("task_id", chain.id)
 
 
 @extends(group)
 class _Group:
+    tasks = _tasks(group.tasks, "members", tuple)
+
     def link(self: Any, sig: Any) -> Any:
         """Add a callback, as `Signature.link` does."""
         return Signature.link(self, sig)
@@ -136,13 +160,13 @@ def _is_expanded(workflow: Any) -> bool:
 
 @extends(chord)
 class _Chord:
+    tasks = _tasks(chord.tasks, "header", build_header_group)
     id = _option("task_id", chord.id)
 
-    @chord.tasks.getter  # type: ignore[attr-defined, untyped-decorator]
-    def tasks(self: Any) -> Any:
-        """The header: a list, or a group once it is frozen."""
-        header = self.parts()[0]
-        return header if header.id else header.tasks
+    @chord.body.setter  # type: ignore[attr-defined, untyped-decorator]
+    def body(self: Any, body: Mapping[str, Any] | None) -> None:
+        rearrange(self, replace(self.node, body=Chain() if body is None else as_node(body)))
+        add_source(self, body, position=count_tasks(self.node.header))
 
     def apply(
         self: Any, args: Any = None, kwargs: Any = None, propagate: bool = True, body: Any = None, **options: Any

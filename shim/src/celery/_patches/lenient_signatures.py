@@ -7,28 +7,78 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, NoReturn
 
+from msgspec.structs import replace
+
 from celeriac import Signature, chain, chord, group
-from celeriac._core.model.canvas import Chord, Group, Leaf, Node
+from celeriac._core.model.canvas import Leaf, Node
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.rules.options import CHECKS
 from celeriac._core.wire.signatures import KEYS, node_of
 from celeriac.app.base import Celeriac
-from celeriac.canvas.mapping import REPAIR_HOOKS
-from celeriac.canvas.primitives import Composite, collect_parts
+from celeriac.canvas.mapping import REPAIR_HOOKS, NodeMapping
+from celeriac.canvas.primitives import collect_parts
 from celery._attributes import extends
 
 _INVALID = "invalid_signature"
 """The option that holds the reason why a signature cannot be sent."""
+_NO_TASK = "<no task>"
+"""The name in the node of a signature whose task is None."""
+_set_item, _get_item = NodeMapping.__setitem__, NodeMapping.__getitem__
 _initialize, _from_dict = Signature.__init__, Signature.from_dict.__func__  # type: ignore[attr-defined]
 _initialize_chain = chain.__init__
+
+
+@extends(NodeMapping)
+class _NodeMapping:
+    def __setitem__(self: Any, key: str, value: Any) -> None:
+        """Set a key. One that is not part of a signature stays on this object, and is neither cloned nor sent."""
+        if key == "task" and _lacks_task(self):
+            self.set_node(replace(self.node, options={k: v for k, v in self.node.options.items() if k != _INVALID}))
+        elif key == "options" and _lacks_task(self):
+            value = {**(value or {}), _INVALID: self.node.options[_INVALID]}
+        elif key == "subtask_type" and value == self.kind:
+            return
+        (_set_item if key in KEYS else dict.__setitem__)(self, key, value)
+
+    def __getitem__(self: Any, key: str) -> Any:
+        if key == "task" and _lacks_task(self):
+            return None
+        return (_get_item if key in KEYS else dict.__getitem__)(self, key)
+
+    def __contains__(self: Any, key: object) -> bool:
+        return key in KEYS or dict.__contains__(self, key)
+
+    def __iter__(self: Any) -> Iterator[str]:
+        return iter(self.keys())
+
+    def __len__(self: Any) -> int:
+        return len(KEYS) + dict.__len__(self) - 1  # "task" is in both
+
+    def get(self: Any, key: str, default: Any = None) -> Any:
+        """Return the value of `key`, or `default` if there is no such key."""
+        return self[key] if key in self else default  # noqa: SIM401 - this is `get`
+
+    def keys(self: Any) -> Any:
+        """Return a view of the keys of a signature, followed by those that were added."""
+        return {**dict.fromkeys(KEYS), **dict(dict.items(self))}.keys()
+
+    def items(self: Any) -> Any:
+        """Return a view of the keys and their values."""
+        return {**self.__json__(), **_extra_items(dict(dict.items(self)))}.items()
+
+    def values(self: Any) -> Any:
+        """Return a view of the values."""
+        return dict(self.items()).values()
 
 
 @extends(Signature)
 class _Signature:
     def __init__(self: Any, task: Any = None, *args: Any, **options: Any) -> None:
+        if self.kind and options.get("subtask_type") == self.kind:
+            options["subtask_type"] = self.base_kind()
+        elif self.kind and isinstance(task, Mapping) and task.get("subtask_type") == self.kind:
+            task = {**task, "subtask_type": self.base_kind()}
         _initialize(self, "" if task is None else task, *args, **options)
-        if task is None:
-            self["task"] = None
         if isinstance(task, Mapping):
             dict.update(self, _extra_items(task))
 
@@ -40,23 +90,14 @@ class _Signature:
             return registered.from_dict(d, app=app)
         signature = _from_dict(cls, d, app)
         dict.update(signature, _extra_items(d))
-        if not isinstance(signature, Composite):
-            # As in Celery, changing the signature of a single task changes the dictionary that it was made from.
-            signature.update({key: d[key] for key in ("kwargs", "options") if isinstance(d.get(key), dict)})
         return signature
-
-    def __copy__(self: Any) -> Any:
-        """Return a shallow copy, which shares the arguments and options."""
-        made = self.clone()
-        made.update(self)
-        return made
 
 
 @extends(chain)
 class _Chain:
     def __new__(cls: Any, *tasks: Any, **options: Any) -> Any:
         """Create a chain. As in Celery, one with a mock among its steps is a mock."""
-        made = dict.__new__(cls)
+        made = NodeMapping.__new__(cls)
         if not tasks or options or cls is not chain:
             return made
         steps = collect_parts(tasks) if len(tasks) == 1 and isinstance(tasks[0], Iterable) else tasks
@@ -85,17 +126,24 @@ def _unless_mocked(send: Callable[..., Any]) -> Callable[..., Any]:
     return apply_async
 
 
+def _lacks_task(signature: NodeMapping) -> bool:
+    return getattr(signature.node, "task", None) == _NO_TASK
+
+
 def _extra_items(mapping: Mapping[str, Any]) -> dict[str, Any]:
     return {key: mapping[key] for key in mapping if key not in KEYS}
 
 
 def _repair(given: Any, error: TypeError) -> Node:
     fields = given if isinstance(given, Mapping) else {}
-    if isinstance(fields.get("args"), Iterable):
+    if fields and not fields.get("task") and not fields.get("subtask_type"):
+        with suppress(DecodeError):  # keep the other fields, because the task may be set later
+            node = node_of({**fields, "task": _NO_TASK})
+            return replace(node, options={**node.options, _INVALID: _Reason(str(error))})
+    elif isinstance(fields.get("args"), Iterable):
         with suppress(DecodeError):
             return node_of({**fields, "args": tuple(fields["args"])})
-    invalid = Leaf(str(fields.get("task")), (), {}, {_INVALID: _Reason(str(error))})
-    return Chord(Group(), invalid) if fields.get("subtask_type") == "chord" else invalid
+    return Leaf(str(fields.get("task")), (), {}, {_INVALID: _Reason(str(error))})
 
 
 class _Reason:

@@ -1,6 +1,6 @@
 """Workflows as immutable trees of nodes.
 
-A `Signature` builds its node when it is sent. `celeriac._core.wire.signatures` encodes nodes, and `celeriac._core.rules.workflow` interprets them.
+A `Signature` wraps one node. `celeriac._core.wire.signatures` encodes nodes, and `celeriac._core.rules.workflow` interprets them.
 """
 
 from __future__ import annotations
@@ -207,6 +207,16 @@ def tasks_of(node: Node) -> list[Leaf]:
         else:
             stack += reversed(parts_of(part))
     return tasks
+
+
+def with_part(node: Node, at: int, part: Node) -> Node:
+    """Return the node with the child at index `at` of `parts_of` replaced by `part`."""
+    if isinstance(node, Chain):
+        return replace(node, steps=_exchanged(node.steps, at, part))
+    if isinstance(node, Chord):
+        return replace(node, **{("header", "body")[at]: part})
+    assert isinstance(node, Group)
+    return replace(node, members=_exchanged(node.members, at, part))
 
 
 def with_tasks(node: Node, change: Callable[[Leaf], Leaf]) -> Node:

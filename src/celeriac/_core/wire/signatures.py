@@ -30,7 +30,7 @@ from celeriac._core.model.errors import DecodeError, EncodeError
 KEYS = ("task", "args", "kwargs", "options", "subtask_type", "immutable")
 """The keys of a signature dict, in order."""
 
-NOT_OPTIONS = frozenset({"link", "link_error", "immutable"})
+_NOT_OPTIONS = frozenset({"link", "link_error", "immutable"})
 """Keys in ``options`` that are not call options: callbacks, and a flag that newer senders set on errbacks."""
 
 _PARTS_MAX = 1_000_000
@@ -147,7 +147,7 @@ def _node_of(signature: object) -> Node:
     kwargs = _part(signature, "kwargs", Mapping)
     options = _part(signature, "options", Mapping)
     immutable = bool(signature.get("immutable"))
-    own = {name: value for name, value in options.items() if name not in NOT_OPTIONS}
+    own = {name: value for name, value in options.items() if name not in _NOT_OPTIONS}
     node: Node
     if kind in _LEAF_KINDS:
         name = signature.get("task")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, overload
 
 from msgspec.structs import replace
@@ -42,6 +42,16 @@ def chain_of(nodes: Iterable[Node]) -> Chain:
             steps += _as_steps(node)
             may_have_groups = True
     return Chain(_joined(steps) if may_have_groups else tuple(steps))
+
+
+def new_chain(nodes: Sequence[Node]) -> Chain:
+    """Build ``chain(*nodes)``. If it starts with a group of several members, the second node is that group's chord body,
+    so a group of one in that position keeps its list, as in Celery."""
+    if len(nodes) > 1 and not isinstance(nodes[0], Leaf):
+        first = _as_group(nodes[0])
+        if first is not None and len(flat_members(first)) > 1:
+            nodes = (Chord(first, nodes[1]), *nodes[2:])
+    return chain_of(nodes)
 
 
 def _as_group(node: Node) -> Group | None:
@@ -108,6 +118,10 @@ def concatenate(left: Node, right: Node) -> Node:
     The successor of an empty group receives an empty list. A chain built here therefore keeps a trailing empty group,
     in case more steps are appended; all other code ignores it.
     """
+    if isinstance(left, Chain) and isinstance(right, Leaf) and not left.options and not left.immutable:
+        steps = left.steps
+        if steps and isinstance(steps[-1], Leaf):  # fast path for building a long chain step by step
+            return Chain((*steps, right))
     before = strip_empty_group(left)
     after = strip_empty_group(right)
     is_open = after is not right or (before is not left and is_empty(after))

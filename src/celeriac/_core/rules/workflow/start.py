@@ -9,17 +9,7 @@ from typing import Any, Union
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.model.canvas import (
-    Chain,
-    Chord,
-    FollowingSteps,
-    Group,
-    Leaf,
-    Node,
-    apply_partial,
-    is_empty,
-    with_tasks,
-)
+from celeriac._core.model.canvas import Chain, Chord, FollowingSteps, Group, Leaf, Node, apply_partial, is_empty
 from celeriac._core.model.chords import SIZE_UNKNOWN
 from celeriac._core.model.durable import NOTIFY_TASK
 from celeriac._core.rules.workflow.build import (
@@ -97,7 +87,6 @@ def freeze(node: Node, new_id: NewId, task_id: str | None = None, reply_to: str 
             return freeze(header, new_id, chosen, reply_to)
         frozen = freeze(header, new_id, None, reply_to)
         assert isinstance(frozen, Group)
-        frozen = replace(frozen, members=tuple(with_distinct_ids(frozen.members, new_id)))
         return Chord(frozen, freeze(body, new_id, chosen, reply_to), immutable=node.immutable)
     members = tuple(freeze_members(flat_members(node), new_id, reply_to))
     # The group's options have already been applied to its members. Without any, its delay is left for a chord's body.
@@ -109,22 +98,6 @@ def freeze_members(members: Iterable[Node], new_id: NewId, reply_to: str) -> Ite
     """Give the flattened members of a group their ids and positions, one at a time."""
     for index, member in enumerate(members):
         yield _placed(freeze(member, new_id, None, reply_to), {"group_index": index})
-
-
-def with_distinct_ids(members: Iterable[Node], new_id: NewId) -> Iterator[Node]:
-    """Yield the frozen members of a header, with a new id for each task that repeats the id of an earlier member.
-
-    A chord counts its members by their ids, so it would never complete with one frozen signature in two of them.
-    """
-    seen: set[str] = set()
-
-    def renew(task: Leaf) -> Leaf:
-        return replace(task, options={**task.options, "task_id": new_id()}) if task.options["task_id"] in seen else task
-
-    for member in members:
-        ids = (member.options["task_id"],) if isinstance(member, Leaf) else tuple(part_ids(member))
-        yield member if seen.isdisjoint(ids) else with_tasks(member, renew)
-        seen.update(ids)
 
 
 def _without_id(options: Mapping[str, Any]) -> Mapping[str, Any]:

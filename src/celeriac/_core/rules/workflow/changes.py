@@ -1,0 +1,131 @@
+"""Repeating the changes of a signature in the workflows that were built from it.
+
+Building and freezing change the shape of a workflow, but never the order of its tasks. So a task is found by its
+position in `tasks_of`. Only the difference is applied, because the workflow may have changed its own copy too.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Mapping
+from itertools import count
+from operator import is_
+from typing import Any
+
+from msgspec.structs import replace
+
+from celeriac._core.model.canvas import (
+    Chain,
+    Chord,
+    Group,
+    Leaf,
+    Node,
+    is_empty,
+    merge_node_options,
+    parts_of,
+    tasks_of,
+    with_tasks,
+)
+from celeriac._core.rules.workflow.build import chain_of, flat_members, split_chord
+
+TaskChanges = dict[int, tuple[Leaf, Leaf]]
+"""The old and the new form of tasks, by their position in a workflow."""
+
+
+def count_tasks(node: Node) -> int:
+    """Return the length of `tasks_of`, which is quicker for a single task and for a flat chain or group."""
+    if isinstance(node, Leaf):
+        return 1
+    parts = parts_of(node)
+    return len(parts) if {*map(type, parts)} == {Leaf} else len(tasks_of(node))
+
+
+def moved_positions(old: Node, new: Node) -> dict[int, int]:
+    """Return the new position of each task that is still in a rearranged workflow, by its old position."""
+    old_positions: defaultdict[int, deque[int]] = defaultdict(deque)
+    for position, task in enumerate(tasks_of(old)):
+        old_positions[id(task)].append(position)
+    moves: dict[int, int] = {}
+    for position, task in enumerate(tasks_of(new)):
+        if candidates := old_positions[id(task)]:
+            moves[candidates.popleft()] = position
+    return moves
+
+
+def with_options_on_tasks(node: Node) -> Node:
+    """Return an equivalent node in which chains, groups and chords have passed their options on to their tasks."""
+    if isinstance(node, Leaf) or is_empty(node):
+        return node
+    if isinstance(node, Chain):
+        return Chain(tuple(map(with_options_on_tasks, chain_of((node,)).steps)))
+    if isinstance(node, Chord):
+        header, body = map(with_options_on_tasks, split_chord(node))
+        return replace(node, header=header, body=body, options={})
+    own_options = {name: value for name, value in node.options.items() if name == "task_id"}
+    return Group(tuple(map(with_options_on_tasks, flat_members(node))), own_options, node.immutable)
+
+
+def has_workflow_options(node: Node) -> bool:
+    """Return whether the node is or contains a chain, group or chord with options."""
+    return not isinstance(node, Leaf) and (bool(node.options) or any(map(has_workflow_options, parts_of(node))))
+
+
+def with_changed_tasks(workflow: Node, changes: TaskChanges) -> Node:
+    """Return the workflow with each change applied to the task at its position."""
+    positions = count()
+
+    def apply_change(task: Leaf) -> Leaf:
+        change = changes.get(next(positions))
+        return task if change is None else _changed_task(task, *change)
+
+    return with_tasks(workflow, apply_change)
+
+
+def with_changed_callback(workflow: Node, option: str, old: Node, new: Node) -> Node:
+    """Return the workflow with `new` in place of `old` in the option ``link`` or ``link_error`` of its tasks."""
+    field = "links" if option == "link" else "errlinks"
+
+    def apply_change(task: Leaf) -> Leaf:
+        callbacks = tuple(new if callback == old else callback for callback in getattr(task, field))
+        return replace(task, **{field: callbacks})
+
+    return with_tasks(workflow, apply_change)
+
+
+def _changed_task(task: Leaf, old: Leaf, new: Leaf) -> Leaf:
+    if task is old:
+        return new
+    has_same_args = len(old.args) == len(new.args) and all(map(is_, old.args, new.args))
+    return Leaf(
+        task=task.task if old.task == new.task else new.task,
+        args=task.args if has_same_args else new.args,
+        kwargs={**_without_removed(task.kwargs, old.kwargs, new.kwargs), **_assigned(old.kwargs, new.kwargs)},
+        options=_changed_options(task.options, old.options, new.options),
+        immutable=task.immutable if old.immutable == new.immutable else new.immutable,
+        links=_changed_callbacks(task.links, old.links, new.links),
+        errlinks=_changed_callbacks(task.errlinks, old.errlinks, new.errlinks),
+    )
+
+
+def _changed_options(options: Mapping[str, Any], old: Mapping[str, Any], new: Mapping[str, Any]) -> Mapping[str, Any]:
+    assigned = _assigned(old, new)
+    if options.get("task_id") != old.get("task_id"):  # the workflow was frozen, and its result has this id
+        assigned.pop("task_id", None)
+    if assigned.get("stamped_headers") and options.get("stamped_headers"):
+        assigned["stamped_headers"] = list(dict.fromkeys((*options["stamped_headers"], *assigned["stamped_headers"])))
+    return merge_node_options(_without_removed(options, old, new), assigned)
+
+
+def _assigned(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in new.items() if name not in old or old[name] is not value}
+
+
+def _without_removed(values: Mapping[str, Any], old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if name in new or name not in old}
+
+
+def _changed_callbacks(callbacks: tuple[Node, ...], old: tuple[Node, ...], new: tuple[Node, ...]) -> tuple[Node, ...]:
+    # A workflow adds its callbacks after those of the task, which it may have stamped.
+    if new[: len(old)] == old:
+        new = (*callbacks[: len(old)], *new[len(old) :])
+    return (*new, *(callback for callback in callbacks[len(old) :] if callback not in new))

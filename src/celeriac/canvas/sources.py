@@ -1,0 +1,272 @@
+"""How a signature keeps its node up to date with its parts, and with the signatures that it was built from.
+
+A *part* is obtained from a workflow, as in ``workflow.tasks[0]``. Changes pass between the two at once, in both directions.
+A *source* was given to a workflow, or linked as a callback. Its changes pass only to the workflow, so one signature can be
+used in many. They are applied when the workflow is next read, so a source needs no reference to its workflows.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Container, Iterable, Iterator, Sequence
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from celeriac._client.blocking import count_internal_frames
+from celeriac._core.model.canvas import Chain, Chord, Group, Leaf, Node, parts_of, tasks_of, with_part
+from celeriac._core.model.errors import NoEffectWarning
+from celeriac._core.rules.workflow.changes import (
+    TaskChanges,
+    count_tasks,
+    has_workflow_options,
+    moved_positions,
+    with_changed_callback,
+    with_changed_tasks,
+    with_options_on_tasks,
+)
+
+
+class LinkedSource(Struct, frozen=True):
+    """A signature whose later changes apply to a workflow."""
+
+    signature: LinkedNode
+    node: Node
+    """The signature's node when its changes were last applied."""
+    position: int = 0
+    """The number of the workflow's tasks that come before those of the signature."""
+    tasks_only: bool = False
+    """Whether the options of the signature itself, which is a group, are left out."""
+    callback_option: str = ""
+    """``link`` or ``link_error`` for a callback, which has no position."""
+
+
+class _Revision:
+    """Holds a value that is replaced whenever any source changes. Until then, no workflow has to look at its sources."""
+
+    def __init__(self) -> None:
+        self.latest = object()
+
+
+revisions = _Revision()
+
+
+class LinkedNode(dict[str, Any]):
+    """The holder of a signature's node. It is a dictionary only because signatures are."""
+
+    __slots__ = (
+        "container",
+        "is_source",
+        "linked_parts",
+        "linked_sources",
+        "node_revision",
+        "part_index",
+        "stored_node",
+    )
+
+    stored_node: Node
+    """The node as of `node_revision`."""
+    node_revision: object
+    linked_parts: tuple[LinkedNode, ...]
+    """The parts that have been handed out."""
+    container: LinkedNode | None
+    """The workflow that this is part number `part_index` of, if it was obtained from one."""
+    part_index: int
+    linked_sources: Sequence[LinkedSource]
+    is_source: bool
+    """Whether this signature or one of its parts has ever become a source."""
+
+    @property
+    def node(self) -> Node:
+        """The immutable value that this signature presents."""
+        if self.node_revision is not revisions.latest:
+            _refresh(self)
+        return self.stored_node
+
+    def set_node(self, node: Node) -> None:
+        """Replace the node by one with its tasks in the same order. Otherwise use `rearrange`."""
+        _store(self, node)
+        if _outermost(self).is_source:
+            revisions.latest = object()
+
+
+def rearrange(workflow: LinkedNode, node: Node) -> None:
+    """Replace the node of a workflow by one in which tasks may have been added, removed or moved."""
+    old_nodes = [(holder, holder.node) for holder in _with_containers(workflow) if holder.linked_sources]
+    _detach_parts(workflow)
+    workflow.set_node(node)
+    for holder, old_node in old_nodes:
+        moves = moved_positions(old_node, holder.stored_node)
+        holder.linked_sources = [moved for source in holder.linked_sources for moved in _moved(source, moves)]
+
+
+def _moved(source: LinkedSource, moves: dict[int, int]) -> list[LinkedSource]:
+    """Return the source at its new position, or nothing unless its tasks have stayed together."""
+    if source.callback_option:
+        return [source]
+    start = moves.get(source.position)
+    offsets = range(count_tasks(source.node))
+    if start is None or any(moves.get(source.position + offset) != start + offset for offset in offsets):
+        return []
+    return [replace(source, position=start)]
+
+
+def sources_of(
+    parts: Sequence[Any], nodes: Sequence[Node], copied: Container[int] = (), position: int = 0
+) -> list[LinkedSource]:
+    """Return the sources of a new workflow.
+
+    Args:
+        parts: The signatures or dictionaries that it is built from, in order.
+        nodes: Their nodes.
+        copied: The indexes of the parts that Celery would copy. Such a copy still shares the members of its groups.
+        position: The number of tasks before the first of these parts.
+    """
+    sources: list[LinkedSource] = []
+    for index, part in enumerate(parts):
+        node = nodes[index]
+        if issubclass(type(part), LinkedNode):  # `isinstance` would accept a mock
+            if index not in copied or type(node) is Group:
+                sources.append(LinkedSource(part, node, position, index in copied))
+                holder = part
+                while holder is not None:
+                    holder.is_source = True
+                    holder = holder.container
+            elif part.linked_sources:
+                sources += _group_sources(part, position)
+        position += 1 if type(node) is Leaf else count_tasks(node)
+    return sources
+
+
+def _group_sources(workflow: LinkedNode, position: int) -> Iterator[LinkedSource]:
+    """Yield the sources of a workflow that its copy keeps: the groups, except one that is the header of a chord."""
+    node = workflow.stored_node
+    for source in workflow.linked_sources:
+        if isinstance(source.node, Group) and not source.callback_option and not _is_header(source.node, node):
+            yield replace(source, position=position + source.position, tasks_only=True)
+
+
+def _is_header(group: Group, workflow: Node) -> bool:
+    steps = workflow.steps if isinstance(workflow, Chain) else (workflow,)
+    return any(isinstance(step, Chord) and step.header.members is group.members for step in steps)
+
+
+def add_source(workflow: LinkedNode, part: Any, *, position: int = 0, callback_option: str = "") -> None:
+    """Add a source to an existing signature, unless that would make the signature depend on itself."""
+    if not issubclass(type(part), LinkedNode):
+        return
+    (source,) = sources_of((part,), (part.node,))
+    outermost = _outermost(workflow)
+    if outermost.is_source and any(holder is outermost for holder in _in_dependency_order(part)):
+        return
+    source = replace(source, position=position, callback_option=callback_option)
+    workflow.linked_sources = (*workflow.linked_sources, source)
+
+
+def _refresh(signature: LinkedNode) -> None:
+    revision = revisions.latest
+    for outermost in _in_dependency_order(signature, skipped_revision=revision):
+        holders = _with_parts(outermost)
+        for holder in holders:
+            if any(source.signature.stored_node is not source.node for source in holder.linked_sources):
+                _apply_changes(holder)
+        for holder in holders:
+            holder.node_revision = revision
+    signature.node_revision = revision
+
+
+def _in_dependency_order(signature: LinkedNode, skipped_revision: object = None) -> Iterator[LinkedNode]:
+    """Yield the outermost workflows of a signature and of all that it depends on, each after its sources."""
+    visited: set[int] = set()
+    stack = [(_outermost(signature), False)]
+    while stack:
+        outermost, is_ready = stack.pop()
+        if is_ready:
+            yield outermost
+        elif id(outermost) not in visited and outermost.node_revision is not skipped_revision:
+            visited.add(id(outermost))
+            stack.append((outermost, True))
+            for holder in _with_parts(outermost):
+                stack += ((_outermost(source.signature), False) for source in holder.linked_sources)
+
+
+def _apply_changes(workflow: LinkedNode) -> None:
+    old_sources = workflow.linked_sources
+    node = workflow.stored_node
+    changes: TaskChanges = {}
+    sources: list[LinkedSource] = []
+    overrules_tasks = False
+    for source in old_sources:
+        new_node = source.signature.stored_node
+        if new_node is source.node:
+            sources.append(source)
+            continue
+        if source.callback_option:
+            node = with_changed_callback(node, source.callback_option, source.node, new_node)
+        elif count_tasks(new_node) == count_tasks(source.node):
+            changes.update(_task_changes(source, new_node))
+            overrules_tasks |= not source.tasks_only and has_workflow_options(source.node)
+        else:
+            text = "adding or removing tasks has no effect on a workflow that was built earlier; build it afterwards"
+            warnings.warn(text, NoEffectWarning, stacklevel=count_internal_frames() + 1)
+            continue
+        sources.append(replace(source, node=new_node))
+    if overrules_tasks:  # the old options of a nested workflow would take precedence over the new ones of its tasks
+        node = replace(with_options_on_tasks(replace(node, options={})), options=node.options)
+    _store(workflow, with_changed_tasks(node, changes))
+    workflow.linked_sources = sources
+
+
+def _task_changes(source: LinkedSource, new_node: Node) -> TaskChanges:
+    nodes: Iterable[Node] = (source.node, new_node)
+    if not source.tasks_only:
+        nodes = map(with_options_on_tasks, nodes)
+    old_tasks, new_tasks = map(tasks_of, nodes)
+    return dict(enumerate(zip(old_tasks, new_tasks, strict=True), source.position))
+
+
+def _store(part: LinkedNode, node: Node) -> None:
+    """Replace a node, and update the linked parts and every containing workflow."""
+    _store_with_parts(part, node)
+    while (container := part.container) is not None:
+        container.stored_node = with_part(container.stored_node, part.part_index, part.stored_node)
+        part = container
+
+
+def _store_with_parts(holder: LinkedNode, node: Node) -> None:
+    holder.stored_node = node
+    if not holder.linked_parts:
+        return
+    nodes = parts_of(node)
+    if len(nodes) != len(holder.linked_parts):
+        _detach_parts(holder)
+        return
+    for part, part_node in zip(holder.linked_parts, nodes, strict=True):
+        _store_with_parts(part, part_node)
+
+
+def _detach_parts(workflow: LinkedNode) -> None:
+    """Keep the parts that were handed out from changing the workflow, because they may have moved."""
+    for part in workflow.linked_parts:
+        part.container = None
+    workflow.linked_parts = ()
+
+
+def _outermost(part: LinkedNode) -> LinkedNode:
+    while part.container is not None:
+        part = part.container
+    return part
+
+
+def _with_containers(part: LinkedNode | None) -> Iterator[LinkedNode]:
+    while part is not None:
+        yield part
+        part = part.container
+
+
+def _with_parts(workflow: LinkedNode) -> list[LinkedNode]:
+    holders = [workflow]
+    for part in workflow.linked_parts:
+        holders += _with_parts(part)
+    return holders
