@@ -172,7 +172,7 @@ class chord(Signature[R], node=Chord):  # noqa: N801 - Celery's public name
 
     def __repr__(self) -> str:
         try:
-            return f"chord({list(self.tasks)!r}, {self.body!r})"
+            return f"chord({list(self.header.parts())!r}, {self.body!r})"
         except RecursionError:
             return "chord(...)"
 

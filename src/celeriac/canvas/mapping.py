@@ -82,7 +82,7 @@ class ObservedDict(dict[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         if self._holds_signatures(name) and isinstance(self._reloaded(name), list):
-            return ObservedList(partial(self._reloaded, name), partial(self.__setitem__, name))
+            return ObservedList(partial(self._signatures, name), partial(self.__setitem__, name))
         return super().__getitem__(name)
 
     def get(self, name: str, default: Any = None, /) -> Any:
@@ -131,6 +131,12 @@ class ObservedDict(dict[str, Any]):
         if name in current:  # an empty list is not, nor are callbacks that a workflow passed on to its tasks
             super().__setitem__(name, current[name])
         return super().__getitem__(name)
+
+    def _signatures(self, name: str) -> Iterable[Any]:
+        entries: list[Any] = self._reloaded(name)
+        if name not in self._current():
+            return entries
+        return self._signature._held_signatures(name)  # noqa: SLF001 # pyright: ignore[reportPrivateUsage]
 
     def _holds_signatures(self, name: object) -> bool:
         if self._key == "options":
@@ -199,6 +205,10 @@ class NodeMapping(LinkedNode):
             if name in options and not isinstance(self.node, Group):
                 for callback in as_signatures(options[name]):
                     add_source(self, callback, callback_option=name)
+
+    def _held_signatures(self, name: str) -> Iterable[NodeMapping]:
+        """Return the entries of the list ``tasks``, ``link`` or ``link_error``. Changing one changes this signature."""
+        raise NotImplementedError
 
     def update(self, *others: Any, **values: Any) -> None:
         """Set several keys, like `dict.update`."""

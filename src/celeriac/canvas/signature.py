@@ -42,7 +42,7 @@ from celeriac._state import get_current_app
 from celeriac.canvas.mapping import NodeMapping, as_node, signature_if_task
 from celeriac.canvas.results import build_result
 from celeriac.canvas.sending import aapply_node, apply_node, send_node
-from celeriac.canvas.sources import sources_of
+from celeriac.canvas.sources import add_source, sources_of
 from celeriac.result import AsyncResult
 
 if TYPE_CHECKING:
@@ -209,6 +209,25 @@ class Signature(NodeMapping, Generic[R_co]):
                 part.part_index = part_index
             self.linked_parts = linked_parts
         return cast("tuple[Signature[Any], ...]", self.linked_parts)
+
+    def _held_signatures(self, name: str) -> Sequence[Signature[Any]]:
+        if name == "tasks":
+            return self.parts()
+        node = self.node
+        if isinstance(node, Leaf):
+            callbacks = node.links if name == "link" else node.errlinks
+        else:
+            callbacks = tuple(map(as_node, self.__json__()["options"].get(name, ())))
+        return [self._callback(name, callback) for callback in callbacks]
+
+    def _callback(self, option: str, node: Node) -> Signature[Any]:
+        """Return the signature that a callback follows, after creating one if there is none."""
+        for source in self.linked_sources:
+            if source.callback_option == option and source.node == node:
+                return cast("Signature[Any]", source.signature)
+        callback = Signature.of(node, self._app)
+        add_source(self, callback, callback_option=option)
+        return callback
 
     # calling
 
@@ -421,8 +440,8 @@ class Signature(NodeMapping, Generic[R_co]):
     def flatten_links(self) -> list[Signature[Any]]:
         """Return this signature and all its success callbacks, recursively."""
         found: list[Signature[Any]] = [self]
-        for link in self.node.links if isinstance(self.node, Leaf) else ():
-            found.extend(Signature.of(link, self._app).flatten_links())
+        for callback in self._held_signatures("link"):
+            found.extend(callback.flatten_links())
         return found
 
     def freeze(

@@ -161,7 +161,8 @@ def add_source(workflow: LinkedNode, part: Any, *, position: int = 0, callback_o
     if outermost.is_source and any(holder is outermost for holder in _in_dependency_order(part)):
         return
     source = replace(source, position=position, callback_option=callback_option)
-    workflow.linked_sources = (*workflow.linked_sources, source)
+    if not any(known.signature is part and known == source for known in workflow.linked_sources):
+        workflow.linked_sources = (*workflow.linked_sources, source)
 
 
 def _refresh(signature: LinkedNode) -> None:

@@ -38,7 +38,7 @@ def pay(self, eta=None, countdown=None):
     MailTask().delay()  # warning: app.register_task
     make_task().delay()
     members = group()
-    members.tasks.append(pay.s())
+    members.tasks.append(pay.s())  # warning: are a tuple
 
 @task(max_retrie=3)
 @invoke.task(names=[])

@@ -96,3 +96,27 @@ def test_removing_tasks_from_a_nested_workflow_warns():
     inner.kwargs["tasks"] = [job(1)]
     with pytest.warns(NoEffectWarning, match="adding or removing tasks"):
         assert workflow == group(group(job(1), job(2)), job(3))
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("option", ["link", "link_error"])
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_the_callbacks_in_the_options_are_signatures_whose_changes_apply(option, change, is_copy):
+    expected = job().set(priority=1)
+    original = job(1).set(**{option: [job(2), expected.clone()]})
+    call = original.clone() if is_copy else original
+    workflow = group(call, job(3))
+
+    CHANGES[change](expected)
+    CHANGES[change](call.options[option][1])
+
+    assert workflow.tasks[0].options[option] == [job(2), expected]
+    assert call.options[option][1] is call.options[option][1]
+    assert (original != call) is is_copy
+
+
+def test_a_walk_along_the_links_changes_each_of_them():
+    first = job(1).set(link=job(2).set(link=job(3))).clone()
+    for call in first.flatten_links():
+        call.set(queue="late")
+    assert [call.options["queue"] for call in first.clone().flatten_links()] == ["late"] * 3

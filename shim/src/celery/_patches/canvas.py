@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import ChainMap
 from collections.abc import Callable, Iterable, Mapping
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ from celeriac.canvas.sources import add_source, rearrange
 from celery._attributes import extends
 
 _apply = Signature.apply
+_freeze = Signature.freeze
 _BUILT_IN_TYPES: dict[str, Any] = {cls.__name__: cls for cls in (chain, chord, chunks, group, xmap, xstarmap)}
 
 
@@ -80,6 +81,13 @@ class _Signature:
     task, subtask_type = _key("task", Signature.task), _key("subtask_type", Signature.subtask_type)
     id = _option("task_id", Signature.id)
     parent_id, root_id = _option("parent_id", Signature.parent_id), _option("root_id", Signature.root_id)
+    _was_frozen = False
+
+    @wraps(_freeze)
+    def freeze(self: Any, *args: Any, **options: Any) -> Any:
+        if not isinstance(self.node, Leaf):
+            self._was_frozen = True
+        return _freeze(self, *args, **options)
 
     def AsyncResult(self: Any, task_id: str, **options: Any) -> Any:  # noqa: N802 - Celery's name
         """Return the result for a task id, bound to the signature's app."""
@@ -158,9 +166,20 @@ def _is_expanded(workflow: Any) -> bool:
     return task is not None and expands(task)
 
 
+_header_members = _tasks(chord.tasks, "header", build_header_group)
+
+
+def _header(workflow: Any) -> Any:
+    """Return the header of a chord. As in Celery, freezing makes it a group, and in a copy it is a list again."""
+    holder = workflow
+    while holder is not None and not holder._was_frozen:  # noqa: SLF001
+        holder = holder.container
+    return _header_members.__get__(workflow) if holder is None else workflow.header
+
+
 @extends(chord)
 class _Chord:
-    tasks = _tasks(chord.tasks, "header", build_header_group)
+    tasks = _header_members.getter(_header)
     id = _option("task_id", chord.id)
 
     @chord.body.setter  # type: ignore[attr-defined, untyped-decorator]

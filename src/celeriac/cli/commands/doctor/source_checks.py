@@ -124,6 +124,7 @@ class _Reader(ast.NodeVisitor):
         self._file = file
         self._is_own = is_own
         self._imported: dict[str, str] = {}
+        self._groups: set[str] = set()
         self._function: ast.FunctionDef | ast.AsyncFunctionDef | None = None
         self._is_guarded = False
 
@@ -192,12 +193,14 @@ class _Reader(ast.NodeVisitor):
                 self._check_options(call, TASK_OPTIONS)
         outer = self._function
         imported = dict(self._imported)
+        groups = set(self._groups)
         for argument in (*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs):
             self._imported.pop(argument.arg, None)
         self._function = node
         self.generic_visit(node)
         self._function = outer
         self._imported = imported
+        self._groups = groups
 
     visit_AsyncFunctionDef = visit_FunctionDef  # noqa: N815 - the name that ast.NodeVisitor looks for
 
@@ -215,6 +218,9 @@ class _Reader(ast.NodeVisitor):
                 self._note_setting(target.attr, node.value, target)
             elif isinstance(target, ast.Name):
                 self._imported.pop(target.id, None)  # as in `celery = Celery()`
+                self._groups.discard(target.id)
+                if isinstance(node.value, ast.Call) and self._is_ours(node.value.func, "group"):
+                    self._groups.add(target.id)
                 is_known = target.id in OLD_NAMES or target.id in SETTINGS or target.id.startswith("CELERY_")
                 if self._function is None and (is_known or target.id.islower()):
                     self._note_setting(target.id, node.value, target, is_known and "_" in target.id)
@@ -284,6 +290,8 @@ class _Reader(ast.NodeVisitor):
             )
         if name in {"mark_as_done", "mark_as_failure"} and self._expects_workflow(call):
             yield f"{name} only writes the record, and does not continue a workflow; return or raise from the task"
+        if is_native and name in {"append", "extend", "insert"} and self._is_tasks_of_group(owner):
+            yield "the tasks of a group are a tuple; create the group once its members are known"
         if name == "vars" and self._takes_own_request(call):
             yield "vars(self.request) lacks most attributes, which are computed on access; read them by name"
         if is_native and name in {"delay", "apply_async"} and _is_new_task(owner):
@@ -296,6 +304,9 @@ class _Reader(ast.NodeVisitor):
         has_request = any(keyword.arg == "request" for keyword in call.keywords)
         is_batch = any(imported.startswith("celery_batches") for imported in self._imported.values())
         return has_request and not is_batch
+
+    def _is_tasks_of_group(self, node: ast.expr | None) -> bool:
+        return isinstance(node, ast.Attribute) and node.attr == "tasks" and _last_name(node.value) in self._groups
 
     def _takes_own_request(self, call: ast.Call) -> bool:
         """Return whether a call is in a task, and its only argument is that task's request."""
