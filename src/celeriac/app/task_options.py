@@ -135,7 +135,9 @@ def find_ineffective_task_options(
     for name, advice in _WITHOUT_EFFECT.items():
         declared = [vars(cls)[name] for cls in own_classes if name in vars(cls)]
         value = options.get(name) or (declared[0] if declared else None)
-        if value and not is_task_backend(value) and not hasattr(value, "__get__"):
+        # A method or property may have the name of an option by chance, unless it overrides one of `Task`.
+        is_unrelated = name != "backend" and hasattr(value, "__get__")
+        if value and not is_task_backend(value) and not is_unrelated:
             yield name, advice
     for name, value in options.items():
         advice = advice_on_name(name, TASK_OPTIONS)
