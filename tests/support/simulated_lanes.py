@@ -34,7 +34,10 @@ IDLE_POOL = PoolPolicy("asyncio", 1, 100, kills=False, on_demand=True)
 class Node:
     """An engine whose pools each have one child of several slots, and whose jobs take the `run_s` of the node, or else of the cluster."""
 
-    def __init__(self, cluster, queue="q", lease_s=1e6, slots=SLOTS, run_s=None, **policy):
+    def __init__(self, cluster, queue="q", lease_s=1e6, slots=SLOTS, run_s=None, answer_s=0.0, **policy):
+        self.answer_s = answer_s
+        self.answers = []
+        """The answers of the state store that are on their way, each after the time of its arrival."""
         self.slots = slots
         self.run_s = run_s
         self.queues = queue.split(",")
@@ -55,6 +58,7 @@ class Node:
         """Do what is due, and return whether there was anything."""
         cluster, t = self.cluster, self.cluster.clock.monotonic()
         run_s = self.run_s or cluster.run_s
+        self.receive_answers()
         for seq in [seq for seq, (ends_at, _) in self.running.items() if ends_at <= t + 1e-9]:
             cluster.log.append((t, "-", *self.running.pop(seq)[1]))
             self.events.append(ev.JobFinished(self.child_of[seq], seq, "SUCCESS", Ack(), run_s, ()))
@@ -118,11 +122,18 @@ class Node:
                 self.broker.lanes.skip_lanes(effect.names)
             elif isinstance(effect, fx.RequestPermits):
                 self.cluster.requests += 1
-                self.events.append(self.permits.request(effect))
+                self.answers.append((self.cluster.clock.monotonic() + self.answer_s, self.permits.request(effect)))
+                self.receive_answers()
                 self.flush()
+            elif isinstance(effect, fx.ReturnTurns):
+                self.permits.return_turns(effect)
             elif isinstance(effect, fx.ReleasePermits):
                 self.permits.release(effect)
                 self.flush()
+
+    def receive_answers(self):
+        while self.answers and self.answers[0][0] <= self.cluster.clock.monotonic():
+            self.events.append(self.answers.pop(0)[1])
 
     def flush(self):
         wait_s = self.permits.flush()
@@ -170,6 +181,7 @@ class Cluster:
                 assert next(turns) < 50_000, "the nodes never come to rest"
             due_at = self.broker.wakeups.next_due_at(["q", "other"]) or 0
             times = [until, *(min(node.state.wake_at or inf, node.flush_at, node.look_at) for node in self.nodes)]
+            times += [at for node in self.nodes for at, _ in node.answers]
             times += [ends_at for node in self.nodes for ends_at, _ in node.running.values()]
             times += [self.clock.monotonic() + due_at - self.clock.wall()] if due_at > self.clock.wall() else []
             if self.clock.monotonic() >= until - 1e-9:

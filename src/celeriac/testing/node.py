@@ -426,6 +426,8 @@ class SandboxNode:
             elif isinstance(effect, fx.ReleasePermits):
                 self._permits.release(effect)
                 self._permits.flush()
+            elif isinstance(effect, fx.ReturnTurns):
+                self._permits.return_turns(effect)
             elif isinstance(effect, fx.SpawnChild):
                 self._spawn(effect.child, effect.pool, is_alone=effect.alone)
             elif isinstance(effect, fx.RecallJobs):

@@ -17,6 +17,7 @@ from typing import Any, Literal, Protocol, Union
 from msgspec import Struct
 
 from celeriac._core.engine.events import Arrival
+from celeriac._core.limits.buckets import Turn
 from celeriac._core.limits.keys import Key
 from celeriac._core.model.message import Head, Message, Receipt, Settlement
 from celeriac._core.model.policy import InterruptKind, SharedLimit, TaskPolicy
@@ -145,6 +146,12 @@ class ReleasePermits(Struct, frozen=True, gc=False):
     count: int
 
 
+class ReturnTurns(Struct, frozen=True, gc=False):
+    """Give unused turns of rate limits back to the state store, so that the next start need not wait for an interval."""
+
+    turns: tuple[Turn, ...]
+
+
 class SpawnChild(Struct, frozen=True, gc=False):
     """Start a child of a pool. `ChildReady` or `ChildDied` follows, however long its imports take."""
 
@@ -237,6 +244,7 @@ Effect = Union[
     SkipLanes,
     RequestPermits,
     ReleasePermits,
+    ReturnTurns,
     SpawnChild,
     RunJobs,
     RecallJobs,

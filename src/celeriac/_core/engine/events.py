@@ -18,6 +18,7 @@ from typing import Protocol, Union
 
 from msgspec import Struct
 
+from celeriac._core.limits.buckets import Turn
 from celeriac._core.model.message import Delivery, Head, Message, Receipt, Record, Verdict
 from celeriac._core.model.policy import SharedLimit
 
@@ -258,6 +259,8 @@ class PermitsAnswered(Struct, frozen=True, gc=False):
     buckets: tuple[BucketAnswer, ...]
     starts: tuple[float, ...] = ()
     """One start time, in POSIX seconds, for each permit that was granted."""
+    rare_turns: tuple[Turn, ...] = ()
+    """The turns that have to be given back if no job uses the last of the permits."""
 
 
 class OverridesChanged(Struct, frozen=True, gc=False):

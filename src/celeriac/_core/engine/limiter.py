@@ -11,7 +11,7 @@ from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
 
-from celeriac._core.limits.buckets import bucket_id
+from celeriac._core.limits.buckets import Turn, bucket_id
 from celeriac._core.limits.definitions import NO_KEY, LimitCosts, LimitKeys, joint_digest
 from celeriac._core.limits.keys import Key
 from celeriac._core.limits.lanes import limit_lane
@@ -238,6 +238,7 @@ class LimitState:
         "paused",
         "paused_arrivals",
         "permits",
+        "rare_turns",
         "refilling",
         "reopenings",
         "resume_at",
@@ -258,6 +259,8 @@ class LimitState:
         """The same for its costs."""
         self.lane_of: Callable[[Message, LaneRule], str] = lambda message, _rule: message.lane
         """Returns the lane of a message under `ordered_by`. The node sets it, too."""
+        self.rare_turns: dict[int, tuple[Turn, ...]] = {}
+        """The turns to give back if a job does not start with its permit, by the job's `seq`."""
         self.permits: dict[int, tuple[Bucket, ...]] = {}
         """The buckets in which a job holds a place, by its sequence number."""
         self.paused = frozenset[str]()

@@ -20,7 +20,14 @@ from msgspec.structs import replace
 
 from celeriac._core.engine.admission import HOLD_MAX_S, admit, keep_ticket, update_lanes
 from celeriac._core.engine.dispatch import Runs, dispatch_to_idle, queue_in_child, recall, unstarted_jobs
-from celeriac._core.engine.effects import BucketRequest, LogMessage, ReleasePermits, RequestPermits, RunJobs
+from celeriac._core.engine.effects import (
+    BucketRequest,
+    LogMessage,
+    ReleasePermits,
+    RequestPermits,
+    ReturnTurns,
+    RunJobs,
+)
 from celeriac._core.engine.events import (
     BucketAnswer,
     Now,
@@ -34,7 +41,7 @@ from celeriac._core.engine.pool_size import start_dormant_pool
 from celeriac._core.engine.reserve import child_for_reserve, expected_reserve, reserve_max
 from celeriac._core.engine.settle import hand_back
 from celeriac._core.engine.state import ALONE_WAIT_S, EPSILON_S, EngineState, InFlightJob, PoolState, StepOutput
-from celeriac._core.limits.buckets import bucket_id
+from celeriac._core.limits.buckets import RARE_S, bucket_id
 from celeriac._core.limits.definitions import NO_KEY, with_task_rate
 from celeriac._core.model.policy import TaskLimits, TaskPolicy
 
@@ -46,9 +53,6 @@ _PERMIT_VALID_S = 0.25
 """A permit that finds no slot within this time is given up."""
 _PERMITS_AHEAD_S = 0.1
 """Under a global rate limit, a node requests the starts of this much time at once, and those until the next answer."""
-_RARE_S = 2.0
-"""Global starts that are this far apart are always requested with a slot that is kept for them. One that finds no slot
-costs all nodes a whole interval."""
 _ANSWER_WAIT_S = 0.1
 """How long slots are kept free for an answer of the state store."""
 _SCARCE_S = 2.0
@@ -69,6 +73,8 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     without_permit, unused_permits = _advance_line(state, now, out)
     if state.limits.permits:
         _release_permits(state, _not_held(state, set(state.limits.permits)), out)
+    if state.limits.rare_turns:
+        _return_unused_turns(state, out)
     kept_slots: Counter[PoolState] = Counter()
     kept_prefetch: Counter[PoolState] = Counter()
     state.limits.crowds.clear()
@@ -226,6 +232,7 @@ def _try_start(state: EngineState, job: InFlightJob, limiter: Limiter, runs: Run
     else:
         _await_slot(state, pool, count=1, now=now, out=out)
         return False
+    state.limits.rare_turns.pop(job.seq, None)
     _observe_pace(limiter, waited_s=now_s - max(limiter.started_at, job.held_at))
     due_at = max(start_at, job.held_at)
     if 0 <= now_s - due_at <= _CATCH_UP_S:
@@ -298,7 +305,7 @@ def _request_permits(
     wanted_count = len(jobs)
     pool = state.pool_of(first_job.task)
     idle_slots = _idle_slots(pool) - kept_slots
-    if not limiter.is_contended or limiter.shared_interval_s >= _RARE_S:
+    if not limiter.is_contended or limiter.shared_interval_s >= RARE_S:
         if idle_slots <= 0:
             limiter.is_contended = False
             _await_slot(state, pool, wanted_count, now, out)
@@ -351,7 +358,8 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
     limiter.served_at = now_s
     state.limits.resume_at = -inf
     jobs = {job.seq: job for job in state.limited if job.limiter is limiter and job.permit_at is None}
-    starts = zip(limiter.charged_seqs or jobs, event.starts, strict=False)
+    seqs = limiter.charged_seqs or list(jobs)
+    starts = zip(seqs, event.starts, strict=False)
     permits = [(jobs[seq], start_at) for seq, start_at in starts if seq in jobs]
     for job, start_at in permits:
         job.permit_at = max(now_s, now_s + start_at - now.wall)
@@ -360,6 +368,12 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
             state.limits.permits[job.seq] = tuple(counting_buckets)
     if len(event.starts) > len(permits):
         _release_places(counting_buckets, len(event.starts) - len(permits), out)
+    if event.rare_turns:
+        last = len(event.starts) - 1
+        if last < len(seqs) and seqs[last] in jobs:
+            state.limits.rare_turns[seqs[last]] = event.rare_turns
+        else:
+            out.effects.append(ReturnTurns(event.rare_turns))
 
 
 def _note_answer(bucket: Bucket, answer: BucketAnswer, now: Now) -> None:
@@ -390,6 +404,13 @@ def _not_held(state: EngineState, seqs: set[int]) -> set[int]:
     if gone_seqs:
         gone_seqs.difference_update(job.seq for job in (*state.backlog, *state.confirming.values()))
     return gone_seqs
+
+
+def _return_unused_turns(state: EngineState, out: StepOutput) -> None:
+    """Give back the turns of the jobs that have lost their permit, or have left the line without starting."""
+    permitted_seqs = {job.seq for job in state.limited if job.permit_at is not None}
+    for seq in state.limits.rare_turns.keys() - permitted_seqs:
+        out.effects.append(ReturnTurns(state.limits.rare_turns.pop(seq)))
 
 
 def _release_permits(state: EngineState, seqs: Iterable[int], out: StepOutput) -> None:

@@ -28,6 +28,9 @@ _ABSENT_S = 0.25
 """A waiter that is this late loses its position."""
 _LATE_S = 0.05
 """A turn that is due for less than this is probably about to be taken."""
+RARE_S = 2.0
+"""A turn that closes its bucket for this long is too valuable to lose. A node keeps a slot free while it asks for one, and
+gives it back if no job uses it."""
 RESERVE_SHARE = 0.5
 """A reserve is granted only while at most this share of the places is taken, by all nodes together."""
 _MINUTE_S = 60.0
@@ -84,6 +87,15 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
         """How long the record has an effect if it does not change."""
         closed_s = self.hold_s + self.interval_s * (self.cost + cost_of(self.waiters))
         return max(_RUNNING_KEEP_S if self.running else 0.0, min(_KEEP_MAX_S, _IDLE_KEEP_S + closed_s))
+
+
+class Turn(Struct, frozen=True):
+    """The latest turn that a bucket has granted, with all that is needed to give it back."""
+
+    limit: SharedLimit
+    digest: str
+    at: float
+    cost: float
 
 
 class Asker(Struct, frozen=True, kw_only=True):
@@ -215,6 +227,21 @@ def granted(limit: SharedLimit, record: BucketRecord, asker: Asker, count: int) 
         minute=minute,
         starts=counts.get(minute, 0) + count,
         starts_before=counts.get(minute - 1, 0),
+    )
+
+
+def without_turn(record: BucketRecord, _now: float, turn: Turn) -> BucketRecord:
+    """Return the record after an unused turn was given back. That has no effect once a later one is granted.
+
+    The nodes that wait lose their positions, because one that no longer has a job would keep its own for a whole interval.
+    """
+    if record.last_at != turn.at:
+        return record
+    return replace(
+        record,
+        cost=max(0.0, record.cost - turn.cost),
+        starts=max(0, record.starts - 1),
+        waiters=tuple(waiter for waiter in record.waiters if waiter.is_step),
     )
 
 

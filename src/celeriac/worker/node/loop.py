@@ -609,7 +609,7 @@ class Node:
             self._pool.interrupt(effect.child, effect.seq, effect.how, effect.signal)
         elif isinstance(effect, fx.RecordStart):
             self._consumer.record_start(effect.receipt)
-        elif isinstance(effect, (fx.RequestPermits, fx.ReleasePermits)):
+        elif isinstance(effect, (fx.RequestPermits, fx.ReleasePermits, fx.ReturnTurns)):
             self._services.permits.submit(effect)
         elif isinstance(effect, fx.SkipLanes):
             assert self._context.broker.lanes is not None, "the engine skips lanes only on a broker that has them"

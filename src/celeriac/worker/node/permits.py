@@ -17,10 +17,10 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from celeriac._core.engine.effects import BucketRequest, ReleasePermits, RequestPermits
+from celeriac._core.engine.effects import BucketRequest, ReleasePermits, RequestPermits, ReturnTurns
 from celeriac._core.engine.events import BucketAnswer, OverridesChanged, PermitsAnswered
 from celeriac._core.limits import buckets as rules
-from celeriac._core.limits.buckets import Asker, BucketRecord, bucket_id
+from celeriac._core.limits.buckets import Asker, BucketRecord, Turn, bucket_id
 from celeriac._core.limits.definitions import check_same_definitions
 from celeriac._core.limits.table import RECENT_KEYS_MAX, LimitTable, StoredBucket, shown_key
 from celeriac._core.logs.errors import log_server_error
@@ -47,6 +47,8 @@ _GATHER_S = 0.1
 _RENEWALS_PER_LEASE = 3
 _RETRY_S = 0.5
 _JOIN_S = 5.0
+
+_Effect = RequestPermits | ReleasePermits | ReturnTurns
 
 
 class PermitStore:
@@ -147,7 +149,8 @@ class PermitStore:
                 waited_s = bucket_request.waited_s if has_refused else 0.0
                 answer = replace(answer, retry_at=rules.retry_at(bucket.limit, record, asker, waited_s))
             answers.append(answer)
-        return PermitsAnswered(request.limiter, tuple(answers), decision.starts)
+        rare_turns = _rare_turns(bucket_requests, decision.records) if decision.starts else ()
+        return PermitsAnswered(request.limiter, tuple(answers), decision.starts, rare_turns)
 
     def _current_record(self, bucket: StoredBucket, request: RequestPermits) -> BucketRecord:
         """Return a record with this node's places as they are now and, if places are short, without dead nodes."""
@@ -178,6 +181,12 @@ class PermitStore:
         if not self._places[release.bucket]:
             del self._places[release.bucket]
         self._unwritten.add(release.bucket)
+
+    def return_turns(self, effect: ReturnTurns) -> None:
+        """Give unused turns back. All nodes that wait for them, including this one, learn of it through `read_changes`."""
+        for turn in effect.turns:
+            change = partial(rules.without_turn, turn=turn)
+            self._table.adjust_bucket(turn.limit, turn.digest, change, self._clock.wall())
 
     def flush(self) -> float | None:
         """Renew the lease if that is due and write what has changed. Return the seconds until the next call, if any."""
@@ -247,6 +256,15 @@ class PermitStore:
         return now >= self._grace_until
 
 
+def _rare_turns(requests: Sequence[BucketRequest], records: Sequence[BucketRecord]) -> tuple[Turn, ...]:
+    """Return those turns of a grant that close their buckets for long. `records` are those after the grant."""
+    return tuple(
+        Turn(request.limit, request.key.digest, record.last_at, record.cost)
+        for request, record in zip(requests, records, strict=True)
+        if record.last_at is not None and record.cost * record.interval_s >= rules.RARE_S
+    )
+
+
 def refusal(request: RequestPermits, retry_at: float) -> PermitsAnswered:
     """Return the answer to a request that could not be decided. `retry_at` is in POSIX seconds."""
     answers = [
@@ -277,7 +295,7 @@ class PermitService:
         self._clock = clock
         self._post = post
         self._report = LogOnce(log_server_error)
-        self._effects: queue.SimpleQueue[RequestPermits | ReleasePermits | None] = queue.SimpleQueue()
+        self._effects: queue.SimpleQueue[_Effect | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._store: StateBackend | None = None
         self._permits: PermitStore | None = None
@@ -285,7 +303,7 @@ class PermitService:
         self.outage_at = -inf
         """The monotonic time at which the store or the broker, which is usually the same server, last failed."""
 
-    def submit(self, effect: RequestPermits | ReleasePermits) -> None:
+    def submit(self, effect: _Effect) -> None:
         """Queue an effect. Every request is answered with `PermitsAnswered`."""
         self._effects.put(effect)
         if self._thread is None:
@@ -330,11 +348,23 @@ class PermitService:
             if changed := permits.read_changes():
                 self._post(changed)
 
-    def _carry_out(self, effect: RequestPermits | ReleasePermits) -> None:
+    def _carry_out(self, effect: _Effect) -> None:
         if isinstance(effect, ReleasePermits):
             assert self._permits is not None, "a permit was released that was never granted"
             self._permits.release(effect)
-            return
+        elif isinstance(effect, ReturnTurns):
+            self._return_turns(effect)
+        else:
+            self._request(effect)
+
+    def _return_turns(self, effect: ReturnTurns) -> None:
+        assert self._permits is not None, "a turn was returned that was never granted"
+        try:
+            self._permits.return_turns(effect)
+        except Exception as exc:  # noqa: BLE001 - not repeated, because the write may have succeeded
+            self._note_failure(exc)
+
+    def _request(self, effect: RequestPermits) -> None:
         try:
             if self._permits is None:
                 self._store = self._store or self._make_store("a cluster-wide limit")

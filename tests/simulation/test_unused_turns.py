@@ -1,0 +1,43 @@
+"""A turn of a slow rate that no call could use must not make its key wait for a whole interval."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from celeriac._core.engine.events import TasksCancelled
+from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
+from support.simulated_lanes import KEY, Cluster
+
+HOURLY = SharedLimit("hourly", interval_s=3600.0, by=KEY)
+PLACES = SharedLimit("places", concurrency_max=5)
+TENANTS = [f"tenant {number}" for number in range(12)]
+
+
+@pytest.mark.parametrize("has_lanes", [True, False])
+@pytest.mark.parametrize("nodes", [1, 2])
+@pytest.mark.parametrize("limits", [(HOURLY,), (HOURLY, PLACES)], ids=["rate", "rate and places"])
+@pytest.mark.parametrize("answer_s", [0.0, 0.3, 2.0])
+def test_each_key_starts_once_although_a_late_answer_finds_no_slot(has_lanes, nodes, limits, answer_s):
+    task = TaskPolicy("t", limits=TaskLimits(shared=limits))
+    with closing(Cluster([task], nodes, run_s=1.0, has_lanes=has_lanes, slots=1, answer_s=answer_s)) as cluster:
+        cluster.send(TENANTS * 2)
+        cluster.run(300)
+        assert [len(cluster.starts(tenant)) for tenant in TENANTS] == [1] * len(TENANTS)
+
+
+@pytest.mark.parametrize("has_lanes", [True, False])
+@pytest.mark.parametrize("revoked_after_s", [0.25, 0.4], ids=["before the answer", "after the answer"])
+def test_a_call_that_is_revoked_before_its_start_uses_no_turn(has_lanes, revoked_after_s):
+    task = TaskPolicy("t", limits=TaskLimits(shared=(HOURLY,)))
+    with closing(Cluster([task], 1, run_s=1.0, has_lanes=has_lanes, slots=1, answer_s=0.3)) as cluster:
+        cluster.send(["acme"])
+        cluster.run(0.2)
+        cluster.send(["takes the slot"], task="free")
+        cluster.run(revoked_after_s - 0.2)
+        cluster.nodes[0].events.append(TasksCancelled(("0",)))
+        cluster.run(5)
+        cluster.send(["acme", "acme"])
+        cluster.run(60)
+        assert [number for _, number in cluster.starts("acme") if number] == [2]
