@@ -456,10 +456,18 @@ class TaskInternals:
 
     def _require_key_positions(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         keys = self.policy.key_arguments
-        if left_out := self._maybe_supplied(args, kwargs):
-            is_first_unclear = bool(self._consumed or self.check_arguments.missing(args, kwargs))
-            if may_be_shifted(keys, kwargs, is_first_unclear=is_first_unclear):
-                raise self._unclear_positions(left_out)
+        left_out = self._maybe_supplied(args, kwargs)
+        if left_out and may_be_shifted(keys, kwargs, is_first_unclear=self._may_shift_first(args, kwargs)):
+            raise self._unclear_positions(left_out)
+
+    def count_unshifted(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> int:
+        """Return how many of a call's first arguments are taken to be for the parameters at their positions, as keys are."""
+        if not self._maybe_supplied(args, kwargs):
+            return len(args)
+        return 0 if self._may_shift_first(args, kwargs) else 1
+
+    def _may_shift_first(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        return bool(self._consumed or self.check_arguments.missing(args, kwargs))
 
     def _require_key_values(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         argument_values(self.policy.key_arguments, args, kwargs)

@@ -47,7 +47,10 @@ def bulk_options(command: Callable[..., Any]) -> Callable[..., Any]:
 def warn_of_unreadable(count: int) -> None:
     """Say how many tasks a search could not read, if any."""
     if count:
-        text = "may match, but could not be searched: their arguments are too long, hidden or encrypted."
+        text = (
+            "may match, but could not be searched: their arguments are too long, hidden or encrypted, or have no names. "
+            "Behind a decorator, pass arguments by keyword."
+        )
         click.echo(f"{click.style('Warning:', fg='yellow')} {counted(count, 'task')} {text}", err=True)
 
 

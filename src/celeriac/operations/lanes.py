@@ -24,8 +24,8 @@ from celeriac.operations.connections import Connections
 from celeriac.operations.messages import head_of
 
 UNREADABLE = (
-    "not selected, although they may match: their arguments are too long, hidden or encrypted, or the app does not "
-    "know their task."
+    "not selected, although they may match: their arguments are too long, hidden or encrypted, or the app cannot "
+    "name the positional ones, because it does not know their task or a decorator may shift them."
 )
 """The warning about the tasks that search words could not be compared with."""
 _SEARCHED_MAX = 1000

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import logging
+import math
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -424,20 +425,12 @@ class QueueOperations:
         if by is not None and not by.isidentifier():
             raise InvalidArgument("by", f"expected the name of an argument, such as tenant, not {by[:50]!r}")
         matches = Matcher(self._connections, selection)
-        backlog = self._connections.backlog()
         sizes = self._sizes(queue, None)
         is_sample = not whole and sum(sizes.values()) > READ_WHOLE_MAX
         parts: Iterator[tuple[Sequence[PeekedMessage], int]]
         """Messages, and the number of tasks that they stand for."""
         if is_sample:
-            sizes = self._sizes(queue, matches.state)
-            shares: dict[WaitingState, int] = {
-                state: -(-_SAMPLE_SIZE * size // sum(sizes.values())) for state, size in sizes.items() if size
-            }
-            parts = (
-                (self._samples.sample(backlog, queue, state, share, sizes[state]), sizes[state])
-                for state, share in shares.items()
-            )
+            parts = self._sample_parts(queue, matches.state)
         else:
             parts = ((step.messages, len(step.messages)) for step in self._steps(queue, matches.state, None, STEP_SIZE))
         counts = dict[str | None, float]()
@@ -460,7 +453,10 @@ class QueueOperations:
                 arguments = matches.words.arguments(call.task, call.args, call.kwargs) if is_parsed else {}
                 names.update(arguments)
                 key = arguments.get(by) if by else call.task
-                counts[key] = counts.get(key, 0) + size / len(views)
+                if by and key is None and matches.words.may_conceal(call.task, call.args, call.kwargs, by):
+                    unreadable += size / len(views)
+                else:
+                    counts[key] = counts.get(key, 0) + size / len(views)
         largest_first = sorted(counts, key=lambda key: (-counts[key], key or ""))
         return WaitingCounts(
             {key: round(counts[key]) for key in largest_first},
@@ -469,6 +465,15 @@ class QueueOperations:
             unreadable=round(unreadable),
             arguments=sorted(filter(str.isidentifier, names)),
         )
+
+    def _sample_parts(self, queue: str, only: WaitingState | None) -> Iterator[tuple[Sequence[PeekedMessage], int]]:
+        """Yield a sample of the messages in each state, with the number of tasks that it stands for."""
+        backlog = self._connections.backlog()
+        sizes = self._sizes(queue, only)
+        for state, size in sizes.items():
+            if size:
+                share = math.ceil(_SAMPLE_SIZE * size / sum(sizes.values()))
+                yield self._samples.sample(backlog, queue, state, share, size), size
 
     def _sizes(self, queue: str, state: WaitingState | None) -> dict[WaitingState, int]:
         (depth,) = self._depths(queue)

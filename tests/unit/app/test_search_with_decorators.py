@@ -20,23 +20,90 @@ def with_session(function: Callable[..., None]) -> Callable[..., None]:
     return wrapper
 
 
+def passing_on(function: Callable[..., None]) -> Callable[..., None]:
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> None:
+        function(*args, **kwargs)
+
+    return wrapper
+
+
+def with_user(function: Callable[..., None]) -> Callable[..., None]:
+    @wraps(function)
+    def wrapper(user: str, *args: Any, **kwargs: Any) -> None:
+        function(*args, **kwargs)
+
+    return wrapper
+
+
+def without_first(function: Callable[..., None]) -> Callable[..., None]:
+    @wraps(function)
+    def wrapper(*args: Any, **kwargs: Any) -> None:
+        function(*args[1:], **kwargs)
+
+    return wrapper
+
+
+def required(session: str, tenant: str, to: str) -> None: ...
+def optional(session: str, tenant: str, to: str = "") -> None: ...
+def optional_tenant(session: str, tenant: str = "") -> None: ...
+def long(session: str, tenant: str, to: str, text: str) -> None: ...
+def tenant_first(tenant: str, to: str = "") -> None: ...
+
+
 @pytest.mark.parametrize(
-    ("args", "kwargs", "matches", "shown"),
+    ("function", "args", "kwargs", "matches", "shown"),
     [
-        ("('globex', 'acme')", "{}", None, "'globex', 'acme'"),
-        ("('acme', 'globex')", "{}", None, "'acme', 'globex'"),
-        ("()", "{'tenant': 'acme', 'to': 'globex'}", True, "tenant='acme', to='globex'"),
-        ("()", "{'tenant': 'globex', 'to': 'acme'}", False, "tenant='globex', to='acme'"),
+        (with_session(required), "('globex', 'acme')", "{}", None, "'globex', 'acme'"),
+        (with_session(required), "('acme', 'globex')", "{}", None, "'acme', 'globex'"),
+        (with_session(required), "('globex', 'initech')", "{}", False, "'globex', 'initech'"),
+        (with_session(required), "()", "{'tenant': 'acme', 'to': 'globex'}", True, "tenant='acme', to='globex'"),
+        (with_session(required), "()", "{'tenant': 'globex', 'to': 'acme'}", False, "tenant='globex', to='acme'"),
+        (with_session(optional), "('globex', 'acme')", "{}", None, "session='globex', 'acme'"),
+        (with_session(optional), "('acme', 'globex')", "{}", None, "session='acme', 'globex'"),
+        (with_session(long), "('globex', 'acme', 'xx...", "{}", None, "'globex', 'acme', 'xx..."),
+        (with_user(tenant_first), "('acme', 'globex')", "{}", None, "'acme', 'globex'"),
+        (without_first(tenant_first), "('acme', 'globex', 'x')", "{}", None, "'acme', 'globex', 'x'"),
+        (passing_on(required), "(1, 'acme', 'globex')", "{}", True, "session=1, tenant='acme', to='globex'"),
+        (passing_on(required), "(1, 'globex', 'acme')", "{}", False, "session=1, tenant='globex', to='acme'"),
+        (passing_on(required), "(1, 'acme')", "{'to': 'xx...", True, "session=1, tenant='acme', to='xx..."),
+        (passing_on(required), "(1, 'acme', 'xx...", "{}", True, "session=1, tenant='acme', to='xx..."),
+        (with_session(optional_tenant), "('acme',)", "{}", None, "session='acme'"),
+        (lambda *args: None, "('acme',)", "{}", None, "'acme'"),
+        (passing_on(lambda tenant, *rest: None), "('acme', 1)", "{}", True, "tenant='acme', 1"),
+        (passing_on(lambda url: None), "('acme.example',)", "{}", False, "url='acme.example'"),
+        (passing_on(tenant_first), "('acme',)", "{}", True, "tenant='acme'"),
+        (optional, "(1, 'acme')", "{}", True, "session=1, tenant='acme'"),
     ],
 )
-def test_arguments_that_a_decorator_shifts_have_no_names(
-    app: Celeriac, args: str, kwargs: str, matches: bool | None, shown: str
+def test_arguments_that_a_decorator_may_shift_have_no_names(
+    app: Celeriac, function: Callable[..., None], args: str, kwargs: str, matches: bool | None, shown: str
 ) -> None:
-    @app.task(name="transfer", typing=False)
-    @with_session
-    def transfer(session: str, tenant: str, to: str) -> None: ...
+    app.task(name="transfer", typing=False)(function)
 
     search = Search("tenant=acme", app._celeriac.load_tasks)
 
     assert search.compare("transfer", args, kwargs, ()) is matches
     assert search.with_names("transfer", args, kwargs) == shown
+
+
+@pytest.mark.parametrize(("args", "kwargs"), [("(1, 'acme', 'xx...", "{}"), ("(1, 'acme')", "{'to': 'xx...")])
+def test_a_checked_call_keeps_its_names_if_required_arguments_are_cut_off(
+    app: Celeriac, args: str, kwargs: str
+) -> None:
+    app.task(name="transfer")(passing_on(long))
+
+    assert Search("tenant=acme", app._celeriac.load_tasks).matches("transfer", args, kwargs)
+
+
+def test_a_count_tells_an_argument_without_a_name_from_one_that_is_not_given(app: Celeriac) -> None:
+    transfer = app.task(name="transfer")(passing_on(optional))
+    transfer.delay("session", "acme")
+    transfer.delay("session", tenant="acme")
+    transfer.delay(session="x" * 5000, tenant="acme")
+    app.task(name="other")(passing_on(lambda url: None)).delay("acme")
+
+    counted = app.operations.queues.count("celery", by="tenant")
+
+    assert counted.counts == {"acme": 1, None: 1}
+    assert counted.unreadable == 2

@@ -52,8 +52,7 @@ class Search:
     ) -> None:
         self._hidden_of = hidden_of
         self._load_tasks = load_tasks
-        self._parameters: dict[str, Sequence[str]] = {}
-        self._internals: dict[str, Any] = {}
+        self._signatures: dict[str, tuple[Sequence[str], Any]] = {}
         self._takes: dict[tuple[str, str], bool] = {}
         self._words: list[str] = []
         self.values: list[tuple[str, str]] = []
@@ -119,8 +118,7 @@ class Search:
         if given == MASK:
             return None
         if is_whole:
-            has_unnamed = value in args and (task not in self._load_tasks() or self._may_be_shifted(task, args, kwargs))
-            return None if has_unnamed else False
+            return None if self._may_be_unnamed(task, args, value, path) else False
         return None if self._may_take(task, parameter) else False
 
     def _may_take(self, task: str, name: str) -> bool:
@@ -141,11 +139,18 @@ class Search:
         named = dict(zip(self._names_of(task, args, kwargs) if positional else (), positional, strict=False))
         return named | {_value_of(key): _value_of(value) for key, value in _items(kwargs) if key}
 
+    def may_conceal(self, task: str, args: str, kwargs: str, name: str) -> bool:
+        """Return whether a call may have an argument that `arguments` has left out."""
+        has_unnamed = name in self._signature_of(task)[0] and len([*_items(args)]) > len(
+            self._names_of(task, args, kwargs)
+        )
+        return has_unnamed or (not _is_whole(args, kwargs) and self._may_take(task, name))
+
     def with_names(self, task: str, args: str, kwargs: str) -> str:
         """Return the arguments of a call as ``order=7, tenant='acme'``, without those that are hidden.
 
-        A positional argument has no name if the app does not know the task, or if the call shows that a decorator
-        supplies an argument. A text of the sender's own stays as it is.
+        A positional argument has no name if the app does not know the task, or if a decorator may shift it.
+        A text of the sender's own stays as it is.
         """
         args, kwargs = self._shown(task, args, kwargs)
         positional = [args]
@@ -163,32 +168,42 @@ class Search:
         """Return a worker's name if it is one of the words. A part of it, such as "web", would match by accident."""
         return name if name.lower() in self._words else ""
 
-    def _may_be_shifted(self, task: str, args: str, kwargs: str) -> bool:
-        """Return whether a call leaves a required parameter to a decorator, which may put it before the others."""
-        internals = self._internals_of(task)
-        if internals is None or not _is_whole(args, kwargs):
-            return False
-        if not (internals.hides_signature or internals.may_change_arguments):
-            return False
-        positional = [value for _, value in _items(args)]
-        keywords = {_value_of(key): value for key, value in _items(kwargs)}
-        return bool(internals.check_arguments.missing(positional, keywords))
-
-    def _internals_of(self, task: str) -> Any:
-        if task not in self._internals:
-            self._internals[task] = getattr(self._load_tasks().get(task), "_celeriac", None)
-        return self._internals[task]
-
     def _names_of(self, task: str, args: str, kwargs: str) -> Sequence[str]:
-        if self._may_be_shifted(task, args, kwargs):
-            return ()
-        if task not in self._parameters:
-            self._parameters[task] = _positional_names(self._load_tasks().get(task))
-        return self._parameters[task]
+        """Return the parameters for a call's positional arguments, up to the first that a decorator may shift."""
+        names, internals = self._signature_of(task)
+        if not _is_decorated(internals):
+            return names
+        positional = [value for _, value in _items(args, with_cut_off=True)]
+        keywords = dict.fromkeys(_value_of(key) for key, _ in _items(kwargs, with_cut_off=True))
+        if internals.checks_arguments and not _is_whole(args, kwargs):
+            # The sender refuses a call without the required arguments, so they are in the part that is cut off.
+            keywords.update(dict.fromkeys(internals.check_arguments.missing(positional, keywords)))
+        count = internals.count_unshifted(positional, keywords)
+        return () if count > len(names) else names[:count]  # with too many, a decorator may remove any of them
+
+    def _may_be_unnamed(self, task: str, args: str, value: str, path: Sequence[str]) -> bool:
+        """Return whether a positional argument has a value, and may be for a parameter that the call does not show."""
+        names, internals = self._signature_of(task)
+        if names and not _is_decorated(internals):
+            return False
+        given = (_field_of(_value_of(item), path) for _, item in _items(args) if value in item)
+        return any(each in {value, MASK} for each in given)
+
+    def _signature_of(self, task: str) -> tuple[Sequence[str], Any]:
+        """Return the positional parameters of a task and its `TaskInternals`, which an unknown task lacks."""
+        if task not in self._signatures:
+            found = self._load_tasks().get(task)
+            self._signatures[task] = (_positional_names(found), getattr(found, "_celeriac", None))
+        return self._signatures[task]
 
     def _shown(self, task: str, args: str, kwargs: str) -> tuple[str, str]:
         hidden = self._hidden_of and self._hidden_of(task)
         return hidden.in_reprs(args, kwargs) if hidden else (args, kwargs)
+
+
+def _is_decorated(internals: Any) -> bool:
+    """Return whether a decorator or the class of a task may change its arguments. An unknown task has no `internals`."""
+    return internals is not None and bool(internals.hides_signature or internals.may_change_arguments)
 
 
 def _is_whole(args: str, kwargs: str) -> bool:
