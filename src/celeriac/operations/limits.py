@@ -17,6 +17,7 @@ from celeriac._core.limits.keys import Key, key_of
 from celeriac._core.limits.table import LimitTable, Override, StoredBucket, shown_key
 from celeriac._core.model.errors import InvalidArgument, NotFound
 from celeriac._core.model.policy import SharedLimit, key_label
+from celeriac._core.monitoring.search import Search
 from celeriac.operations.connections import Connections
 
 UNLIMITED: Final = "unlimited"
@@ -67,8 +68,10 @@ class _Declared(NamedTuple):
 class LimitOperations:
     """The named limits, and those that `max_concurrency` and ``rate_scope="global"`` give to a task.
 
-    A `key` is a value of the limit's `by`, or a tuple of values if that names several parameters. Keys are compared as
-    text. The methods raise `NotFound` for a name that none of the app's tasks has, and `InvalidArgument` for a key
+    A `key` is a value of the limit's `by`, or a tuple of values if that names several parameters. It can also name the
+    parameters, as in ``"tenant=acme"`` or ``{"tenant": "acme"}``. Keys are compared as text.
+
+    The methods raise `NotFound` for a name that none of the app's tasks has, and `InvalidArgument` for a key
     that does not fit the limit.
     """
 
@@ -113,7 +116,6 @@ class LimitOperations:
             InvalidArgument: A value is invalid, or neither is given.
         """
         limit = self._declared(name).limit
-        _refuse_named_key(limit, key)
         found = self._key(limit, key)
         if rate is None and max_concurrency is None:
             raise InvalidArgument("rate", "give a rate, a max_concurrency or both")
@@ -179,6 +181,7 @@ class LimitOperations:
             return NO_KEY
         if not limit.by:
             raise InvalidArgument("key", f"the limit {limit.name!r} has no `by`, so it has no keys; leave the key out")
+        key = _without_names([one.name for one in limit.by], key)
         if len(limit.by) > 1 and not (isinstance(key, (list, tuple)) and len(key) == len(limit.by)):
             text = (
                 f"the limit {limit.name!r} applies by {key_label(limit.by)}; give {len(limit.by)} values, in that order"
@@ -237,13 +240,20 @@ class LimitOperations:
         )
 
 
-def _refuse_named_key(limit: SharedLimit, key: object) -> None:
-    """Refuse a key in the form of ``queues pause --key`` or `order_key`, which would change the limit of a key that no call has."""
-    if len(limit.by) != 1:
-        return
-    name = limit.by[0].name
-    if (isinstance(key, str) and key.startswith(f"{name}=")) or (isinstance(key, dict) and key.keys() == {name}):
-        raise InvalidArgument("key", f"give only the value, without the name of the parameter {name!r}")
+def _without_names(names: Sequence[str], key: object) -> object:
+    """Return the values of a key such as ``tenant=acme`` or ``{"tenant": "acme"}``, and any other key unchanged."""
+    words = key if isinstance(key, (list, tuple)) else [key]
+    prefixes = tuple(f"{name}=" for name in names)
+    if any(isinstance(word, str) and word.startswith(prefixes) for word in words):
+        search = Search(" ".join(map(str, words)), field="key")
+        if search.has_plain_words or sorted(name for name, _ in search.values) != sorted(names):
+            expected = " ".join(f"{name}=VALUE" for name in names)
+            raise InvalidArgument("key", f"expected {expected}, with double quotes around a value that has spaces")
+        key = dict(search.values)
+    if not isinstance(key, dict) or key.keys() != set(names):
+        return key
+    values = tuple(key[name] for name in names)
+    return values if len(values) > 1 else values[0]
 
 
 def _checked_rate(rate: object) -> str | None:

@@ -131,12 +131,6 @@ def test_a_pause_names_the_tasks_whose_lanes_are_by_other_parameters(app, broker
     assert re.findall(r"the task (\S+) is not paused", capsys.readouterr().err) == ["plain", "by_user"]
 
 
-def test_the_key_of_a_limit_is_refused_in_the_form_of_a_lane(app):
-    for key in ("tenant=acme", {"tenant": "acme"}):
-        with pytest.raises(InvalidArgument, match="only the value"):
-            app.operations.limits.set("sync", max_concurrency=5, key=key)
-
-
 def test_a_search_asks_the_lane_and_counts_the_calls_that_it_cannot_read(app, broker, capsys):
     own = send(app, "acme")
     send(app, "globex")

@@ -223,6 +223,39 @@ def test_the_command_shows_and_changes_limits(app, capsys):
     assert [status["name"] for status in json.loads(run("--json")[1])] == ["pair", "provider"]
     assert "Single keys keep their own changes" in run("reset", "pair")[1]
     assert "changed" not in run("reset", "pair", "--key", "acme", "--key", "7")[1]
+    code, text = run("set", "pair", "--key", "tenant=acme", "--key", "7", "--rate", "1/m")
+    assert code != 0
+    assert "does not apply by tenant" in text
     code, text = run("set", "provider", "--max-concurrency", "many")
     assert code != 0
     assert "'many' is not a whole number" in text
+
+
+@pytest.mark.parametrize(
+    ("by", "named", "plain"),
+    [
+        ("customer", "customer=acme", "acme"),
+        ("customer", 'customer="Acme Ltd"', "Acme Ltd"),
+        ("customer", {"customer": 7}, 7),
+        ("customer", "customer=YWNtZQ==", "YWNtZQ=="),
+        (("customer", "text"), "text=7 customer=acme", ("acme", 7)),
+        (("customer", "text"), ("text=7", "customer=acme"), ("acme", 7)),
+        (("customer", "text"), {"text": 7, "customer": "acme"}, ("acme", 7)),
+    ],
+)
+def test_a_key_can_name_its_parameters(app, by, named, plain):
+    app.task(limits=[Limit("keyed", rate=1, by=by)])(summarize)
+    limits = app.operations.limits
+
+    limits.set("keyed", max_concurrency=3, key=named)
+    assert limits.use("keyed", plain).max_concurrency == 3
+    assert limits.use("keyed", named).max_concurrency == 3
+    assert limits.reset("keyed", key=named)
+    assert limits.use("keyed", plain).max_concurrency is None
+
+
+@pytest.mark.parametrize("key", ["customer=acme", "customer=Acme Ltd text=7", ("customer=acme", "7")])
+def test_a_key_that_names_a_parameter_must_name_all(app, key):
+    app.task(limits=[Limit("pair", rate=1, by=("customer", "text"))])(summarize)
+    with pytest.raises(InvalidArgument, match="customer=VALUE text=VALUE"):
+        app.operations.limits.set("pair", rate=2, key=key)

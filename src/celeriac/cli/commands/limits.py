@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
@@ -24,19 +25,20 @@ Examples:
   celeriac -A proj limits
   celeriac -A proj limits show 'per customer'                  with its keys
   celeriac -A proj limits set provider --max-concurrency 10
-  celeriac -A proj limits set 'per customer' --rate 600/m --key acme
-  celeriac -A proj limits reset 'per customer' --key acme
+  celeriac -A proj limits set 'per customer' --rate 600/m --key customer=acme
+  celeriac -A proj limits reset 'per customer' --key customer=acme
 
 A change lasts until it is reset, and also applies to the tasks that wait.
 """
 _DIGEST_CHARS = 8
+_NAMED_VALUE = re.compile(r"([\w.]+)=[^=]")
 
 _key_option = click.option(
     "--key",
     "values",
     multiple=True,
-    metavar="VALUE",
-    help="Only this key. Repeat it if the limit has several parameters.",
+    metavar="KEY",
+    help="Only this key, such as tenant=acme or acme. Repeat it for further parameters.",
 )
 _json_option = click.option("--json", "wants_json", is_flag=True, help="Print JSON.")
 
@@ -48,7 +50,13 @@ def _limits(invocation: Invocation) -> Iterator[LimitOperations]:
         yield app._celeriac.operations.limits
 
 
-def _key(values: Sequence[str]) -> object:
+def _key(status: LimitStatus, values: Sequence[str]) -> object:
+    """Return the key that ``--key`` gives. Refuse one with a wrong name, which would be taken for a value."""
+    for value in values:
+        named = _NAMED_VALUE.match(value)
+        if named and status.by and named[1] not in status.by:
+            expected = " ".join(f"{name}=VALUE" for name in status.by)
+            raise click.BadParameter(f"the limit does not apply by {named[1]}; write {expected}", param_hint="--key")
     return tuple(values) if len(values) > 1 else next(iter(values), None)
 
 
@@ -89,7 +97,7 @@ def show(invocation: Invocation, /, name: str, values: Sequence[str], wants_json
     """Show a limit with its tasks, and the keys that are in use or changed."""
     with _limits(invocation) as operations:
         status = operations.get(name)
-        uses = [operations.use(name, _key(values))] if values else [status.use, *status.keys]
+        uses = [operations.use(name, _key(status, values))] if values else [status.use, *status.keys]
     if wants_json:
         click.echo(as_data.dump(to_builtins(uses[0] if values else status)))
     else:
@@ -106,8 +114,9 @@ def show(invocation: Invocation, /, name: str, values: Sequence[str], wants_json
 def set_limit(invocation: Invocation, /, name: str, values: Sequence[str], **amounts: Any) -> None:
     """Change what a limit allows, for one key or for all."""
     with _limits(invocation) as operations:
-        operations.set(name, key=_key(values), **amounts)
-        _show(invocation, [(operations.get(name), operations.use(name, _key(values)))])
+        key = _key(operations.get(name), values)
+        operations.set(name, key=key, **amounts)
+        _show(invocation, [(operations.get(name), operations.use(name, key))])
 
 
 @limits.command(cls=CliCommand)
@@ -117,11 +126,12 @@ def set_limit(invocation: Invocation, /, name: str, values: Sequence[str], **amo
 def reset(invocation: Invocation, /, name: str, values: Sequence[str]) -> None:
     """Undo a change of one key, or the change of all keys, and end a hold."""
     with _limits(invocation) as operations:
-        if not operations.reset(name, key=_key(values)):
+        key = _key(operations.get(name), values)
+        if not operations.reset(name, key=key):
             notice(invocation, "There was no such change.")
         status = operations.get(name)
-        _show(invocation, [(status, operations.use(name, _key(values)))])
-    if not values and any(key.is_overridden for key in status.keys):
+        _show(invocation, [(status, operations.use(name, key))])
+    if not values and any(use.is_overridden for use in status.keys):
         notice(invocation, "Single keys keep their own changes. Reset each with --key.")
 
 
