@@ -32,6 +32,7 @@ from celeriac._client.options import (
     TaskOptions,
 )
 from celeriac._client.other_brokers import producer_for
+from celeriac._client.overrides import with_own_headers
 from celeriac._client.retry import collect_retry, durable_run_of, retry_terms_of, shown_arguments
 from celeriac._client.unawaited import logged_unless_awaited
 from celeriac._core.model.call_options import RetryOptions
@@ -282,7 +283,7 @@ class TaskBase(TaskOptions, Generic[P, C, R]):
 
         options.update(task_id=task_id, link=link, link_error=link_error)
         args = list(args) if isinstance(args, list) else tuple(args or ())
-        return run_eagerly(self, args, dict(kwargs or {}), options, retries or 0, throw)
+        return run_eagerly(self, args, dict(kwargs or {}), dict(with_own_headers(options)), retries or 0, throw)
 
     # Signatures
 

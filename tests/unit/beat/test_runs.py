@@ -107,6 +107,22 @@ def test_a_run_without_a_planned_time_is_due_when_it_is_sent(app):
     assert ages_s == [0, 0]
 
 
+def test_a_run_keeps_its_due_time_if_an_override_applies_it_with_other_headers(app):
+    seen = []
+
+    class Inline(app.Task):
+        def apply_async(self, args=None, kwargs=None, **options):
+            return self.apply(args, kwargs, **{**options, "headers": {"tenant": "acme"}})
+
+    @app.task(name="job", base=Inline, bind=True, schedule=60)
+    def job(task):
+        seen.append(task.request.due_at)
+
+    with Sandbox(app) as sandbox:
+        sandbox.advance(121)
+    assert offsets_s(seen) == [0, 60]
+
+
 def test_other_calls_have_no_due_time(app):
     seen = []
 

@@ -243,3 +243,17 @@ print(celeriac._state.has_current_app(), [name for name in set(sys.modules) - be
 def test_a_step_that_is_longer_than_its_field_is_reported(field, text):
     with pytest.warns(NoEffectWarning, match=f"{field}=.* use an interval"):
         assert getattr(crontab(**{"minute": 0, field: text}), field) == {0}
+
+
+@pytest.mark.parametrize("name", ["Europe/Berlin", "America/New_York", "Australia/Lord_Howe"])
+@pytest.mark.parametrize("hour", ["1", "2", "*"])
+def test_a_zone_of_dateutil_gives_the_same_times_as_the_standard_one(name, hour):
+    """Such a zone has no hash. In dateutil 2.9, it also gives a skipped time one offset for both values of `fold`."""
+    tz = pytest.importorskip("dateutil.tz")
+    every = crontab(minute=15, hour=hour, day_of_week="sun")
+    at = datetime(2030, 1, 1, tzinfo=BERLIN).timestamp()
+    end_at = datetime(2031, 1, 1, tzinfo=BERLIN).timestamp()
+    while at < end_at:
+        expected_at = every.next_run_at(at, at, ZoneInfo(name))
+        assert every.next_run_at(at, at, tz.gettz(name)) == expected_at
+        at = expected_at

@@ -131,12 +131,15 @@ def as_bits(values: frozenset[int]) -> int:
 
 def next_match(spec: CronSpec, zone: tzinfo, after: float) -> float:
     """Return the first matching time that is later than `after`. Both are POSIX seconds."""
+    is_cached = zone.__hash__ is not None  # dateutil's zones have no hash
+    lowest_offset_s = _lowest_offset_s if is_cached else _lowest_offset_s.__wrapped__
+    instants = _instants if is_cached else _instants.__wrapped__
     # Near a clock change, an earlier local time can belong to a later instant, so start at the earliest one possible.
     minute_at = int(after // 60) * 60
-    day, second = divmod(int(after) + _lowest_offset_s(zone, minute_at), _DAY_S)
+    day, second = divmod(int(after) + lowest_offset_s(zone, minute_at), _DAY_S)
     best = float("inf")
     for local in _local_matches(spec, _EPOCH_ORDINAL + day, second // 60 + 1):
-        first, again = _instants(zone, *local)
+        first, again = instants(zone, *local)
         if first > after:
             best = min(best, first)
             if again >= first:  # not in a gap, so no later local time comes sooner
@@ -162,8 +165,13 @@ def _in_order(values: frozenset[int]) -> tuple[int, ...]:
 def _instants(zone: tzinfo, ordinal: int, hour: int, minute: int) -> tuple[float, float]:
     """Return a local time as POSIX seconds by the offset before a clock change, and by the offset after it."""
     day = date.fromordinal(ordinal)
-    before = datetime(day.year, day.month, day.day, hour, minute, 0, 0, zone)
-    return before.timestamp(), datetime(day.year, day.month, day.day, hour, minute, 0, 0, zone, fold=1).timestamp()
+    local = datetime(day.year, day.month, day.day, hour, minute, 0, 0, zone)
+    at = local.timestamp()
+    # A skipped time reads back as another one. Not every zone gives its second offset for `fold=1`.
+    gap_s = (datetime.fromtimestamp(at, zone) - local).total_seconds()
+    if gap_s:
+        return max(at, at - gap_s), min(at, at - gap_s)
+    return at, local.replace(fold=1).timestamp()
 
 
 @lru_cache(maxsize=4096)
