@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -98,6 +99,7 @@ def test_failures_are_found_from_the_chart_and_retried_by_search_selection_and_g
     expect(groups.locator(".size")).to_have_text(["5", "2"])
     press(groups.first, "Retry")
     expect(dialog).to_contain_text("Retry 5 tasks?")
+    expect(dialog.locator("dd")).to_have_text(["Failed", "All queues", re.compile(r"\w: KeyError$")])
     confirm(page, "Retry")
     await_failures(shop, 2)
     assert [result.get(WAIT_S) for result in results[:12]] == list(range(12))

@@ -11,7 +11,7 @@ from celeriac.schedules import crontab
 from support.console import confirm, look
 from support.deploy import url_of
 from support.tenants import SECRET, tenants_on
-from support.waiting import WAIT_S
+from support.waiting import WAIT_S, eventually
 
 expect = pytest.importorskip("playwright.sync_api", reason="needs Playwright; run `make test-console`").expect
 expect.set_options(timeout=WAIT_S * 1000)
@@ -70,6 +70,39 @@ def test_a_tenant_is_followed_through_all_tabs_and_its_tasks_are_cancelled(page,
         confirm(page, verb)
         expect(page.get_by_text("No tasks match")).to_be_visible()
         expect(tab.locator("b")).to_have_text("0")
+
+
+def test_the_question_about_all_matching_tasks_names_the_filter(page):
+    dialog = page.get_by_role("dialog")
+    for label, verb, queue, task in (
+        ("Waiting", "Delete", "invoices", "billing.invoice"),
+        ("Delayed", "Delete", "celery", "billing.invoice"),
+        ("Running", "Terminate", "celery", "billing.export"),
+        ("Suspended", "Cancel", "celery", "billing.refund"),
+        ("Failed", "Delete", "celery", "billing.deliver"),
+        ("Parked", "Delete", "celery", "billing.unknown"),
+    ):
+        page.goto(f"#/tasks?tab={label.lower()}&queue={queue}&task={task}&search=tenant%3Dacme")
+        expect(page.locator(".states [aria-current] span")).to_have_text(label)
+        page.get_by_role("button", name=f"{verb} all that match").click()
+        expect(dialog.locator("dd")).to_have_text([label, queue, task, "tenant=acme"])
+        expect(dialog.get_by_text("can still change")).to_have_count(0 if label in {"Failed", "Parked"} else 1)
+        look(page, f"question-{label}")
+        dialog.get_by_role("button", name="Back").click()
+
+
+def test_the_question_says_that_a_task_that_becomes_due_may_be_included(page, shop):
+    dialog = page.get_by_role("dialog")
+    page.goto("#/tasks?tab=waiting")
+    expect(page.locator("tbody tr")).to_have_count(4)
+    shop.send_task("billing.export", ("acme",), queue="invoices", countdown=WAIT_S / 2)
+    page.get_by_role("button", name="Delete all").click()
+    expect(dialog).to_contain_text("Delete 4 tasks?")
+    expect(dialog.locator("dd")).to_have_text(["Waiting", "All queues", "All tasks"])
+    expect(dialog).to_contain_text("a matching task that becomes due before the action ends may be included")
+    eventually(lambda: shop.operations.queues.get("invoices").delayed == 0, WAIT_S)
+    confirm(page, "Delete")
+    expect(page.get_by_text("Deleted 5 tasks.")).to_be_visible()
 
 
 def test_a_reader_can_select_nothing(page, site):

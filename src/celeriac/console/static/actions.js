@@ -2,8 +2,10 @@
 
 import { bulkAction } from "./bulk.js";
 import { h } from "./dom.js";
+import { scopeOf } from "./scope.js";
 
-const button = (page, label, options) => bulkAction(page, label, { ...options, onDone: () => page.state.selected?.clear() });
+const button = (page, label, options) =>
+  bulkAction(page, label, { ...options, scope: scopeOf(page, options.body), onDone: () => page.state.selected?.clear() });
 
 export const retryButton = (page, body, which = "") =>
   button(page, `Retry${which}`, {

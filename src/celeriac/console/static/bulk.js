@@ -24,7 +24,7 @@ async function steps({ path, body }, cursor, isDryRun, onStep) {
 
 /** The notice about the tasks that a search could not read, or false if there are none. */
 export const unreadableNotice = (tasks) =>
-  tasks > 0 && h("div.notice.warn", `${count(tasks, "task")} may match, but could not be searched: their arguments are too long, hidden or encrypted.`);
+  tasks > 0 && h("div.notice.warn", `${count(tasks, "task")} may match, but could not be searched: their arguments are too long, hidden or encrypted, or have no names. Behind a decorator, pass arguments by keyword.`);
 
 const skippedLines = ({ skipped }) =>
   Object.entries(skipped).slice(0, SKIPPED_SHOWN_MAX).map(([id, why]) => h("p", h("span.mono", id), `: ${sentence(why)}`));
@@ -50,7 +50,7 @@ function ask({ verb, field }) {
 }
 
 async function run(options) {
-  const { verb, done, noun = "task", consequence, isHarmless, body } = options;
+  const { verb, done, noun = "task", scope, consequence, isHarmless, body } = options;
   const dialog = h("dialog");
   const closed = new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.remove())));
   const show = (title, content, closeLabel, button) => {
@@ -73,7 +73,7 @@ async function run(options) {
     if (!(isHarmless && body.ids && preview.count === 1 && !skippedLines(preview).length && !warnings.length)) {
       const accepted = new Promise((onclick) => {
         const button = h("button.filled", { onclick, class: !isHarmless && "danger" }, `${verb} ${what}`);
-        show(`${verb} ${what}?`, [h("p", consequence), warnings, skippedLines(preview)], "Back", button);
+        show(`${verb} ${what}?`, [scope, h("p", consequence), warnings, skippedLines(preview)], "Back", button);
       });
       if (!(await Promise.race([accepted, closed]))) return;
     }
@@ -95,6 +95,7 @@ async function run(options) {
 /**
  * A button for an endpoint that answers with `answer_bulk`, or nothing if the user may not do that.
  * The options are `path` and `body`; the words `verb` ("Retry"), `done` ("Retried"), `noun` and `consequence`; and `onDone`.
+ * Its question shows `scope`, the elements that say which tasks are meant.
  * An action that `isHarmless` does not ask about a single id without a warning. One that `isQuiet` asks, but its
  * button is not red. One with a `field` first asks for a further value of its body.
  */
