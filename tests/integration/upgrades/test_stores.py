@@ -31,7 +31,6 @@ from support.workers import Site
 HERE = Path(__file__).parent
 APP = HERE / "stored_shop.py"
 VERSIONS = sorted(app.parent.name for app in HERE.glob(f"*/{APP.name}"))
-NO_VERSION = pytest.param(None, marks=pytest.mark.skip(reason="no version has been released yet"))
 STORES = {
     "sqlite": ("sqlite.sql", dumps.dump_sqlite, dumps.load_sqlite),
     "postgres": ("postgresql.sql", dumps.dump_postgres, dumps.load_postgres),
@@ -78,7 +77,7 @@ def test_this_version_has_its_stores():
 
 
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.parametrize("version", VERSIONS or [NO_VERSION])
+@pytest.mark.parametrize("version", VERSIONS)
 def test_the_work_in_a_store_of_a_released_version_is_finished(version, store, request, tmp_path):
     name, _, load = STORES[store]
     url = clean_store(request, store, tmp_path)
