@@ -56,6 +56,15 @@ def most_at_once(notes):
     return max(accumulate(1 if note.startswith("+") else -1 for note in notes))
 
 
+def test_an_override_prevails_over_a_rate_from_remote_control(cluster):
+    jobs, start = cluster
+    start(1)
+    jobs.app.operations.limits.set(jobs.per_user.name, rate="100/s")
+    assert jobs.app.control.rate_limit(jobs.per_user.name, "2/h", reply=True, timeout=WAIT_S, limit=1)
+    for result in [jobs.per_user.delay("ann") for _ in range(3)]:
+        result.get(WAIT_S)
+
+
 def test_limits_hold_and_other_tasks_pass(cluster, tmp_path):
     jobs, start = cluster
     hourly = [jobs.hourly.delay(n) for n in range(30)]

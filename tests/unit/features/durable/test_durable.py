@@ -194,6 +194,42 @@ def test_a_failed_task_is_kept_and_resumes_at_its_failed_step(app, did, again):
         assert (result.get(), did) == (7, ["a", "b", "b"])
 
 
+def test_a_task_can_declare_that_its_failure_is_not_kept(app, sandbox):
+    @app.task(durable=True, keep_failures=False)
+    def task():
+        durable.step("parse", int, "no number")
+
+    result = task.delay()
+    sandbox.drain()
+    assert result.state == "FAILURE"
+    assert not app.operations.failures.find(result.id)
+
+
+@pytest.mark.parametrize(
+    ("listed", "propagate", "runs"),
+    [
+        ((KeyError, OSError), True, [2, 2]),
+        ((ChordError,), True, [2, 2]),
+        ((KeyError,), True, [1, 1]),
+        ((KeyError,), False, [2, 1]),
+    ],
+)
+def test_the_listed_errors_decide_which_members_are_sent_again(app, sandbox, did, listed, propagate, runs):
+    errors = {"key": KeyError, "os": OSError}
+
+    @app.task
+    def member(name):
+        did(name, errors[name]())
+
+    @app.task(durable=True, autoretry_for=listed, max_retries=1)
+    def caller():
+        durable.call("members", group([member.s(name) for name in errors]), propagate=propagate)
+
+    caller.delay()
+    sandbox.advance("1 hour")
+    assert [did.count(name) for name in errors] == runs
+
+
 def test_sending_the_same_id_again_runs_no_step(app, sandbox, did):
     short = app.task(durable=True, name="short")(lambda: durable.step("a", did, "short", 1))
     long = app.task(durable=True, name="long")(lambda: durable.step("a", did, "long") or durable.sleep("nap", 5))
