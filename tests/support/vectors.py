@@ -15,7 +15,7 @@ NOT_COVERED = {
     "sqs, broker": "the layout of another broker belongs to its adapter",
     "backend": "the layout of another backend belongs to its adapter",
     "oddities": "what goes wrong in a broker or a worker, not in a message",
-    "serializer-auth, serializer-raw": "read here only to see them refused: signing is not built yet, raw bodies hold no arguments",
+    "serializer-auth, serializer-raw": "read here only to see them refused: these tests have no certificates, raw bodies hold no arguments",
 }
 """Families of vectors that no golden test reads, and why."""
 

@@ -253,7 +253,7 @@ def _without_names(names: Sequence[str], key: object) -> object:
     if not isinstance(key, dict) or key.keys() != set(names):
         return key
     values = tuple(key[name] for name in names)
-    return values if len(values) > 1 else values[0]
+    return values if len(names) > 1 else key[names[0]]
 
 
 def _checked_rate(rate: object) -> str | None:

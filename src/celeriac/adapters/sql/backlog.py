@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import compress, product
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import sqlalchemy as sa
 
@@ -50,6 +50,9 @@ from celeriac.adapters.sql.messages import (
 )
 from celeriac.adapters.sql.schema import DELAYED, IN_LANE, ORDERED_PRECEDENCE, POSITION, READY, decode_stored, message
 from celeriac.adapters.sql.statements import notify
+
+if TYPE_CHECKING:
+    from celeriac.adapters.sql.by_key import Query
 
 _PROBES_PER_ROW_MAX = 10
 """A sample guesses ids only if at least one in this many belongs to the queue. Otherwise it counts through the index."""
@@ -289,7 +292,7 @@ _INTERNAL_READ_MAX = 64
 """How many messages of built-in tasks are read, because only the whole message shows which task they work for."""
 
 
-def _next_in_state(query: sa.Select[Any], state: int) -> sa.Select[Any]:
+def _next_in_state(query: Query, state: int) -> Query:
     """Restrict a query to the messages of a state that can be delivered, in the order of an index."""
     if state == DELAYED:
         return query.where(_IS_DUE).order_by(m.due_at)

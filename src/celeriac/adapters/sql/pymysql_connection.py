@@ -26,4 +26,4 @@ class PyMySqlConnection(pymysql.Connection):  # type: ignore[misc]
             return parameters
         settings = ("pymysql", repr(parameters))
         paths = [parameters.get(key) for key in _PATH_KEYS]
-        return shared_context(settings, paths, partial(super()._create_ssl_ctx, parameters))
+        return shared_context(settings, paths, partial(super()._create_ssl_ctx, parameters))  # pyright: ignore[reportAttributeAccessIssue] - private, so the stubs lack it
