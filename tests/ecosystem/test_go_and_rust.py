@@ -10,6 +10,9 @@ from celeriac import Celeriac
 from ecosystem.conftest import PROJECTS, build_go, build_rust
 from ecosystem.test_clients import PROGRAMS
 from support.projects import SampleProject
+from support.waiting import SCALE
+
+pytestmark = pytest.mark.timeout(600 * SCALE)  # the first test of each language compiles its client
 
 _CRATES = ("celery@=0.5.5", "serde", "tokio", "--features=serde/derive,tokio/macros,tokio/rt-multi-thread")
 _RUST_CALL = "add::new(2, 3)"

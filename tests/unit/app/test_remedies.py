@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import runpy
+import sys
 import textwrap
 import warnings
 from typing import NamedTuple
@@ -331,6 +332,8 @@ def test_one_warning_names_the_remedy_at_the_line_of_the_mistake(run, name, tmp_
             run(mistake.program, mistake.wrong)
     (warning,) = [each for each in caught if issubclass(each.category, UserWarning)]
     line = source_of(mistake.program).partition("HERE")[0].count("\n") + 1
+    if name == "burst of a task" and (sys.implementation.name == "pypy" or sys.version_info < (3, 11)):
+        line += 1  # these interpreters apply a decorator in the line of the `def`
     assert mistake.message in str(warning.message)
     assert (warning.filename, warning.lineno) == (str(tmp_path / "program.py"), line)
 

@@ -60,6 +60,20 @@ def test_a_good_run_passes_and_reports_its_counts():
     assert (report.recovery_p50_s, report.recovery_p99_s, report.recovery_worst_s) == (0.5, 0.5, 0.5)
 
 
+@pytest.mark.parametrize(
+    ("kill", "is_lost"),
+    [
+        (ProcessKill(4.5, "child", _SIBLING, _MAIN), False),
+        (ProcessKill(3.0, "child", _SIBLING, _MAIN), True),  # before the claim
+        (ProcessKill(4.5, "child", _SIBLING, _OTHER_MAIN), True),
+        (ProcessKill(4.5, "child", _CHILD, _MAIN), True),  # it has logged a run
+    ],
+)
+def test_a_third_crash_may_be_that_of_a_new_child_before_the_first_line_of_the_task(kill, is_lost):
+    finals = {**_GOOD.finals, "a": FinalResult("FAILURE")}
+    assert ("lost" in _judged(finals=finals, kills=[kill, *_GOOD.kills])) is is_lost
+
+
 def test_a_repeat_that_no_log_names_is_a_failure():
     assert _judged(warned={"a": 1}) == []
     assert _judged(warned={"b": 1}) == ["started again without a warning in the log"]

@@ -140,7 +140,7 @@ def judge(evidence: Evidence, recovery_max_s: float) -> ChaosReport:
     states = {task_id: final.state for task_id, final in evidence.finals.items()}
     revoked = {each for each in evidence.cancelled if states.get(each) == REVOKED}
     unrevoked = [each for each in evidence.ids if each not in revoked]
-    lost = [each for each in unrevoked if _is_lost(evidence.finals.get(each), started.get(each, 0))]
+    lost = [each for each in unrevoked if _is_lost(evidence, each, started.get(each, 0))]
     doubled = [each for each in evidence.ids if completed.get(each, 0) > _completions_max(evidence, each)]
     wrong_refunds = _wrong_refunds(evidence)
     succeeded = sum(final.state == SUCCESS for final in evidence.finals.values())
@@ -232,9 +232,28 @@ def _format_problem(what: str, ids: Sequence[str]) -> list[str]:
     return [f"{what}: {', '.join(ids[:_SHOWN])}{more}"] if ids else []
 
 
-def _is_lost(final: FinalResult | None, started: int) -> bool:
+def _is_lost(evidence: Evidence, task_id: str, started: int) -> bool:
     """Return whether a task has no final result, or was given up after fewer than `CRASHES_MAX` starts."""
-    return final is None or final.state not in READY_STATES or (final.state != SUCCESS and started < CRASHES_MAX)
+    final = evidence.finals.get(task_id)
+    if final is None or final.state not in READY_STATES:
+        return True
+    return final.state != SUCCESS and started + _unlogged_starts(evidence, task_id) < CRASHES_MAX
+
+
+def _unlogged_starts(evidence: Evidence, task_id: str) -> int:
+    """Count the children that were killed before they had logged any run, while their worker had claimed a task.
+
+    A new child takes a while from the start of its first task to that task's first line, so it may have started this one.
+    """
+    logging_pids = {run.pid for run in evidence.runs}
+    owners = _owners(evidence)
+    claims = [claim for claim in evidence.claims if claim.id == task_id]
+    count = 0
+    for kill in evidence.kills:
+        if kill.kind == "child" and kill.pid not in logging_pids:
+            nodes = [claim.node for claim in claims if claim.from_at <= kill.at < claim.until_at]
+            count += any(owners.get(node, kill.main) == kill.main for node in nodes)
+    return count
 
 
 def _silent_repeats(evidence: Evidence, started: Mapping[str, int]) -> list[str]:
