@@ -65,11 +65,17 @@ def note_start(path, seconds=0.0, key=0):
     time.sleep(seconds)
 
 
+def keeps_order(broker):
+    """Return whether a broker has `ordered_by`. A worker on another one refuses to start with such a task."""
+    return not broker.startswith("amqp")
+
+
 def make_app(broker, results):
     made = Celeriac(broker=broker, backend=results)
     made.task(name="plain", shared=False)(note_start)
     made.task(name="rated", shared=False, rate_limit="1000/s", rate_scope="global")(note_start)
-    made.task(name="ordered", shared=False, ordered_by="key")(note_start)
+    if keeps_order(broker):
+        made.task(name="ordered", shared=False, ordered_by="key")(note_start)
     made.task(name="single", shared=False, max_concurrency=1)(note_start)
     return made
 
@@ -182,6 +188,8 @@ def trips(urls):
         "a run under max_concurrency=1": partial(gaps_s, task="single"),
         "a chord of 20": chords_s,
     }
+    if not keeps_order(urls[0]):
+        del workloads["an ordered task"]
     for name, measure in workloads.items():
         near, far = measure(urls, near_s), measure(urls, far_s)
         median, mean = ((of(far) - of(near)) / (far_s - near_s) for of in (statistics.median, statistics.mean))

@@ -190,7 +190,7 @@ def replace_web_processes(site):
     old = processes()
     site.processes["gunicorn"].send_signal(signal.SIGHUP)
     site.wait_for(lambda: all(f"Worker exiting (pid: {pid})" in site.log("gunicorn") for pid in old), WAIT_S)
-    assert processes() > old
+    site.wait_for(lambda: processes() > old, WAIT_S)
 
 
 def open_shop(site, database):

@@ -23,6 +23,7 @@ from celeriac.adapters.amqp.codec import methods, replies
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
 from celeriac.adapters.amqp.dead_letters import dead_queue
+from celeriac.adapters.amqp.delays import due_queue
 from celeriac.adapters.amqp.rpc.replies import ReplyDecoder
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreRejected
 from celeriac_conformance.chaos.audit.base import ClaimEntry, RecordEntry
@@ -89,7 +90,7 @@ class AmqpAuditLog:
 
     def erase(self, queue: str) -> None:
         """Delete this log's tasks, in any state, and their queues. Hold queues of dead nodes expire after 30 minutes."""
-        for name in (queue, dead_queue(queue), front_queue_name(queue), self.reply_to):
+        for name in (due_queue(queue), queue, dead_queue(queue), front_queue_name(queue), self.reply_to):
             # Use one channel per queue, because a missing queue closes the channel.
             with closing(self._connection.open_channel()) as channel, suppress(StoreRejected):
                 channel.call(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK)
