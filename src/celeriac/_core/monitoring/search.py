@@ -141,9 +141,9 @@ class Search:
 
     def may_conceal(self, task: str, args: str, kwargs: str, name: str) -> bool:
         """Return whether a call may have an argument that `arguments` has left out."""
-        has_unnamed = name in self._signature_of(task)[0] and len([*_items(args)]) > len(
-            self._names_of(task, args, kwargs)
-        )
+        names, _ = self._signature_of(task)
+        named_count = len(self._names_of(task, args, kwargs))
+        has_unnamed = name in names and len([*_items(args)]) > named_count
         return has_unnamed or (not _is_whole(args, kwargs) and self._may_take(task, name))
 
     def with_names(self, task: str, args: str, kwargs: str) -> str:
