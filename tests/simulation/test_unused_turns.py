@@ -41,3 +41,37 @@ def test_a_call_that_is_revoked_before_its_start_uses_no_turn(has_lanes, revoked
         cluster.send(["acme", "acme"])
         cluster.run(60)
         assert [number for _, number in cluster.starts("acme") if number] == [2]
+
+
+@pytest.mark.parametrize("has_lanes", [True, False])
+@pytest.mark.parametrize("slots", [1, 4])
+@pytest.mark.parametrize(
+    "limit", [HOURLY, SharedLimit("often", interval_s=0.1), PLACES], ids=["slow rate", "fast rate", "places"]
+)
+@pytest.mark.parametrize("answer_s", [0.0, 0.15, 2.0])
+@pytest.mark.parametrize("run_s", [3.0, 100.0])
+def test_a_slow_store_does_not_let_a_backlog_of_other_tasks_take_every_slot(has_lanes, slots, limit, answer_s, run_s):
+    task = TaskPolicy("t", limits=TaskLimits(shared=(limit,)))
+    with closing(Cluster([task], 1, run_s=run_s, has_lanes=has_lanes, slots=slots, answer_s=answer_s)) as cluster:
+        cluster.send(["acme"])
+        cluster.send(["backlog"] * 400, task="free")
+        cluster.run(10 * run_s)
+        assert len(cluster.starts("acme")) == 1
+
+
+def test_other_tasks_go_on_during_an_outage_although_one_earlier_answer_was_very_late():
+    task = TaskPolicy("t", limits=TaskLimits(shared=(HOURLY,)))
+    with closing(Cluster([task], 1, run_s=3.0, slots=1, answer_s=2.0)) as cluster:
+        (node,) = cluster.nodes
+        cluster.send(["acme"])
+        cluster.send(["takes the slot"], task="free")
+        cluster.run(1)
+        node.answer_s = 0.0
+        cluster.run(10)
+        assert cluster.starts("acme")
+
+        node.answer_s = 1000.0
+        cluster.send(["globex"])
+        cluster.send(["goes on"], task="free")
+        cluster.run(0.2)
+        assert cluster.starts("goes on", task="free")

@@ -233,6 +233,7 @@ class LimitState:
         "is_active",
         "keys_of",
         "lane_of",
+        "late_answer_s",
         "limiters",
         "passed",
         "paused",
@@ -259,6 +260,8 @@ class LimitState:
         """The same for its costs."""
         self.lane_of: Callable[[Message, LaneRule], str] = lambda message, _rule: message.lane
         """Returns the lane of a message under `ordered_by`. The node sets it, too."""
+        self.late_answer_s = 0.0
+        """How long the store took to grant the last permit that found no slot, or a later one if that was faster."""
         self.rare_turns: dict[int, tuple[Turn, ...]] = {}
         """The turns to give back if a job does not start with its permit, by the job's `seq`."""
         self.permits: dict[int, tuple[Bucket, ...]] = {}

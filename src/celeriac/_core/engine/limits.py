@@ -55,6 +55,10 @@ _PERMITS_AHEAD_S = 0.1
 """Under a global rate limit, a node requests the starts of this much time at once, and those until the next answer."""
 _ANSWER_WAIT_S = 0.1
 """How long slots are kept free for an answer of the state store."""
+_LATE_ANSWER_FACTOR = 2
+"""After a permit has found no slot, they are also kept for this many times as long as its answer took. Otherwise other
+tasks would take the slot before each answer of a slow store.
+"""
 _SCARCE_S = 2.0
 """A bucket that was used up this recently will be again, although several places may have come free at once."""
 _OBSERVED_WEIGHT = 0.2
@@ -140,6 +144,7 @@ def _advance_line(
         if job.permit_at is not None and now.monotonic + EPSILON_S >= job.permit_at + _PERMIT_VALID_S:
             job.permit_at = None
             limiter.is_contended = False
+            state.limits.late_answer_s = limiter.answer_s
             _release_permits(state, [job.seq], out)
         if job.seq in behind_seqs:
             state.pool_of(job.task).limited_behind.append(job)
@@ -310,7 +315,7 @@ def _request_permits(
             limiter.is_contended = False
             _await_slot(state, pool, wanted_count, now, out)
             return
-        limiter.keeps_slots_until = now_s + _ANSWER_WAIT_S
+        limiter.keeps_slots_until = now_s + _ANSWER_WAIT_S + _LATE_ANSWER_FACTOR * state.limits.late_answer_s
     # A place that waits for a slot is lost to other nodes. The turns of a rate come one by one, and may share a slot.
     if limiter.concurrency_max == inf:
         limiter.asked = wanted_count
@@ -357,6 +362,7 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
         return
     limiter.served_at = now_s
     state.limits.resume_at = -inf
+    state.limits.late_answer_s = min(state.limits.late_answer_s, limiter.answer_s)
     jobs = {job.seq: job for job in state.limited if job.limiter is limiter and job.permit_at is None}
     seqs = limiter.charged_seqs or list(jobs)
     starts = zip(seqs, event.starts, strict=False)
