@@ -83,6 +83,18 @@ def test_an_idle_worker_that_has_run_one_short_task_is_not_taken_for_dead(site: 
     assert "lease" not in worker.output()
 
 
+def test_a_countdown_does_not_wait_for_the_last_task_of_a_stopping_worker(site: Site):
+    old_worker = site.start_worker("-c", "2", "-n", "old@test")
+    last_task = site.send("hold", "last")
+    eventually(lambda: site.lines("last"))
+    countdown = site.send("timed", time.time(), 0, countdown=0.9)  # RabbitMQ delivers this one at once
+    old_worker.process.terminate()
+    site.start_worker("-c", "1", "-n", "new@test")
+    assert countdown.get(WAIT_S) >= 0.9
+    site.release("last")
+    assert last_task.get(WAIT_S) == 1
+
+
 @pytest.mark.proof
 @pytest.mark.alone
 @pytest.mark.clean_store("an unused pool on RabbitMQ and a long transaction on PostgreSQL are known to delay tasks")

@@ -60,6 +60,13 @@ exchange and the key that it has received, perhaps without the headers.
 UNROUTED = PREFIX + "unrouted"
 """The exchange for the due messages of a task queue that has been deleted."""
 
+_ROUND_UP_S = 0.05
+"""A delay that is at most this much short of a whole second is rounded up. A countdown has always begun by the time that
+it is published. Rounded down, it would wait for most of a second in one worker, which may be full when it is due.
+"""
+DELAY_S_MIN = 1 - _ROUND_UP_S
+"""Shorter delays are left to the worker, because the server counts whole seconds."""
+
 _HEADER_PREFIX = "x-celeriac-delay-"
 _FIRST_LEVEL_HEADER = _HEADER_PREFIX + "first"
 QUEUE_HEADER = _HEADER_PREFIX + "queue"
@@ -74,7 +81,7 @@ def first_level(delay_s: float) -> int:
 
 
 def delayed(queue: str, delay_s: float, properties: bytes, body: bytes) -> Outgoing:
-    """Address an encoded message so that it reaches `queue` after `delay_s`, rounded down to at least one second."""
+    """Address an encoded message so that it reaches `queue` after the whole seconds of `delay_s`, and at least one."""
     seconds = _whole_seconds(delay_s)
     highest_level = first_level(delay_s)
     bits = {_bit_header(level): "1" for level in range(highest_level) if seconds & 2**level}
@@ -138,7 +145,7 @@ def _bit_header(level: int) -> str:
 
 
 def _whole_seconds(delay_s: float) -> int:
-    return min(max(int(delay_s), 1), DELAY_S_MAX)
+    return min(max(int(delay_s + _ROUND_UP_S), 1), DELAY_S_MAX)
 
 
 def _replace_delay_headers(properties: bytes, headers: Mapping[str, str]) -> bytes:

@@ -416,7 +416,7 @@ class DeliveryDispatcher:
             paused_queues: The queues to skip.
         """
         if self._kept_deliveries:
-            self._dispatch_due(time.time())
+            self.dispatch_due(time.time())
         deliveries: list[UnackedDelivery] = []
         if len(queues) > 1:
             queues = sorted(queues, key=self._last_turns.__getitem__)
@@ -452,7 +452,7 @@ class DeliveryDispatcher:
         first_key = min(unclaimed_keys)
         return sum(1 for _ in takewhile(lambda delivery: delivery.key < first_key, ready_queue))
 
-    def _dispatch_due(self, now: float) -> None:
+    def dispatch_due(self, now: float) -> None:
         """Dispatch the kept deliveries that are due at the Unix time `now`."""
         heap = self._kept_deliveries
         while heap and heap[0].due_at <= now:

@@ -387,6 +387,8 @@ class NodeConsumer:
         with self._table.lock:
             self.push.process_incoming()
             self._relay.holds.process_incoming()
+            # A node that has stopped taking must still return these.
+            self.dispatcher.dispatch_due(time.time())
         self.push.flush_acks()
         for inbound in (*self.push.inbound_channels, self._relay.holds.inbound):
             if inbound is not None:
