@@ -385,6 +385,18 @@ def test_a_delay_below_one_second_bypasses_the_delay_queues(connect: Callable[..
     assert ids(rabbit_vhost, "q") == ["id"]
 
 
+@pytest.mark.delays
+def test_a_countdown_that_has_just_begun_keeps_its_last_second(connect: Callable[..., Client], rabbit_vhost: Vhost):
+    client = connect()
+    now = time.time()
+    for delay_s, first_level in ((127.9, 6), (127.99, 7)):
+        (route,) = client.topology.routes([message("q", eta_at=now + delay_s)], now)
+        client.publisher.publish([route.address(*encode_message(message("q")))])
+        assert ids(rabbit_vhost, QUEUES[first_level]) == ["id"]
+    routes = client.topology.routes([message("q", eta_at=now + delay_s) for delay_s in (0.9, 0.99)], now)
+    assert [route.delay_s > 0 for route in routes] == [False, True]
+
+
 def test_a_delay_declares_only_the_levels_that_it_needs(connect: Callable[..., Client], rabbit_vhost: Vhost):
     client = connect()
     for delay_s, first_level, queue_count in ((255, 7, 8), (256, 8, 18), (2**18, 18, 28), (1e12, 27, 28)):
