@@ -98,13 +98,14 @@ def test_a_countdown_does_not_wait_for_the_last_task_of_a_stopping_worker(site: 
 @pytest.mark.proof
 @pytest.mark.alone
 @pytest.mark.clean_store("an unused pool on RabbitMQ and a long transaction on PostgreSQL are known to delay tasks")
-def test_countdowns_start_on_time_although_workers_are_often_full(site: Site):
+@pytest.mark.parametrize("countdown_s", [1, 2])
+def test_countdowns_start_on_time_although_workers_are_often_full(site: Site, countdown_s: int):
     for number in range(3):
         site.start_worker("-c", "1", "-n", f"w{number}@test")
     chance = random.Random(1)
     results = []
     for _ in range(60):  # at most two run at once, so one worker is always free
-        results.append(site.send("timed", time.time() + 1, chance.uniform(0.3, 0.55), countdown=1))
+        results.append(site.send("timed", time.time() + countdown_s, chance.uniform(0.3, 0.55), countdown=countdown_s))
         time.sleep(0.3)
     delays_s = [result.get(WAIT_S) for result in results]
     assert min(delays_s) >= 0

@@ -64,8 +64,6 @@ _ROUND_UP_S = 0.05
 """A delay that is at most this much short of a whole second is rounded up. A countdown has always begun by the time that
 it is published. Rounded down, it would wait for most of a second in one worker, which may be full when it is due.
 """
-DELAY_S_MIN = 1 - _ROUND_UP_S
-"""Shorter delays are left to the worker, because the server counts whole seconds."""
 
 _HEADER_PREFIX = "x-celeriac-delay-"
 _FIRST_LEVEL_HEADER = _HEADER_PREFIX + "first"

@@ -41,6 +41,8 @@ _SPARE_QUEUES = 10
 """The room that the delay queues must leave under a limit on queues, for replies, hold queues and dead letters."""
 _NO_ROOM_S = 3600.0
 """How long a lack of room is remembered. Each check uses up the remaining room for a moment."""
+_DELAY_S_MIN = 1.0
+"""Shorter delays are left to the worker, because the server counts whole seconds."""
 _BOUND_S = 60.0
 """How often a queue's binding to the delay exchange is renewed. Recreating a queue removes the binding without making
 any publish fail. Until then, its due messages take the way of a deleted queue's.
@@ -138,7 +140,7 @@ class AmqpTopology(Topology):
             queue = route.queue
             if queue is not None:
                 delay_s = 0.0 if message.eta_at is None or message.exchange else message.eta_at - now
-                if delay_s >= delays.DELAY_S_MIN and (must_delay or self._try_binding_to_delays(queue, delay_s)):
+                if delay_s >= _DELAY_S_MIN and (must_delay or self._try_binding_to_delays(queue, delay_s)):
                     route = self.delay_route(queue.name, delay_s)
                 if message.priority and message.priority != "normal" and not queue.max_priority:
                     self._warn_of_priority(queue)

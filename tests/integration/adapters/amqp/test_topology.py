@@ -379,8 +379,11 @@ def test_a_delayed_message_arrives_with_its_body_and_the_routing_of_the_delay_qu
     assert [death["queue"] for death in deaths] == [due_queue("orders"), QUEUES[0]]
 
 
-def test_a_delay_below_one_second_bypasses_the_delay_queues(connect: Callable[..., Client], rabbit_vhost: Vhost):
-    (route,) = connect().send(message("q", eta_at=time.time() + 0.5))
+@pytest.mark.parametrize("delay_s", [0.5, 0.999])
+def test_a_delay_below_one_second_bypasses_the_delay_queues(
+    connect: Callable[..., Client], rabbit_vhost: Vhost, delay_s: float
+):
+    (route,) = connect().send(message("q", eta_at=time.time() + delay_s))
     assert (route.exchange, route.routing_key, route.delay_s) == ("", "q", 0)
     assert ids(rabbit_vhost, "q") == ["id"]
 
@@ -393,8 +396,6 @@ def test_a_countdown_that_has_just_begun_keeps_its_last_second(connect: Callable
         (route,) = client.topology.routes([message("q", eta_at=now + delay_s)], now)
         client.publisher.publish([route.address(*encode_message(message("q")))])
         assert ids(rabbit_vhost, QUEUES[first_level]) == ["id"]
-    routes = client.topology.routes([message("q", eta_at=now + delay_s) for delay_s in (0.9, 0.99)], now)
-    assert [route.delay_s > 0 for route in routes] == [False, True]
 
 
 def test_a_delay_declares_only_the_levels_that_it_needs(connect: Callable[..., Client], rabbit_vhost: Vhost):
