@@ -1,12 +1,25 @@
-"""A worker whose broker is far away."""
+"""A worker whose broker or state store is far away."""
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from celeriac_conformance.proxy import FaultyProxy
-from support.waiting import eventually
-from support.workers import Worker, folder, jobs
+from support.waiting import WAIT_S, eventually
+from support.workers import Site, Worker, folder, jobs
 
 __all__ = ["folder", "jobs"]
+
+HOURLY_JOBS = """
+from celeriac import Celeriac, Limit
+
+app = Celeriac("hourly_jobs")
+
+
+@app.task(limits=[Limit("hourly", rate="1/h", by="tenant")])
+def report(tenant):
+    return tenant
+"""
 
 
 def test_a_distant_worker_claims_the_next_task_while_its_only_slot_is_busy(jobs, folder, redis_server, redis_url):
@@ -22,3 +35,21 @@ def test_a_distant_worker_claims_the_next_task_while_its_only_slot_is_busy(jobs,
             eventually(lambda: outside.hlen("unacked") >= 2)
         finally:
             worker.kill_all()
+
+
+def test_a_worker_that_stops_before_the_store_has_answered_uses_up_no_turn(tmp_path, redis_server, redis_url):
+    (tmp_path / "hourly_jobs.py").write_text(HOURLY_JOBS)
+    tenants = ["acme", "globex", "initech"]
+    with (
+        FaultyProxy(("127.0.0.1", redis_server.port)) as proxy,
+        closing(Site(tmp_path, "hourly_jobs", backend=redis_url)) as site,
+    ):
+        distant_store = {"CELERY_RESULT_BACKEND": f"redis://127.0.0.1:{proxy.port}/0"}
+        old_worker = site.start_worker("-c", "3", "-n", "old@test", environment=distant_store)
+        site.send("report", "opens the connection").get(WAIT_S)
+        proxy.delay(0.15)
+        results = [site.send("report", tenant) for tenant in tenants]
+        eventually(lambda: results[0].id in old_worker.output())
+        assert old_worker.stop() == 0
+        site.start_worker("-c", "1", "-n", "new@test")
+        assert [result.get(WAIT_S) for result in results] == tenants

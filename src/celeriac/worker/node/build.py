@@ -226,7 +226,9 @@ def _assemble(
     ):
         stores.callback(observer.close)
         observers.append(observer)
-    permits = PermitService(app._celeriac.make_state_store, config.lease_s, context.clock, post)
+    permits = PermitService(
+        app._celeriac.make_state_store, config.lease_s, context.clock, post, is_stopping=lambda: context.state.stopping
+    )
     overlaps = OverlapRenewer(context.state, app._celeriac.make_state_store)
     reporter = _make_reporter(context)
     renewer = _make_renewer(context, host, trimmer, reporter)

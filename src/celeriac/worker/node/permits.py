@@ -285,15 +285,23 @@ class PermitService:
     Args:
         make_store: Returns a new, unopened state store. It is called on the first request.
         post: Passes an event to the node. It is called on the thread.
+        is_stopping: Returns whether the node's shutdown has begun. Such a node starts no job, and may exit before it
+            reads an answer, so it must not be left with a turn.
     """
 
     def __init__(
-        self, make_store: Callable[[str], StateBackend], lease_s: float, clock: Clock, post: Callable[[Any], object]
+        self,
+        make_store: Callable[[str], StateBackend],
+        lease_s: float,
+        clock: Clock,
+        post: Callable[[Any], object],
+        is_stopping: Callable[[], bool],
     ) -> None:
         self._make_store = make_store
         self._lease_s = lease_s
         self._clock = clock
         self._post = post
+        self._is_stopping = is_stopping
         self._report = LogOnce(log_server_error)
         self._effects: queue.SimpleQueue[_Effect | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
@@ -354,6 +362,8 @@ class PermitService:
             self._permits.release(effect)
         elif isinstance(effect, ReturnTurns):
             self._return_turns(effect)
+        elif self._is_stopping():
+            self._post(refusal(effect, self._clock.wall() + _RETRY_S))
         else:
             self._request(effect)
 
@@ -376,6 +386,9 @@ class PermitService:
         except Exception as exc:  # noqa: BLE001 - without this thread, limited tasks would wait forever
             self._note_failure(exc)
             answer = refusal(effect, self._clock.wall() + _RETRY_S)
+        if answer.rare_turns and self._is_stopping():
+            self._return_turns(ReturnTurns(answer.rare_turns))
+            answer = replace(answer, rare_turns=())
         self._post(answer)
 
     def _note_failure(self, exc: Exception) -> None:
