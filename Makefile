@@ -213,9 +213,9 @@ proof: export CELERIAC_TEST_MIN_WAIT_S = 0
 proof: export CELERIAC_TEST_FORK = 0
 proof: servers peers pyright ## random faults, clusters, soaks, promptness and other interpreters; takes hours (QUICK=1 for a sample)
 ifdef QUICK
-	CELERIAC_PROOF_QUICK=1 $(PYTEST) -m alone $(SAMPLED)
 	CELERIAC_PROOF_QUICK=1 $(RUN_FILES) -m 'not alone' $(SAMPLED)
 	CELERIAC_PROOF_QUICK=1 .ci/interpreters 3.10
+	CELERIAC_PROOF_QUICK=1 $(PYTEST) -m alone $(SAMPLED)
 else
 	HYPOTHESIS_PROFILE=proof $(PYTEST) --timeout 3600 -m proof tests --ignore tests/hosts
 	HYPOTHESIS_PROFILE=proof $(RUN_FILES) --timeout 3600 $(UNIT)
