@@ -85,22 +85,26 @@ def sleeps(pid: int) -> bool:
     return _states_of_threads(pid) == {"S"}
 
 
+def _is_locked(path: Path) -> bool:
+    lock = os.open(path, os.O_RDWR)
+    try:
+        lock_file(lock, TRY_EXCLUSIVE)
+    except BlockingIOError:
+        return True
+    finally:
+        os.close(lock)
+    return False
+
+
 def stop_between_writes(pid: int, folder: Path) -> None:
-    """Send SIGSTOP while the process does not hold SQLite's write lock, which would block all others."""
+    """Send SIGSTOP while the process holds the write lock of no SQLite file in `folder`, which would block all others."""
 
     def stopped() -> bool:
         os.kill(pid, signal.SIGSTOP)
         eventually(lambda: stands_still(pid))
-        if not (folder / "celeriac.db-lock").exists():  # the broker is a server, which has no such lock
-            return True
-        lock = os.open(folder / "celeriac.db-lock", os.O_RDWR)
-        try:
-            lock_file(lock, TRY_EXCLUSIVE)
-        except BlockingIOError:
+        if any(map(_is_locked, folder.glob("*.db-lock"))):
             os.kill(pid, signal.SIGCONT)
             return False
-        finally:
-            os.close(lock)
         return True
 
     eventually(stopped)
