@@ -8,12 +8,12 @@ import pytest
 
 from celeriac.adapters.table import BACKENDS, BROKERS
 
-# RabbitMQ needs no driver, and that of Redis is optional.
+# The driver of Redis is optional.
 _ROWS = [
     (role, row.schemes[0], row.extra)
     for role, rows in (("broker_url", BROKERS), ("result_backend", BACKENDS))
     for row in rows
-    if row.extra and row.name not in {"amqp", "redis"}
+    if row.extra and row.name != "redis"
 ]
 
 _PROGRAM = """
@@ -38,11 +38,13 @@ from celeriac._settings.adapters import make_backend, make_broker
 
 assert Celeriac().send_task("add").state == "PENDING"
 found = {"asked": list(asked)}
-for role, scheme, _ in json.loads(sys.argv[1]):
+for role, scheme, extra in json.loads(sys.argv[1]):
     app = Celeriac()
     app.conf[role] = f"{scheme}://user:secret@host/name"
     try:
-        (make_broker if role == "broker_url" else make_backend)(app.conf)
+        store = (make_broker if role == "broker_url" else make_backend)(app.conf)
+        if role == "result_backend" and extra == "amqp":  # eager calls create these without the driver
+            store.open()
     except ImproperlyConfigured as exc:
         found[f"{role} {scheme}"] = str(exc)
 for scheme in ("pyro", "zeromq"):
@@ -62,6 +64,26 @@ def without_drivers(tmp_path_factory):
 
 def test_an_app_on_sqlite_imports_no_driver(without_drivers):
     assert without_drivers["asked"] == []
+
+
+_WITHOUT_PIKA = """
+import sys
+
+sys.modules["pika"] = None
+
+from celeriac import Celeriac
+from celeriac.backends.rpc import RpcBackend
+
+for settings in ({"broker": "amqp://", "task_always_eager": True}, {"broker": "memory://"}):
+    app = Celeriac(backend="rpc://", **settings)
+    result = app.task(name="one")(lambda: 1).delay()
+    print(result.state)
+"""
+
+
+def test_eager_calls_and_rpc_on_another_broker_need_no_pika(tmp_path):
+    output = subprocess.check_output([sys.executable, "-c", _WITHOUT_PIKA], cwd=tmp_path, text=True)
+    assert output.split() == ["SUCCESS", "PENDING"]
 
 
 @pytest.mark.parametrize(

@@ -43,6 +43,11 @@ def test_extras_refer_only_to_extras_that_exist():
     assert used - set(extras(ROOT)) == set()
 
 
+def test_the_shim_works_with_rabbitmq_without_an_extra():
+    project = tomllib.loads((ROOT / "shim/pyproject.toml").read_text())["project"]
+    assert set(extras(ROOT)["amqp"]) <= set(project["dependencies"])
+
+
 def test_the_shim_requires_exactly_this_version():
     project = tomllib.loads((ROOT / "shim/pyproject.toml").read_text())["project"]
     assert f"celeriac=={__version__}" in project["dependencies"]

@@ -244,7 +244,7 @@ WRITE = {
         channel, a["queue"], a["consumer_tag"], **declared(a, "no_ack", "exclusive", "nowait")
     ),
     "basic.cancel": lambda channel, a: methods.basic_cancel(channel, a["consumer_tag"], nowait=a["nowait"]),
-    "basic.ack": lambda channel, a: methods.basic_ack(channel, a["delivery_tag"], a["multiple"]),
+    "basic.ack": lambda channel, a: methods.basic_ack(channel, a["delivery_tag"], multiple=a["multiple"]),
 }
 NOT_OURS = ({"passive": True}, {"internal": True}, {"no_local": True})
 
@@ -288,7 +288,9 @@ def test_captured_server_frames_are_parsed_into_the_expected_events(name, frames
             assert event.channel == told["ch"]
             if isinstance(event, Method):
                 if told["name"] in REPLIES:
-                    assert tuple(read_method(event)) == tuple(told["args"][key] for key in REPLIES[told["name"]])
+                    assert tuple(vars(read_method(event)).values()) == tuple(
+                        told["args"][key] for key in REPLIES[told["name"]]
+                    )
                 continue
             if told["name"] in ("basic.ack", "basic.nack"):
                 tag, multiple = told["args"]["delivery_tag"], told["args"]["multiple"]

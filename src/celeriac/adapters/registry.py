@@ -18,11 +18,14 @@ packages that outside code needs, such as the server of ``celeriac serve``.
 from __future__ import annotations
 
 import importlib
+import importlib.util
 import re
+import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
 from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import quote
 from weakref import WeakValueDictionary
@@ -31,6 +34,7 @@ from celeriac._core.model.errors import BackendMisconfigured, BrokerMisconfigure
 from celeriac._core.model.extras import install_command
 from celeriac._core.model.ports import Backend, BlobStore, Broker, Clock, StateBackend
 from celeriac._core.model.urls import mask_url, parse_url
+from celeriac._core.runtime.event_loop import process_loop
 from celeriac._core.system.fork import around_fork
 from celeriac._core.system.interpreter import EXTRAS_WITHOUT_BUILD
 from celeriac.adapters.base.errors import MissingDriver
@@ -195,8 +199,25 @@ def import_before_fork(row: Adapter, url: str) -> None:
         return
     with suppress(Exception):  # the process that opens the store reports the error, with its fix
         _load(row, url, BrokerMisconfigured)
-        import_driver = _load(row._replace(path=DRIVER_IMPORTS[row.name]), url, BrokerMisconfigured)
-        import_driver(url)
+        import_for_url = _load(row._replace(path=DRIVER_IMPORTS[row.name]), url, BrokerMisconfigured)
+        import_for_url(url)
+
+
+def require_driver(package: str, *, needed_by: str, extra: str) -> None:
+    """Raise MissingDriver unless a package is installed, for an adapter that imports it only when it connects."""
+    with suppress(ImportError):  # an import hook may refuse the package
+        if sys.modules.get(package) or importlib.util.find_spec(package):
+            return
+    raise MissingDriver(f"{needed_by} needs the {package} package", install_command(extra))
+
+
+def import_driver(module: str, *, needed_by: str, extra: str) -> ModuleType:
+    """Import a module of such a package. Raises MissingDriver."""
+    try:
+        with _importing, process_loop.importing_driver():
+            return importlib.import_module(module)
+    except ImportError as exc:
+        raise MissingDriver(f"{needed_by} needs the module {module} ({exc})", install_command(extra)) from exc
 
 
 def find_kombu_tables(url: str, options: Mapping[str, Any]) -> Broker | None:

@@ -104,7 +104,7 @@ _S3_SETTINGS = (
 
 BACKENDS: tuple[Adapter, ...] = (
     # Not named as the broker, because the two share no transactions and it must not hold the broker's state.
-    Adapter("amqp-results", AMQP_SCHEMES, "amqp.backend:AmqpBackend"),
+    Adapter("amqp-results", AMQP_SCHEMES, "amqp.backend:AmqpBackend", "amqp"),
     Adapter("arangodb", ("arangodb",), "extra.arangodb:ArangoBackend", "arangodb", ("arangodb_backend_settings",)),
     Adapter(
         "azureblockblob",
@@ -151,7 +151,7 @@ BACKENDS: tuple[Adapter, ...] = (
     Adapter("pyro", ("pyro",), "extra.remote.pyro:PyroBackend", "pyro"),
     Adapter("redis", REDIS_SCHEMES, "redis.backend:RedisBackend", "redis"),
     Adapter("riak", ("riak",), "extra.riak:RiakBackend", "riak"),
-    Adapter("rpc", ("rpc",), "amqp.rpc.backend:RpcBackend"),
+    Adapter("rpc", ("rpc",), "amqp.rpc.backend:RpcBackend", "amqp"),
     Adapter("s3", ("s3",), "extra.s3:S3Backend", "s3", _S3_SETTINGS),
     Adapter(
         "sql",

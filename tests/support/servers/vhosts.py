@@ -9,7 +9,7 @@ from operator import itemgetter
 
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, replies, spec
 from celeriac.adapters.amqp.codec.fields import encode_short_string
 from celeriac.adapters.amqp.consumer.keep_alive import DELAY_GROUPS
 from celeriac.adapters.amqp.declare import Declarer, queue_names
@@ -80,7 +80,9 @@ def declare_delays(vhost: Vhost) -> None:
 
 def _exchange_delete(channel: int, name: str) -> tuple[bytes, replies.Kind]:
     """Return the request exchange.delete, which the adapter never sends, and the kind of its reply."""
-    return methods.method_frame(channel, 40, 20, b"\0\0" + encode_short_string("exchange", name) + b"\0"), (40, 21)
+    return methods.method_frame(
+        channel, 40, 20, b"\0\0" + encode_short_string("exchange", name) + b"\0"
+    ), spec.Exchange.DeleteOk
 
 
 def _cleared(vhost: Vhost) -> bool | None:
@@ -99,9 +101,9 @@ def _cleared(vhost: Vhost) -> bool | None:
         with closing(SharedAmqpConnection(AmqpAddress.parse(vhost.url(), PATIENT), "clears a virtual host")) as link:
             channel = link.open_channel(lambda _: None)
             # A leftover delayed message would reach a later test's queue of the same name.
-            requests = [(methods.queue_purge(channel.number, name), replies.QUEUE_PURGE_OK) for name in delays]
+            requests = [(methods.queue_purge(channel.number, name), spec.Queue.PurgeOk) for name in delays]
             requests += [
-                (methods.queue_delete(channel.number, queue["name"]), replies.QUEUE_DELETE_OK)
+                (methods.queue_delete(channel.number, queue["name"]), spec.Queue.DeleteOk)
                 for queue in queues
                 if queue["name"] not in delays
             ]

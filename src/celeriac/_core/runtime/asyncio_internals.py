@@ -11,9 +11,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from types import FrameType, MethodType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from celeriac._core.system.interpreter import IS_PYPY
+
+if TYPE_CHECKING:
+    import asyncio
 
 _Method = Callable[..., Any]
 
@@ -87,6 +90,13 @@ def keep_running_loop_in(native_local: type) -> None:
 
     events: Any = asyncio.events
     events._running_loop = type("RunningLoop", (native_local,), {"loop_pid": (None, None)})()  # noqa: SLF001
+
+
+def find_running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the thread's running loop, or None. Every send asks, and the public function raises if there is none."""
+    import asyncio
+
+    return asyncio._get_running_loop()  # noqa: SLF001 - meant for custom loops
 
 
 def hide_running_loop() -> Callable[[], None] | None:

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Protocol
 
+from celeriac._core.runtime.asyncio_internals import find_running_loop
 from celeriac._core.system.fork import after_fork
 from celeriac._core.system.interpreter import reference_count
 
@@ -23,6 +24,22 @@ CLEANUP_S = 1.0
 """How long asyncio tasks get to finish after cancellation."""
 
 
+class _LoopOffer:
+    """The loop that start-up code finds as asyncio's current one, if any."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        self.loop = loop
+        self._references = 0
+
+    def count_references(self) -> None:
+        """Count the references to the loop, before start-up code can add any."""
+        self._references = reference_count(self.loop)
+
+    def is_kept(self) -> bool:
+        """Return whether there are more now. Connections, futures and asyncio tasks all refer to their loop."""
+        return reference_count(self.loop) > self._references
+
+
 class ProcessLoop:
     """The event loop of this process. The thread that starts the process runs it, unless another thread needs it first."""
 
@@ -30,6 +47,8 @@ class ProcessLoop:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._owner = 0
         """The thread that ran the start-up code."""
+        self._offer: _LoopOffer | None = None
+        """Set while the start-up code runs."""
         self.is_shared = False
         """Whether start-up code has kept the loop, for example in a connection. All threads must then use it."""
         self.is_lent = False
@@ -77,20 +96,39 @@ class ProcessLoop:
         """
         self._owner = threading.get_ident()
         if "asyncio" in sys.modules:
-            self._adopt_current()
-            sys.modules["asyncio"].set_event_loop(self.get())
+            self._make_current()
         if is_empty:
             yield
             return
-        loop = self._loop
-        references = reference_count(loop)
-        yield
-        if loop is None and self._loop is not None:  # the block has imported asyncio, and has used this loop
+
+        offer = self._offer = _LoopOffer(self._loop)
+        offer.count_references()
+        try:
+            yield
+        finally:
+            self._offer = None
+
+        if offer.loop is None and self._loop is not None:  # the block has imported asyncio, and has used this loop
             sys.modules["asyncio"].set_event_loop(self._loop)
         if "asyncio" in sys.modules:
             self._adopt_current()
-            # Connections, futures and asyncio tasks all refer to their loop.
-            self.is_shared |= self._loop is not loop or reference_count(loop) > references
+            self.is_shared |= self._loop is not offer.loop or offer.is_kept()
+
+    @contextmanager
+    def importing_driver(self) -> Iterator[None]:
+        """Enclose the import of a driver that may import asyncio, although Celeriac uses it without a loop.
+
+        Start-up code that imports asyncio is taken to keep the loop. If it has only sent a task, and so caused this
+        import, it gets the loop as if asyncio had been there from the start, and shares it only by keeping it.
+        """
+        had_asyncio = "asyncio" in sys.modules
+        yield
+
+        has_added_asyncio = not had_asyncio and "asyncio" in sys.modules
+        if has_added_asyncio and self._offer is not None and self._owner == threading.get_ident():
+            self._make_current()
+            self._offer.loop = self._loop
+            self._offer.count_references()
 
     def call(self, function: Callable[..., Any], /, **named: Any) -> Any:
         """Return ``function(**named)``. If that is a coroutine, run it on the loop and return its result."""
@@ -134,6 +172,10 @@ class ProcessLoop:
         stop.cancel()
         if not thread.is_alive():
             self._thread = None
+
+    def _make_current(self) -> None:
+        self._adopt_current()
+        sys.modules["asyncio"].set_event_loop(self.get())
 
     def _adopt_current(self) -> None:
         import asyncio
@@ -222,9 +264,4 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
     """Return the event loop that the calling thread is running, or None. Does not import asyncio."""
     if "asyncio" not in sys.modules:
         return None
-    import asyncio
-
-    try:
-        return asyncio.get_running_loop()
-    except RuntimeError:
-        return None
+    return find_running_loop()

@@ -148,5 +148,5 @@ def run_blocking(call: Coroutine[Any, Any, T]) -> T:
 
 def is_asyncio_cancellation(error: BaseException) -> bool:
     """Return whether an error is `asyncio.CancelledError`, without importing asyncio."""
-    asyncio = sys.modules.get("asyncio")
-    return asyncio is not None and isinstance(error, asyncio.CancelledError)
+    cancelled_error = getattr(sys.modules.get("asyncio"), "CancelledError", ())  # another thread may be importing it
+    return isinstance(error, cancelled_error)

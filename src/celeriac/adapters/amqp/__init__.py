@@ -6,7 +6,8 @@ Revocations, pauses and failures are kept in the state store. If a crash leaves 
 discarded only if the other was taken, and `dedupe.py` shows why some copy always runs.
 
 Read `broker.py` first, and then `consumer/dispatch.py`, which has the states of a delivery. `client/` and `codec/` are
-Celeriac's own AMQP client (ADR 72), and `messages/` converts messages to AMQP's form.
+Celeriac's own AMQP client, which takes the layouts of methods from pika (ADR 72). `messages/` converts messages to
+AMQP's form.
 
 Prefetch
 --------

@@ -23,7 +23,7 @@ from celeriac.adapters.amqp.client.channel import parse_reply
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.consumer.keep_alive import DELAY_GROUPS
 from celeriac.adapters.amqp.consumer.wakeups import AmqpWakeups
 from celeriac.adapters.amqp.dead_letters import (
@@ -228,14 +228,12 @@ class AmqpAdmin(BrokerAdmin):
         self._broker.sync_acks()
         with closing(self._broker.consume_connection.open_channel()) as channel:
             try:
-                reply = channel.call(
-                    methods.queue_purge(channel.number, self._server_name(queue)), replies.QUEUE_PURGE_OK
-                )
+                reply = channel.call(methods.queue_purge(channel.number, self._server_name(queue)), spec.Queue.PurgeOk)
             except ChannelRefused as refused:
                 if refused.code != NOT_FOUND:
                     raise
                 return 0
-        return parse_reply(reply, replies.CountOk).messages
+        return parse_reply(reply, spec.Queue.PurgeOk).message_count or 0
 
     def revive(
         self, ids: Sequence[str] = (), *, parked_tasks: Sequence[str] = (), until_at: float | None = None

@@ -17,10 +17,16 @@ from typing import Any, NamedTuple, TypeVar
 
 from celeriac._core.model.facts import BackendFacts
 from celeriac._core.runtime.backoff import Backoff
-from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent, PendingReply, parse_reply
+from celeriac.adapters.amqp.client.channel import (
+    AmqpQueueCounts,
+    ChannelEnded,
+    ChannelEvent,
+    PendingReply,
+    parse_counts,
+)
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import Deliver, Method, PublisherConfirm
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
@@ -96,18 +102,18 @@ class _Operation:
         if awaited.error is not None:
             raise copy_error(awaited.error)
 
-    def declare(self, arguments: Mapping[str, Any] | None) -> replies.DeclareOk:
+    def declare(self, arguments: Mapping[str, Any] | None) -> AmqpQueueCounts:
         """Create the queue or, without `arguments`, only read its counts."""
         if arguments is None:
             return self.channel.queue_counts([self._queue])[0]
         frames = methods.queue_declare(self.channel.number, self._queue, arguments=arguments)
-        return parse_reply(self.channel.call(frames, replies.QUEUE_DECLARE_OK), replies.DeclareOk)
+        return parse_counts(self.channel.call(frames, spec.Queue.DeclareOk))
 
     def lock(self) -> Stored | None:
         """Lock the queue and return its value. A fence, which is an empty message, marks the end of the queue."""
         try:
             consume = methods.basic_consume(self.channel.number, self._queue, "lock", exclusive=True)
-            self.channel.call(consume, replies.BASIC_CONSUME_OK)
+            self.channel.call(consume, spec.Basic.ConsumeOk)
         except (StoreMisconfigured, ChannelRefused) as exc:
             if "exclusive use" in str(exc) or getattr(exc, "code", 0) == NOT_FOUND:
                 raise _Busy from exc
@@ -121,7 +127,7 @@ class _Operation:
 
     def replace(self, value: bytes, ttl_s: float | None) -> None:
         """Store a value in the locked queue, and only then delete the old one."""
-        self.channel.call(methods.confirm_select(self.channel.number), replies.CONFIRM_SELECT_OK)
+        self.channel.call(methods.confirm_select(self.channel.number), spec.Confirm.SelectOk)
         headers = encode_table({} if ttl_s is None else {"expires_at": time.time() + ttl_s})
         self._publish(Properties(headers=headers, delivery_mode=2, message_id=uuid.uuid4().hex), value)
         self.channel.acknowledge([old.tag for old in self._values[-1:]])
@@ -146,6 +152,11 @@ class AmqpBackend(AtomicKeyValueBackend):
             store_id=f"{layout.address.store_id}#results/{self.prefix}",
             value_bytes_max=_VALUE_BYTES_MAX,
         )
+
+    def open(self) -> None:
+        """Open the backend. Idempotent."""
+        spec.require_pika()  # not in the constructor, which eager calls also run
+        super().open()
 
     def _connect(self) -> None:
         self._connection.open()
@@ -224,4 +235,4 @@ class AmqpBackend(AtomicKeyValueBackend):
 
     def _delete(self, key: str) -> None:
         with self._operation(key) as operation:
-            operation.channel.call(methods.queue_delete(operation.channel.number, key), replies.QUEUE_DELETE_OK)
+            operation.channel.call(methods.queue_delete(operation.channel.number, key), spec.Queue.DeleteOk)

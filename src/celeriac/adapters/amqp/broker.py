@@ -54,6 +54,7 @@ from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.unconfirmed import UnconfirmedPublisher
 from celeriac.adapters.amqp.client.url import AmqpAddress
+from celeriac.adapters.amqp.codec import spec
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.front_queues import FrontQueues
 from celeriac.adapters.amqp.consumer.hold_queues import HoldQueues
@@ -126,6 +127,7 @@ class AmqpBroker(Broker):
     wakeups: AmqpWakeups
 
     def __init__(self, url: str, options: Mapping[str, Any]) -> None:
+        spec.require_pika()
         address = AmqpAddress.parse(url, options)
         self.address = address
         merged = AmqpAddress.merged_options(url, options)

@@ -22,14 +22,13 @@ from msgspec import structs
 from celeriac._core.model.errors import DecodeError, EncodeError
 from celeriac._core.model.message import Routing
 from celeriac.adapters.amqp import celery_delays, delays
-from celeriac.adapters.amqp.client.channel import AmqpChannel
+from celeriac.adapters.amqp.client.channel import AmqpChannel, AmqpQueueCounts
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, RESOURCE_LOCKED, ChannelRefused, is_queue_limit
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing, Unroutable
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.frames import GetOk
 from celeriac.adapters.amqp.codec.properties import decode_properties
-from celeriac.adapters.amqp.codec.replies import DeclareOk
 from celeriac.adapters.amqp.consumer.dispatch import history_after, hold_queue_owner
 from celeriac.adapters.amqp.dead_letters import StoredDeadLetter, moved_copy, parse_dead_letter, revived_message
 from celeriac.adapters.amqp.declare import Declarer
@@ -70,7 +69,7 @@ class _Reader:
 
     def fetch(self, limit: int) -> list[GetOk]:
         """Fetch up to `limit` messages without acknowledging them."""
-        request = (methods.basic_get(self.channel.number, self.queue), replies.BASIC_GET_OK)
+        request = (methods.basic_get(self.channel.number, self.queue), spec.Basic.GetOk)
         deliveries: list[GetOk] = []
         while limit > len(deliveries):
             # Even a request that finds nothing costs a quorum queue a write, so make only one of those.
@@ -113,14 +112,14 @@ class QueueBrowser:
 
     # ---------------------------------------------------------------- counting
 
-    def counts(self, names: Iterable[str]) -> Mapping[str, DeclareOk]:
+    def counts(self, names: Iterable[str]) -> Mapping[str, AmqpQueueCounts]:
         """Return the message and consumer counts of the existing queues among `names`.
 
         Raises StoreUnavailable, StoreMisconfigured.
         """
         with self._count_lock:
             wanted = list(dict.fromkeys(names))
-            found: dict[str, DeclareOk] = {}
+            found: dict[str, AmqpQueueCounts] = {}
             known = [name for name in wanted if name in self._existing]
             try:
                 found = self._count(known)
@@ -133,10 +132,10 @@ class QueueBrowser:
             self._existing.update(found)
             return found
 
-    def _count(self, names: Sequence[str]) -> dict[str, DeclareOk]:
+    def _count(self, names: Sequence[str]) -> dict[str, AmqpQueueCounts]:
         return dict(zip(names, self._declarer.counts(names), strict=True))
 
-    def _count_if_exists(self, name: str) -> dict[str, DeclareOk]:
+    def _count_if_exists(self, name: str) -> dict[str, AmqpQueueCounts]:
         try:
             return self._count([name])
         except ChannelRefused as refused:
@@ -293,7 +292,7 @@ class QueueBrowser:
             while True:
                 try:
                     ask = methods.queue_declare(channel.number, lock, durable=False, exclusive=True, auto_delete=True)
-                    channel.call(ask, replies.QUEUE_DECLARE_OK)
+                    channel.call(ask, spec.Queue.DeclareOk)
                     break
                 except ChannelRefused as refused:
                     if is_queue_limit(refused):

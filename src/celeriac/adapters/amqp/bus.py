@@ -43,7 +43,7 @@ from celeriac.adapters.amqp.client.errors import (
 )
 from celeriac.adapters.amqp.client.locks import new_connection_lock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, replies, spec
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.codec.properties import encode_properties
@@ -319,7 +319,7 @@ class AmqpBus(Bus):
         """Declare an exchange. Return False if it is undeclarable, which also closes the channel."""
         try:
             frames = methods.exchange_declare(channel.number, exchange.name, exchange.kind, durable=exchange.durable)
-            channel.call(frames, replies.EXCHANGE_DECLARE_OK, _SEND_TIMEOUT_S)
+            channel.call(frames, spec.Exchange.DeclareOk, _SEND_TIMEOUT_S)
         except (ChannelRefused, StoreMisconfigured) as exc:
             if not _is_undeclarable(exc):
                 raise
@@ -434,10 +434,10 @@ class _BusSubscription:
         plan = self._plan
         queue = plan.queue(random_id(), is_taken)
         exchanges = dict.fromkeys(binding.exchange for binding in plan.bindings)
-        requests = [
+        requests: list[tuple[bytes, replies.Kind]] = [
             (
                 methods.exchange_declare(number, each.name, each.kind, durable=each.durable),
-                replies.EXCHANGE_DECLARE_OK,
+                spec.Exchange.DeclareOk,
             )
             for each in exchanges
             if each.name not in undeclarable
@@ -445,11 +445,11 @@ class _BusSubscription:
         declare = methods.queue_declare(
             number, queue, durable=False, exclusive=True, auto_delete=True, arguments=plan.arguments
         )
-        requests.append((declare, replies.QUEUE_DECLARE_OK))
+        requests.append((declare, spec.Queue.DeclareOk))
         for binding in plan.bindings:
             bind = methods.queue_bind(number, queue, binding.exchange.name, binding.routing_key)
-            requests.append((bind, replies.QUEUE_BIND_OK))
-        requests.append((methods.basic_consume(number, queue, _TAG, no_ack=True), replies.BASIC_CONSUME_OK))
+            requests.append((bind, spec.Queue.BindOk))
+        requests.append((methods.basic_consume(number, queue, _TAG, no_ack=True), spec.Basic.ConsumeOk))
         return requests
 
     def _on_event(self, event: ChannelEvent, attempt: int) -> None:

@@ -14,17 +14,11 @@ from contextlib import suppress
 from typing import Any, NamedTuple, Union
 
 from celeriac._core.model.entities import Exchange, Queue
-from celeriac.adapters.amqp.client.channel import AmqpChannel
+from celeriac.adapters.amqp.client.channel import AmqpChannel, AmqpQueueCounts
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, PRECONDITION_FAILED, ChannelRefused, FeatureRetired
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies
-from celeriac.adapters.amqp.codec.replies import (
-    EXCHANGE_BIND_OK,
-    EXCHANGE_DECLARE_OK,
-    QUEUE_BIND_OK,
-    QUEUE_DECLARE_OK,
-    Kind,
-)
+from celeriac.adapters.amqp.codec import methods, spec
+from celeriac.adapters.amqp.codec.replies import Kind
 from celeriac.adapters.base.errors import QueueDenied, StoreMisconfigured, StoreUnavailable
 
 _NOTHING: Mapping[str, Any] = {}
@@ -49,7 +43,7 @@ class DeclareExchange(NamedTuple):
             auto_delete=self.auto_delete,
             arguments=self.arguments,
         )
-        return made, EXCHANGE_DECLARE_OK
+        return made, spec.Exchange.DeclareOk
 
 
 class DeclareQueue(NamedTuple):
@@ -65,7 +59,7 @@ class DeclareQueue(NamedTuple):
     def frames(self, channel: int) -> tuple[bytes, Kind]:
         """Return the encoded method and the kind of its reply."""
         if self.passive:
-            return methods.queue_declare_passive(channel, self.name), QUEUE_DECLARE_OK
+            return methods.queue_declare_passive(channel, self.name), spec.Queue.DeclareOk
         made = methods.queue_declare(
             channel,
             self.name,
@@ -74,7 +68,7 @@ class DeclareQueue(NamedTuple):
             auto_delete=self.auto_delete,
             arguments=self.arguments,
         )
-        return made, QUEUE_DECLARE_OK
+        return made, spec.Queue.DeclareOk
 
 
 class BindQueue(NamedTuple):
@@ -88,7 +82,7 @@ class BindQueue(NamedTuple):
     def frames(self, channel: int) -> tuple[bytes, Kind]:
         """Return the encoded method and the kind of its reply."""
         made = methods.queue_bind(channel, self.queue, self.exchange, self.key, arguments=self.arguments)
-        return made, QUEUE_BIND_OK
+        return made, spec.Queue.BindOk
 
 
 class BindExchange(NamedTuple):
@@ -100,7 +94,7 @@ class BindExchange(NamedTuple):
 
     def frames(self, channel: int) -> tuple[bytes, Kind]:
         """Return the encoded method and the kind of its reply."""
-        return methods.exchange_bind(channel, self.destination, self.source, self.key), EXCHANGE_BIND_OK
+        return methods.exchange_bind(channel, self.destination, self.source, self.key), spec.Exchange.BindOk
 
 
 Declaration = Union[DeclareExchange, DeclareQueue, BindQueue, BindExchange]
@@ -271,7 +265,7 @@ class Declarer:
         channel = self._opened()
         made = DeclareQueue(scratch, arguments=_SCRATCH).frames(channel.number)
         try:
-            channel.calls([made, (methods.queue_delete(channel.number, scratch), replies.QUEUE_DELETE_OK)])
+            channel.calls([made, (methods.queue_delete(channel.number, scratch), spec.Queue.DeleteOk)])
         except (ChannelRefused, StoreMisconfigured) as exc:
             log.info("waiting for the server to record a new queue: %s", exc, extra={"action": "amqp_no_scratch"})
             time.sleep(_PERSIST_DELAY_S)
@@ -303,7 +297,7 @@ class Declarer:
                 )
             finally:
                 channel = self._opened()
-                channel.calls([(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK) for name in names])
+                channel.calls([(methods.queue_delete(channel.number, name), spec.Queue.DeleteOk) for name in names])
 
     def check_room_for_optional(self, name: str) -> None:
         """Raise as `check_room` if creating this queue would leave too little room for the replies of clients."""
@@ -349,7 +343,7 @@ class Declarer:
         """Whether the quorum queues of this server have priorities."""
         return server_version(self._connection.server) >= _QUORUM_PRIORITIES_VERSION
 
-    def counts(self, names: Sequence[str]) -> list[replies.DeclareOk]:
+    def counts(self, names: Sequence[str]) -> list[AmqpQueueCounts]:
         """Return the message and consumer counts of each queue. Raises a store error, also for a missing queue."""
         return self._opened().queue_counts(names) if names else []
 
@@ -360,9 +354,7 @@ class Declarer:
         """
         channel = self._connection.open_channel()
         try:
-            channel.call(
-                methods.basic_consume(channel.number, name, "leader-check"), replies.BASIC_CONSUME_OK, within_s
-            )
+            channel.call(methods.basic_consume(channel.number, name, "leader-check"), spec.Basic.ConsumeOk, within_s)
         except StoreUnavailable:
             if not self._connection.is_open:
                 raise

@@ -12,7 +12,7 @@ from celeriac._core.model.ports import Markers
 from celeriac.adapters.amqp.client.channel import AmqpChannel
 from celeriac.adapters.amqp.client.errors import NOT_FOUND, ChannelRefused
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.declare import SCRATCH_PREFIX
 
 
@@ -36,7 +36,7 @@ class AmqpMarkers(Markers):
         with self._channel() as channel:
             request = methods.exchange_declare_passive(channel.number, marker_exchange(token))
             try:
-                channel.call(request, replies.EXCHANGE_DECLARE_OK)
+                channel.call(request, spec.Exchange.DeclareOk)
             except ChannelRefused as exc:
                 if exc.code != NOT_FOUND:
                     raise
@@ -47,7 +47,7 @@ class AmqpMarkers(Markers):
         """Declare the exchange."""
         with self._channel() as channel:
             request = methods.exchange_declare(channel.number, marker_exchange(token), "fanout")
-            channel.call(request, replies.EXCHANGE_DECLARE_OK)
+            channel.call(request, spec.Exchange.DeclareOk)
 
     @contextmanager
     def _channel(self) -> Iterator[AmqpChannel]:

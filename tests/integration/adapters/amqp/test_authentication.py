@@ -15,7 +15,7 @@ from celeriac.adapters.amqp.client.channel import ChannelEvent
 from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreUnavailable
@@ -49,7 +49,7 @@ def test_a_virtual_host_may_have_any_name(rabbit_server: Rabbit) -> None:
     try:
         link = SharedAmqpConnection(AmqpAddress.parse(vhost.url(), {}), "test of ways in", 0)
         channel = link.open_channel(ignore_event)
-        channel.call(methods.queue_declare(channel.number, "here"), replies.QUEUE_DECLARE_OK)
+        channel.call(methods.queue_declare(channel.number, "here"), spec.Queue.DeclareOk)
 
         assert vhost.names() == {"here"}
         link.close()
@@ -81,7 +81,7 @@ def test_missing_permissions_in_a_virtual_host_are_a_configuration_error(
         link = SharedAmqpConnection(AmqpAddress.parse(rabbit_vhost.url(user=user), {}), "test of ways in", 0)
         channel = link.open_channel(ignore_event)
         with pytest.raises(StoreMisconfigured, match=r"permission configure.*queue 'yours'"):
-            channel.call(methods.queue_declare(channel.number, "yours"), replies.QUEUE_DECLARE_OK)
+            channel.call(methods.queue_declare(channel.number, "yours"), spec.Queue.DeclareOk)
         assert link.is_open
         link.close()
     finally:
@@ -257,8 +257,8 @@ def test_a_mutual_tls_connection_carries_a_large_message(tls_server: RabbitServe
     events: list[ChannelEvent] = []
     consuming = link.open_channel(events.append)
     number = consuming.number
-    channel.call(methods.queue_declare(channel.number, "large", auto_delete=True), replies.QUEUE_DECLARE_OK)
-    consuming.call(methods.basic_consume(number, "large", "c", no_ack=True), replies.BASIC_CONSUME_OK)
+    channel.call(methods.queue_declare(channel.number, "large", auto_delete=True), spec.Queue.DeclareOk)
+    consuming.call(methods.basic_consume(number, "large", "c", no_ack=True), spec.Basic.ConsumeOk)
     body = bytes(range(256)) * 8000
     properties = encode_properties(Properties())
     channel.send(publish_frames(channel.number, "", "large", properties, body, link.frame_max))
@@ -279,7 +279,7 @@ def test_threads_share_an_encrypted_connection(tls_server: RabbitServer, authori
             for round_ in range(20):
                 queue = f"{name}-{round_}"
                 frames = methods.queue_declare(channel.number, queue, durable=False, exclusive=True)
-                channel.call(frames, replies.QUEUE_DECLARE_OK)
+                channel.call(frames, spec.Queue.DeclareOk)
         except BaseException as exc:
             wrong.append(exc)
 
@@ -356,7 +356,7 @@ def test_a_consumer_timeout_closes_only_the_channel_and_is_a_transient_error(
     link = SharedAmqpConnection(AmqpAddress.parse(vhost.url(), {"ssl": certificates(authority)}), "test of refusals")
     events: list[ChannelEvent] = []
     channel = link.open_channel(events.append)
-    channel.call(methods.basic_get(channel.number, "q"), replies.BASIC_GET_OK)
+    channel.call(methods.basic_get(channel.number, "q"), spec.Basic.GetOk)
 
     while not events:
         link.poll_events(30.0)

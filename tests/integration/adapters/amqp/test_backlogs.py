@@ -13,7 +13,7 @@ from celeriac._core.model.message import Ack, Bury, Delivery, Message, Release, 
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
@@ -67,8 +67,8 @@ def busy_with_a_backlog(opened: Opened) -> tuple[AmqpBroker, Delivery]:
 def add_busy_consumer(broker: AmqpBroker) -> None:
     """Hold the next message in a consumer that takes no more. The only consumer of a quorum queue keeps its surplus."""
     channel = broker.publish_connection.open_channel()
-    channel.call(methods.basic_qos(channel.number, 1), replies.BASIC_QOS_OK)
-    channel.call(methods.basic_consume(channel.number, "q", "busy"), replies.BASIC_CONSUME_OK)
+    channel.call(methods.basic_qos(channel.number, 1), spec.Basic.QosOk)
+    channel.call(methods.basic_consume(channel.number, "q", "busy"), spec.Basic.ConsumeOk)
 
 
 def found_before_the_end(node: AmqpBroker, name: str) -> Delivery:

@@ -17,7 +17,7 @@ from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.ports import Subscription
 from celeriac.adapters.amqp import bus
 from celeriac.adapters.amqp.broker import AmqpBroker
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.events.messages import decode_events, encode_events
 from celeriac_conformance.clients import BackgroundCall
 from celeriac_conformance.proxy import FaultyProxy
@@ -198,7 +198,7 @@ def test_a_deleted_subscription_queue_raises_in_the_subscriber(broker: AmqpBroke
     call.allow_to_block()
     # The queue is exclusive, so only its own connection can delete it. Losing a cluster node has the same effect.
     channel = broker.consume_connection.open_channel(lambda event: None)
-    channel.call(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK)
+    channel.call(methods.queue_delete(channel.number, name), spec.Queue.DeleteOk)
     with pytest.raises(BrokerUnavailable, match="deleted"):
         call.result(WAIT_S)
 

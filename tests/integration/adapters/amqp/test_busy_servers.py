@@ -14,7 +14,7 @@ from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.channel import ChannelEvent
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.consumer.dispatch import HOLD_PREFIX, hold_queue_name
 from celeriac.adapters.base.errors import StoreUnavailable
 from support.servers.rabbit import PATIENT, RabbitServer, Vhost
@@ -65,11 +65,11 @@ def test_an_unanswered_command_times_out_without_closing_a_live_connection(
     held, channel = link.open_channel(ignore_event), link.open_channel(ignore_event)
 
     with pytest.raises(StoreUnavailable, match=f"did not answer within {SHORT_S:.3g} s"):
-        channel.call(methods.basic_consume(channel.number, "dead", "c"), replies.BASIC_CONSUME_OK)
+        channel.call(methods.basic_consume(channel.number, "dead", "c"), spec.Basic.ConsumeOk)
 
     assert link.is_open
     assert (link.epoch, held.is_open) == (1, True)
-    held.call(methods.queue_declare(held.number, "q", exclusive=True), replies.QUEUE_DECLARE_OK)
+    held.call(methods.queue_declare(held.number, "q", exclusive=True), spec.Queue.DeclareOk)
     link.close()
 
 

@@ -16,11 +16,18 @@ from typing import Any
 import pytest
 
 from celeriac._core.model.shield import shield
-from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, ChannelEvent, PendingReply
+from celeriac.adapters.amqp.client.channel import (
+    AmqpChannel,
+    AmqpQueueCounts,
+    ChannelEnded,
+    ChannelEvent,
+    PendingReply,
+    parse_counts,
+)
 from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, replies, spec
 from celeriac.adapters.amqp.codec.frames import Deliver, GetOk, Method
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
@@ -66,24 +73,15 @@ def ignore_event(_: ChannelEvent) -> None:
     """An event handler for channels that expect no events."""
 
 
-def declare(channel: AmqpChannel, name: str) -> replies.DeclareOk:
+def declare(channel: AmqpChannel, name: str) -> AmqpQueueCounts:
     asked = channel.call(
-        methods.queue_declare(channel.number, name, durable=False, exclusive=True), replies.QUEUE_DECLARE_OK
+        methods.queue_declare(channel.number, name, durable=False, exclusive=True), spec.Queue.DeclareOk
     )
-    return read(asked, replies.DeclareOk)
+    return parse_counts(asked)
 
 
-def inspect(channel: AmqpChannel, name: str) -> replies.DeclareOk:
-    return read(
-        channel.call(methods.queue_declare_passive(channel.number, name), replies.QUEUE_DECLARE_OK), replies.DeclareOk
-    )
-
-
-def read(said: object, kind: type[Any]) -> Any:
-    assert isinstance(said, Method)
-    reply = replies.read_method(said)
-    assert isinstance(reply, kind)
-    return reply
+def inspect(channel: AmqpChannel, name: str) -> AmqpQueueCounts:
+    return parse_counts(channel.call(methods.queue_declare_passive(channel.number, name), spec.Queue.DeclareOk))
 
 
 def publish(channel: AmqpChannel, queue: str, *bodies: bytes) -> None:
@@ -91,7 +89,7 @@ def publish(channel: AmqpChannel, queue: str, *bodies: bytes) -> None:
 
 
 def consume(channel: AmqpChannel, queue: str) -> None:
-    channel.call(methods.basic_consume(channel.number, queue, "c", no_ack=True), replies.BASIC_CONSUME_OK)
+    channel.call(methods.basic_consume(channel.number, queue, "c", no_ack=True), spec.Basic.ConsumeOk)
 
 
 def is_readable(fd: int, wait_s: float = 0.0) -> bool:
@@ -125,15 +123,13 @@ def test_several_commands_in_one_write_are_answered_in_their_order(link: SharedA
     declare(channel, "q")
     publish(channel, "q", b"one", b"two")
 
-    first, second, third = channel.calls(
-        [(methods.basic_get(channel.number, "q", no_ack=True), replies.BASIC_GET_OK)] * 3
-    )
+    first, second, third = channel.calls([(methods.basic_get(channel.number, "q", no_ack=True), spec.Basic.GetOk)] * 3)
 
     assert isinstance(first, GetOk)
     assert isinstance(second, GetOk)
     assert (first.body, first.messages, second.body) == (b"one", 1, b"two")
     assert isinstance(third, Method)
-    assert replies.read_method(third) == replies.GetEmpty()
+    assert isinstance(replies.read_method(third), spec.Basic.GetEmpty)
 
 
 def test_each_channel_has_its_own_event_handler(link: SharedAmqpConnection) -> None:
@@ -415,13 +411,13 @@ def test_commands_before_a_refused_command_take_effect_and_later_ones_do_not(
     number = channel.number
 
     def declaring(name: str) -> tuple[bytes, replies.Kind]:
-        return methods.queue_declare(number, name, durable=False, exclusive=True), replies.QUEUE_DECLARE_OK
+        return methods.queue_declare(number, name, durable=False, exclusive=True), spec.Queue.DeclareOk
 
     with pytest.raises(ChannelRefused):
         channel.calls(
             [
                 declaring("before"),
-                (methods.queue_declare_passive(number, "no"), replies.QUEUE_DECLARE_OK),
+                (methods.queue_declare_passive(number, "no"), spec.Queue.DeclareOk),
                 declaring("behind"),
             ]
         )
@@ -442,7 +438,7 @@ def test_a_conflicting_queue_declaration_is_refused_with_its_reply_code(
     try:
         channel = other.open_channel(ignore_event)
         with pytest.raises(ChannelRefused) as refused:
-            channel.call(methods.queue_declare(channel.number, "q", **arguments), replies.QUEUE_DECLARE_OK)
+            channel.call(methods.queue_declare(channel.number, "q", **arguments), spec.Queue.DeclareOk)
     finally:
         if other is not link:
             other.close()
@@ -644,7 +640,7 @@ def test_a_forked_child_leaves_the_connection_to_its_parent_and_opens_its_own(li
     def work() -> object:
         seen = (link.is_open, channel.is_open)
         own = link.open_channel(ignore_event)
-        own.call(methods.queue_declare(own.number, "of-child", durable=False, auto_delete=True), (50, 11))
+        own.call(methods.queue_declare(own.number, "of-child", durable=False, auto_delete=True), spec.Queue.DeclareOk)
         child_fd = link.fileno()
         link.close()
         return (*seen, own.epoch, child_fd >= 0)
@@ -780,14 +776,14 @@ def test_a_message_fetched_after_basic_get_timed_out_is_not_lost(
     proxied: SharedAmqpConnection, proxy: FaultyProxy, link: SharedAmqpConnection
 ) -> None:
     channel, other = proxied.open_channel(ignore_event), link.open_channel(ignore_event)
-    other.call(methods.queue_declare(other.number, "q", durable=False, auto_delete=True), replies.QUEUE_DECLARE_OK)
+    other.call(methods.queue_declare(other.number, "q", durable=False, auto_delete=True), spec.Queue.DeclareOk)
     publish(other, "q", b"task")
     eventually(lambda: inspect(other, "q").messages == 1)
     proxy.stall("to_client")
     proxied.blocked_by = "an alarm, so that silence is not taken for the end"
 
     with pytest.raises(StoreUnavailable, match="did not answer"):
-        channel.call(methods.basic_get(channel.number, "q"), replies.BASIC_GET_OK, timeout_s=0.3)
+        channel.call(methods.basic_get(channel.number, "q"), spec.Basic.GetOk, timeout_s=0.3)
 
     assert (proxied.is_open, channel.is_open) == (True, False)
     eventually(lambda: inspect(other, "q").messages == 1)
@@ -851,15 +847,15 @@ from celeriac.adapters.amqp.client.url import AmqpAddress
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Outgoing
 from celeriac.adapters.amqp.codec import methods
-from celeriac.adapters.amqp.codec import replies
+from celeriac.adapters.amqp.codec import spec
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 
 address = AmqpAddress.parse(sys.argv[1], {})
 link, publisher = SharedAmqpConnection(address, "greenlets"), AmqpPublisher(SharedAmqpConnection(address, "greenlets", 0))
 heard, ticks = [], []
 channel = link.open_channel(heard.append)
-channel.call(methods.queue_declare(channel.number, "q", durable=False, exclusive=False), replies.QUEUE_DECLARE_OK)
-channel.call(methods.basic_consume(channel.number, "q", "c", no_ack=True), replies.BASIC_CONSUME_OK)
+channel.call(methods.queue_declare(channel.number, "q", durable=False, exclusive=False), spec.Queue.DeclareOk)
+channel.call(methods.basic_consume(channel.number, "q", "c", no_ack=True), spec.Basic.ConsumeOk)
 
 def tick():
     while True:
@@ -1022,7 +1018,7 @@ def test_a_reply_that_overtakes_another_reaches_its_caller(link: SharedAmqpConne
     """A busy RabbitMQ 4.2 sends qos-ok before the consume-ok of an earlier request."""
     channel = link.open_channel(ignore_event)
     queue = declare(channel, "overtaken").queue
-    started = PendingReply(replies.BASIC_CONSUME_OK)
+    started = PendingReply(spec.Basic.ConsumeOk)
     channel.send(methods.HEARTBEAT_FRAME, answers=[started])
 
     channel.sync()

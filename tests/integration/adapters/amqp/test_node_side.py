@@ -13,7 +13,7 @@ from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.adapters.amqp.broker import AmqpBroker
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac_conformance.clients import AdapterSpec, ClientProcess, adapter_path, scale, wait_until
 from celeriac_conformance.proxy import FaultyProxy
@@ -374,7 +374,7 @@ def test_a_queue_with_another_exclusive_consumer_does_not_block_other_queues(ope
     broker.publish([message("a1", "a"), message("b1", "b")])
     channel = other.open_channel(lambda event: None)
     consume = methods.basic_consume(channel.number, "b", "mine", exclusive=True, no_ack=True)
-    channel.call(consume, replies.BASIC_CONSUME_OK)
+    channel.call(consume, spec.Basic.ConsumeOk)
     (held,) = heard(broker, 1, queues=("a", "b"))
     assert held.message.id == "a1"
     for number in range(2, 6):
@@ -383,7 +383,7 @@ def test_a_queue_with_another_exclusive_consumer_does_not_block_other_queues(ope
     time.sleep(2.5)
     assert not broker.extend([held.receipt], 1.0), "what was held of the other queue is held"
     assert sum("cannot be consumed" in record.getMessage() for record in caplog.records) == 1
-    channel.call(methods.basic_cancel(channel.number, "mine"), replies.BASIC_CANCEL_OK)
+    channel.call(methods.basic_cancel(channel.number, "mine"), spec.Basic.CancelOk)
     other.close()
     broker.publish([message("b9", "b")])
     assert [delivery.message.id for delivery in heard(broker, 1, queues=("a", "b"))] == ["b9"]

@@ -22,7 +22,7 @@ from celeriac.adapters.amqp.client.publisher import _RECENT_USE_S, AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, replies, spec
 from celeriac.adapters.amqp.codec.frames import Method
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.base.errors import StoreMisconfigured, StoreRejected, StoreUnavailable
@@ -70,12 +70,12 @@ class Counter:
 
     def __call__(self, queue: str) -> int:
         channel = self.connection.open_channel(_ignore_event)
-        asked = channel.call(methods.queue_declare_passive(channel.number, queue), replies.QUEUE_DECLARE_OK)
+        asked = channel.call(methods.queue_declare_passive(channel.number, queue), spec.Queue.DeclareOk)
         assert isinstance(asked, Method)
         reply = replies.read_method(asked)
-        assert isinstance(reply, replies.DeclareOk)
+        assert isinstance(reply, spec.Queue.DeclareOk)
         channel.close()
-        return reply.messages
+        return reply.message_count
 
 
 def _ignore_event(_: ChannelEvent) -> None:
@@ -481,7 +481,7 @@ def test_an_alarm_blocks_only_publishers_and_is_named_in_the_error(rabbit_of_sta
         assert (first.value.maybe_done, second.value.maybe_done) == (True, False)
         assert publisher.connection.is_blocked
         assert not work.is_blocked
-        channel.call(methods.queue_declare_passive(channel.number, "q"), replies.QUEUE_DECLARE_OK)
+        channel.call(methods.queue_declare_passive(channel.number, "q"), spec.Queue.DeclareOk)
         assert not [event for event in events if isinstance(event, ChannelEnded)]
         waiter.start()
     waiter.join(60.0)

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from celeriac._core.model.errors import BrokerRejected, DecodeError, EncodeError
-from celeriac.adapters.amqp.codec import methods
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.errors import ProtocolError
+from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import (
     BODY_BYTES_MAX,
     Deliver,
@@ -17,18 +18,7 @@ from celeriac.adapters.amqp.codec.frames import (
 )
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
-from celeriac.adapters.amqp.codec.replies import (
-    Blocked,
-    CancelledByServer,
-    Close,
-    ConnectionStart,
-    ConnectionTune,
-    CountOk,
-    DeclareOk,
-    EmptyReply,
-    GetEmpty,
-    read_method,
-)
+from celeriac.adapters.amqp.codec.replies import as_text, read_method
 
 FRAME_MAX = 4096
 DELIVERY = bytes.fromhex("003c003c") + b"\x01c" + (7).to_bytes(8, "big") + b"\x00" + b"\x00" + b"\x01q"
@@ -182,6 +172,22 @@ def test_an_out_of_range_number_is_refused_by_field_name(field, value):
         encode_properties(Properties(**{field: value}))
 
 
+@pytest.mark.parametrize(
+    ("encode", "names"),
+    [
+        (methods.queue_declare, ["q"]),
+        (methods.queue_bind, ["q", "e", "key"]),
+        (methods.exchange_declare, ["e", "topic"]),
+        (methods.exchange_bind, ["e", "f", "key"]),
+        (methods.basic_consume, ["q", "tag"]),
+    ],
+)
+def test_arguments_are_encoded_as_headers_are(encode, names):
+    arguments = {"float": 0.1, "large": 1 << 40, "negative": -(1 << 31), "bytes": b"\xff", "tuple": (1, None)}
+    plain, given = FrameParser().feed(encode(1, *names) + encode(1, *names, arguments=arguments))
+    assert given.args == plain.args[:-4] + encode_table(arguments)
+
+
 def test_an_unencodable_table_value_is_refused_with_its_path():
     with pytest.raises(EncodeError, match=r"arguments\['x-thing'\]: AMQP cannot encode a value of type set"):
         methods.queue_declare(1, "q", arguments={"x-thing": {1}})
@@ -215,20 +221,37 @@ def said(class_id, method_id, args=b"", channel=1):
     return read_method(event)
 
 
-def test_server_methods_are_decoded_into_typed_replies():
-    count = (3).to_bytes(4, "big")
-    long = (5).to_bytes(4, "big") + b"PLAIN"
-    assert said(10, 10, b"\x00\x09" + bytes(4) + long + long) == ConnectionStart((0, 9), {}, ("PLAIN",), ("PLAIN",))
-    assert said(10, 30, b"\x07\xff\x00\x02\x00\x00\x00\x3c") == ConnectionTune(2047, 131072, 60)
-    assert said(10, 50, b"\x01\x40\x02no\x00\x00\x00\x00") == Close(320, "no", 0, 0)
-    assert said(10, 60, b"\x06memory") == Blocked("memory")
-    assert said(20, 40, b"\x01\x94\x02no\x00\x32\x00\x0a") == Close(404, "no", 50, 10)
-    assert said(50, 11, b"\x01q" + count + count) == DeclareOk("q", 3, 3)
-    assert said(50, 31, count) == said(50, 41, count) == CountOk(3)
-    assert said(60, 30, b"\x01c\x01") == CancelledByServer("c", True)
-    assert said(60, 72, b"\x00") == GetEmpty()
-    assert said(50, 21) == EmptyReply(50, 21)
-    assert said(99, 99, b"what is this") == EmptyReply(99, 99)
+COUNT = (3).to_bytes(4, "big")
+PLAIN = (5).to_bytes(4, "big") + b"PLAIN"
+
+
+@pytest.mark.parametrize(
+    ("ids", "args", "expected"),
+    [
+        ((10, 10), b"\x00\x09" + bytes(4) + PLAIN + PLAIN, spec.Connection.Start(0, 9, {}, b"PLAIN", b"PLAIN")),
+        ((10, 30), b"\x07\xff\x00\x02\x00\x00\x00\x3c", spec.Connection.Tune(2047, 131072, 60)),
+        ((10, 50), b"\x01\x40\x02no\x00\x00\x00\x00", spec.Connection.Close(320, "no", 0, 0)),
+        ((10, 60), b"\x06memory", spec.Connection.Blocked("memory")),
+        ((10, 71), b"", spec.Connection.UpdateSecretOk()),
+        ((20, 40), b"\x01\x94\x02no\x00\x32\x00\x0a", spec.Channel.Close(404, "no", 50, 10)),
+        ((50, 11), b"\x01q" + COUNT + COUNT, spec.Queue.DeclareOk("q", 3, 3)),
+        ((50, 31), COUNT, spec.Queue.PurgeOk(3)),
+        ((50, 41), COUNT, spec.Queue.DeleteOk(3)),
+        ((60, 30), b"\x01c\x01", spec.Basic.Cancel("c", nowait=True)),
+        ((60, 72), b"\x00", spec.Basic.GetEmpty()),
+        ((50, 21), b"", spec.Queue.BindOk()),
+        ((99, 99), b"what is this", None),
+    ],
+)
+def test_server_methods_are_decoded_into_typed_replies(ids, args, expected):
+    reply = said(*ids, args)
+    assert type(reply) is type(expected)
+    assert reply == expected
+
+
+def test_a_reply_text_that_is_cut_within_a_character_is_still_text():
+    close = said(20, 40, b"\x01\x94\x03" + "éé".encode()[:3] + bytes(4))
+    assert as_text(close.reply_text) == "é\N{REPLACEMENT CHARACTER}"
 
 
 @pytest.mark.parametrize(

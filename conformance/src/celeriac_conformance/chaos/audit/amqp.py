@@ -19,7 +19,7 @@ from celeriac._core.model.states import READY_STATES
 from celeriac.adapters.amqp.client.channel import ChannelEnded, ChannelEvent
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
 from celeriac.adapters.amqp.dead_letters import dead_queue
@@ -64,7 +64,7 @@ class AmqpAuditLog:
         channel = self._connection.open_channel(self._on_event)
         declared = methods.queue_declare(channel.number, self.reply_to, arguments={"x-expires": _EXPIRES_MS})
         consumed = methods.basic_consume(channel.number, self.reply_to, "audit-log", no_ack=True)
-        channel.calls([(declared, replies.QUEUE_DECLARE_OK), (consumed, replies.BASIC_CONSUME_OK)])
+        channel.calls([(declared, spec.Queue.DeclareOk), (consumed, spec.Basic.ConsumeOk)])
         self._thread = threading.Thread(target=self._read, name="audit-log", daemon=True)
         self._thread.start()
 
@@ -93,7 +93,7 @@ class AmqpAuditLog:
         for name in (due_queue(queue), queue, dead_queue(queue), front_queue_name(queue), self.reply_to):
             # Use one channel per queue, because a missing queue closes the channel.
             with closing(self._connection.open_channel()) as channel, suppress(StoreRejected):
-                channel.call(methods.queue_delete(channel.number, name), replies.QUEUE_DELETE_OK)
+                channel.call(methods.queue_delete(channel.number, name), spec.Queue.DeleteOk)
 
     def close(self) -> None:
         """Stop recording. Idempotent."""

@@ -9,20 +9,10 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, Protocol, TypeVar
 
 from celeriac.adapters.amqp.client.errors import AmqpError, connection_error, copy_error
-from celeriac.adapters.amqp.codec import methods
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.frames import BasicReturn, Deliver, Event, GetOk, Method, PublisherConfirm
 from celeriac.adapters.amqp.codec.publishing import publish_frames
-from celeriac.adapters.amqp.codec.replies import (
-    BASIC_CANCEL,
-    BASIC_GET_EMPTY,
-    BASIC_GET_OK,
-    BASIC_QOS_OK,
-    QUEUE_DECLARE_OK,
-    DeclareOk,
-    Kind,
-    Reply,
-    read_method,
-)
+from celeriac.adapters.amqp.codec.replies import Kind, Reply, as_text, kind_of, read_method
 
 log = logging.getLogger("celeriac.amqp")
 
@@ -42,17 +32,22 @@ ChannelEvent = Deliver | BasicReturn | PublisherConfirm | Method | ChannelEnded
 """
 OnEvent = Callable[[ChannelEvent], None]
 MethodCall = tuple[bytes, Kind]
-"""The frames of a request, and the class and method ids of the expected reply."""
+"""The frames of a request, and the class of the expected reply."""
 
 
 def ignore_event(event: ChannelEvent) -> None:
     """Ignore an event on a channel that consumes nothing. Its owner notices a closure at the next use."""
 
 
-def log_unexpected(peer: str, channel: int, kind: Kind) -> None:
+def log_unexpected(peer: str, channel: int, method: MethodReply) -> None:
     """Warn of a method from the server that answers no request."""
+    if isinstance(method, GetOk):
+        ids = divmod(spec.Basic.GetOk.INDEX, 1 << 16)
+    else:
+        ids = (method.class_id, method.method_id)
+
     text = "%s sent the AMQP method %d.%d on channel %d, which answers no request"
-    log.warning(text, peer, *kind, channel, extra={"action": "amqp_unexpected_frame"})
+    log.warning(text, peer, *ids, channel, extra={"action": "amqp_unexpected_frame"})
 
 
 def parse_reply(reply: MethodReply, kind: type[_R]) -> _R:
@@ -63,12 +58,26 @@ def parse_reply(reply: MethodReply, kind: type[_R]) -> _R:
     return parsed
 
 
+class AmqpQueueCounts(NamedTuple):
+    """The numbers of a queue's ready messages and of its consumers."""
+
+    queue: str
+    messages: int
+    consumers: int
+
+
+def parse_counts(reply: MethodReply) -> AmqpQueueCounts:
+    """Return the counts in the reply to queue.declare."""
+    declared = parse_reply(reply, spec.Queue.DeclareOk)
+    return AmqpQueueCounts(as_text(declared.queue), declared.message_count or 0, declared.consumer_count or 0)
+
+
 class PendingReply:
     """A reply that a thread is waiting for."""
 
     __slots__ = ("created_at", "done", "error", "expects", "reply", "wake")
 
-    def __init__(self, expects: Kind = (0, 0)) -> None:
+    def __init__(self, expects: Kind | None = None) -> None:
         self.expects = expects
         self.created_at = time.monotonic()
         self.done = False
@@ -128,7 +137,7 @@ class AmqpChannel:
         self.on_event = on_event
 
     def call(self, frames: bytes, expects: Kind, timeout_s: float | None = None) -> MethodReply:
-        """Send one method and return its reply. For ``expects=(60, 71)`` that is a `GetOk` or method 60.72 (get-empty).
+        """Send one method and return its reply. For basic.get, that is a `GetOk` or the method get-empty.
 
         Raises:
             StoreUnavailable: The connection failed or the reply timed out.
@@ -179,17 +188,17 @@ class AmqpChannel:
         if frames := b"".join(methods.basic_ack(self.number, tag) for tag in tags):
             self.send(frames)
 
-    def queue_counts(self, names: Sequence[str], timeout_s: float | None = None) -> list[DeclareOk]:
+    def queue_counts(self, names: Sequence[str], timeout_s: float | None = None) -> list[AmqpQueueCounts]:
         """Return the message and consumer counts of each queue. Raises as `calls`, also for a missing queue."""
-        requests = [(methods.queue_declare_passive(self.number, name), QUEUE_DECLARE_OK) for name in names]
-        return [parse_reply(reply, DeclareOk) for reply in self.calls(requests, timeout_s)]
+        requests = [(methods.queue_declare_passive(self.number, name), spec.Queue.DeclareOk) for name in names]
+        return [parse_counts(reply) for reply in self.calls(requests, timeout_s)]
 
     def sync(self, timeout_s: float | None = None) -> None:
         """Wait until the server has processed everything sent so far. Raises as `call`.
 
         AMQP has no ping. This sends basic.qos, which also lifts the prefetch limit for consumers that start later.
         """
-        self.call(methods.basic_qos(self.number, 0), BASIC_QOS_OK, timeout_s)
+        self.call(methods.basic_qos(self.number, 0), spec.Basic.QosOk, timeout_s)
 
     def close(self) -> None:
         """Close the channel, which requeues its unacknowledged deliveries. Idempotent; errors are ignored."""
@@ -214,21 +223,21 @@ class AmqpChannel:
     def receive(self, event: Event) -> bool:
         """Pass an event to its pending reply or to the owner. Return True if it went to the owner."""
         if isinstance(event, (Method, GetOk)):
-            kind = BASIC_GET_OK if isinstance(event, GetOk) else (event.class_id, event.method_id)
-            pending = self._pop_awaited(BASIC_GET_OK if kind == BASIC_GET_EMPTY else kind)
+            kind = spec.Basic.GetOk if isinstance(event, GetOk) else kind_of(event)
+            pending = self._pop_awaited(spec.Basic.GetOk if kind is spec.Basic.GetEmpty else kind)
             if pending is not None:
                 pending.resolve(event)
                 return False
-            if kind != BASIC_CANCEL:
-                log_unexpected(self.connection.peer, self.number, kind)
+            if kind is not spec.Basic.Cancel:
+                log_unexpected(self.connection.peer, self.number, event)
             if isinstance(event, GetOk):
                 # Requeue the message, or it would stay unacknowledged on this channel.
-                self.send(methods.basic_nack(self.number, event.delivery_tag, False, True))
+                self.send(methods.basic_nack(self.number, event.delivery_tag, requeue=True))
                 return False
         self.on_event(event)  # type: ignore[arg-type]  # heartbeats only arrive on channel 0
         return True
 
-    def _pop_awaited(self, kind: Kind) -> PendingReply | None:
+    def _pop_awaited(self, kind: Kind | None) -> PendingReply | None:
         """Remove and return the oldest request that expects this kind of reply.
 
         Replies of different kinds can overtake each other: RabbitMQ's channel sends qos-ok, but its queue consume-ok.

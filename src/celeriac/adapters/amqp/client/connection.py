@@ -20,7 +20,7 @@ from celeriac.adapters.amqp.client.heartbeat import AdaptiveTimeout
 from celeriac.adapters.amqp.client.locks import ReadCoordinator, new_connection_lock
 from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, replies, spec
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Deliver, Event, FrameParser, Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
@@ -234,10 +234,10 @@ class AmqpConnection:
 
     def _channel_event(self, channel: AmqpChannel, event: Method) -> bool:
         """Handle a channel-class method and return whether it needs no further dispatch."""
-        kind = (event.class_id, event.method_id)
-        if kind == replies.CHANNEL_CLOSE:
+        kind = replies.kind_of(event)
+        if kind is spec.Channel.Close:
             close = self._parse_method(event)
-            if not isinstance(close, replies.Close):
+            if not isinstance(close, spec.Channel.Close):
                 return True
             sock = self._sock
             # Nothing may be sent on the channel from here on, or the server closes the connection.
@@ -248,34 +248,35 @@ class AmqpConnection:
                     self._write_raw(sock, methods.channel_close_ok(channel.number), self.address.timeout_s)
             with self._mutex:
                 self._channels.pop(channel.number, None)
-            channel.end(error_from_reply(close.code, close.text, self.peer, (close.class_id, close.method_id)))
+            cause = (close.class_id or 0, close.method_id or 0)
+            channel.end(error_from_reply(close.reply_code or 0, replies.as_text(close.reply_text), self.peer, cause))
             return True
-        if kind == replies.CHANNEL_CLOSE_OK:
+        if kind is spec.Channel.CloseOk:
             if not channel.is_open:
                 with self._mutex:
                     self._channels.pop(channel.number, None)
             # A late close-ok may find a new channel under the same number.
             return channel.is_open or not channel.receive(event)
-        if kind == replies.CHANNEL_FLOW:
+        if kind is spec.Channel.Flow:
             flow = self._parse_method(event)
-            if isinstance(flow, replies.Flow):
-                channel.send(methods.channel_flow_ok(channel.number, flow.active))
+            if isinstance(flow, spec.Channel.Flow):
+                channel.send(methods.channel_flow_ok(channel.number, active=bool(flow.active)))
             return True
         return False
 
     def _connection_event(self, event: Event) -> None:
         if not isinstance(event, Method):
             return
-        kind = (event.class_id, event.method_id)
-        if kind == replies.CONNECTION_CLOSE_OK:
+        kind = replies.kind_of(event)
+        if kind is spec.Connection.CloseOk:
             # This is the server's last frame; it now waits for the client to close the socket.
             self._tear_down(
                 connection_error(f"the connection to {self.peer} was closed by this process", maybe_done=False)
             )
             return
         parsed = self._parse_method(event)
-        if isinstance(parsed, replies.Close):
-            reason = error_from_reply(parsed.code, parsed.text, self.peer)
+        if isinstance(parsed, (spec.Connection.Close, spec.Channel.Close)):
+            reason = error_from_reply(parsed.reply_code or 0, replies.as_text(parsed.reply_text), self.peer)
             sock = self._sock
             if sock is not None:
                 # A node that shuts down closes the socket at once. Its reason says more than a write that fails on that.
@@ -283,17 +284,17 @@ class AmqpConnection:
                 with suppress(*STORE_ERRORS):
                     self._write_raw(sock, methods.connection_close_ok(), CLOSE_S)
             self._tear_down(reason)
-        elif isinstance(parsed, replies.Blocked):
-            self.blocked_by = parsed.reason or "an alarm"
+        elif isinstance(parsed, spec.Connection.Blocked):
+            self.blocked_by = replies.as_text(parsed.reason) or "an alarm"
             self._notify_watchers(None)
-        elif isinstance(parsed, replies.Unblocked):
+        elif isinstance(parsed, spec.Connection.Unblocked):
             self.blocked_by = ""
             self._notify_watchers(None)
-        elif kind != replies.CONNECTION_UPDATE_SECRET_OK:
-            log_unexpected(self.peer, 0, kind)
+        elif kind is not spec.Connection.UpdateSecretOk:
+            log_unexpected(self.peer, 0, event)
 
     def _parse_method(self, event: Method) -> replies.Reply | None:
-        """Parse a method. If it is malformed, tear down the connection and return None."""
+        """Parse a method, or return None if it is unknown or malformed. The latter tears down the connection."""
         try:
             return replies.read_method(event)
         except ProtocolError as exc:

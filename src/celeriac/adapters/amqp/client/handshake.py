@@ -8,12 +8,12 @@ from __future__ import annotations
 import platform
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from celeriac.adapters.amqp.client.errors import ACCESS_REFUSED, connection_error, error_from_reply
 from celeriac.adapters.amqp.client.transport import AmqpSocket
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, replies, spec
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.fields import encode_table
 from celeriac.adapters.amqp.codec.frames import FRAME_MAX_DEFAULT, Event, FrameParser, Method
@@ -35,6 +35,8 @@ _CAPABILITIES: Mapping[str, bool] = {
 }
 # The mechanisms tried, in order, if no login method is configured.
 _PASSWORD_MECHANISMS = ("PLAIN", "AMQPLAIN")
+
+_R = TypeVar("_R", bound=replies.Reply)
 
 
 class HandshakeResult(NamedTuple):
@@ -69,30 +71,28 @@ def perform_handshake(
 ) -> HandshakeResult:
     """Log in and open the virtual host. Raises StoreUnavailable, StoreMisconfigured."""
     io = _HandshakeIO(sock, parser, deadline)
-    start = io.exchange(methods.PROTOCOL_HEADER, replies.CONNECTION_START)
-    assert isinstance(start, replies.ConnectionStart)
-    mechanism = _choose_mechanism(address, start.mechanisms, sock.peer)
+    start = io.exchange(methods.PROTOCOL_HEADER, spec.Connection.Start)
+    mechanism = _choose_mechanism(address, replies.as_text(start.mechanisms).split(), sock.peer)
     answer = _answer(mechanism, endpoint)
     tune = io.exchange(
-        methods.connection_start_ok(_client_properties(identity.name), mechanism, answer), replies.CONNECTION_TUNE
+        methods.connection_start_ok(_client_properties(identity.name), mechanism, answer), spec.Connection.Tune
     )
-    assert isinstance(tune, replies.ConnectionTune)
     if 0 < tune.frame_max < FRAME_MIN_BYTES:
         raise StoreMisconfigured(
             f"{sock.peer} limits frames to {tune.frame_max} bytes (frame_max), but AMQP needs {FRAME_MIN_BYTES}"
         )
     frame_max = min(tune.frame_max or FRAME_MAX_DEFAULT, FRAME_MAX_DEFAULT)
     channels_max = min(tune.channel_max or CHANNELS_MAX, CHANNELS_MAX)
-    heartbeat_s = _negotiate_heartbeat(tune.heartbeat_s, identity.heartbeat_s)
+    heartbeat_s = _negotiate_heartbeat(tune.heartbeat, identity.heartbeat_s)
     opening = methods.connection_tune_ok(channels_max, frame_max, int(heartbeat_s)) + methods.connection_open(
         address.vhost
     )
-    io.exchange(opening, replies.CONNECTION_OPEN_OK)
+    io.exchange(opening, spec.Connection.OpenOk)
     parser.frame_max = frame_max
     # RabbitMQ adds its own headers and sends them even beyond the negotiated frame size. Refusing them would close the
     # connection of one worker after another, forever.
     parser.header_bytes_max = parser.body_bytes_max
-    return HandshakeResult(start.properties, frame_max, channels_max, heartbeat_s, io.rest, endpoint)
+    return HandshakeResult(start.server_properties or {}, frame_max, channels_max, heartbeat_s, io.rest, endpoint)
 
 
 class _HandshakeIO:
@@ -103,9 +103,8 @@ class _HandshakeIO:
         self._parser = parser
         self._deadline = deadline
         self.rest: list[Event] = []
-        self._asked = (0, 0)
 
-    def exchange(self, data: bytes, expects: replies.Kind) -> replies.Reply:
+    def exchange(self, data: bytes, expects: type[_R]) -> _R:
         try:
             self._sock.write(data, self._left())
             return self._answer(expects)
@@ -118,26 +117,23 @@ class _HandshakeIO:
             if error := tls_error(exc, self._sock.peer):
                 raise error from exc
             # A TLS port responds to a plaintext protocol header only by closing the connection.
-            hint = (
-                "; is that its TLS port (amqps://), or not an AMQP port?" if expects == replies.CONNECTION_START else ""
-            )
+            hint = "; is that its TLS port (amqps://), or not an AMQP port?" if expects is spec.Connection.Start else ""
             raise connection_error(
                 f"{self._sock.peer} closed the connection during the handshake{hint}", maybe_done=False
             ) from exc
 
-    def _answer(self, expects: replies.Kind) -> replies.Reply:
+    def _answer(self, expects: type[_R]) -> _R:
         while True:
             while self.rest:
                 event = self.rest.pop(0)
                 if not isinstance(event, Method):
                     continue
-                kind = (event.class_id, event.method_id)
                 parsed = replies.read_method(event)
-                if kind == expects:
+                if isinstance(parsed, expects):
                     return parsed
-                if isinstance(parsed, replies.Close) and kind == replies.CONNECTION_CLOSE:
-                    raise _refusal_error(parsed.code, parsed.text, self._sock.peer)
-                raise ProtocolError(f"received method {kind} instead of {expects}")
+                if isinstance(parsed, spec.Connection.Close):
+                    raise _refusal_error(parsed.reply_code or 0, replies.as_text(parsed.reply_text), self._sock.peer)
+                raise ProtocolError(f"received method {event.class_id}.{event.method_id} instead of {expects.NAME}")
             data = self._sock.read(self._left())
             if data is not None:
                 self.rest.extend(self._parser.feed(data))
@@ -219,6 +215,7 @@ def connect_to(
     address: AmqpAddress, endpoint: Endpoint, identity: ClientIdentity, timeout_s: float
 ) -> OpenedConnection:
     """Connect to one server. Raises StoreUnavailable, StoreMisconfigured."""
+    spec.load()  # the import must not count as the server's time
     login = address.login(endpoint)
     deadline = time.monotonic() + timeout_s
     parser = FrameParser()

@@ -14,7 +14,7 @@ from celeriac.adapters.amqp.client.credentials import renewal_time
 from celeriac.adapters.amqp.client.errors import error_from_reply
 from celeriac.adapters.amqp.client.handshake import ClientIdentity, OpenedConnection, connect_to
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, replies, spec
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import BasicReturn, Event, Method, PublisherConfirm
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
@@ -130,8 +130,8 @@ class NodeProbe:
             return Health.FAILING
         if isinstance(event, Method):
             reply = replies.read_method(event)
-            if isinstance(reply, replies.Close):
-                raise error_from_reply(reply.code, reply.text, self._endpoint.peer)
-            if isinstance(reply, (replies.Blocked, replies.Unblocked)):
-                self._is_blocked = isinstance(reply, replies.Blocked)
+            if isinstance(reply, (spec.Connection.Close, spec.Channel.Close)):
+                raise error_from_reply(reply.reply_code or 0, replies.as_text(reply.reply_text), self._endpoint.peer)
+            if isinstance(reply, (spec.Connection.Blocked, spec.Connection.Unblocked)):
+                self._is_blocked = isinstance(reply, spec.Connection.Blocked)
         return None

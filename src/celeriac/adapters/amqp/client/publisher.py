@@ -21,7 +21,7 @@ from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEnded, Cha
 from celeriac.adapters.amqp.client.errors import AmqpError, ChannelRefused, connection_error, copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.frames import BasicReturn, PublisherConfirm
 from celeriac.adapters.amqp.codec.properties import Properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
@@ -221,7 +221,7 @@ class AmqpPublisher:
             return
         confirms = _ConfirmChannel()
         channel = self.connection.open_channel(partial(self._on_event, confirms), timeout_s)
-        channel.call(methods.confirm_select(channel.number), replies.CONFIRM_SELECT_OK, timeout_s)
+        channel.call(methods.confirm_select(channel.number), spec.Confirm.SelectOk, timeout_s)
         confirms.channel = channel
         self._channel = confirms
 

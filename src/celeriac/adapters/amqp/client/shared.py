@@ -27,7 +27,7 @@ from celeriac.adapters.amqp.client.errors import connection_error, copy_error
 from celeriac.adapters.amqp.client.handshake import ClientIdentity, OpenedConnection, connect
 from celeriac.adapters.amqp.client.heartbeat import BATCH_TIMEOUT_FACTOR, heartbeat_sender
 from celeriac.adapters.amqp.client.url import AmqpAddress, Endpoint
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.frames import Method
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreUnavailable
 from celeriac.adapters.base.locks import NO_TIMEOUT
@@ -195,7 +195,7 @@ class SharedAmqpConnection(AmqpConnection):
             with suppress(StoreUnavailable):
                 self._read_available()
         channel = self._connect_with_channel(on_event, timeout_s)
-        self.exchange(channel, ((methods.channel_open(channel.number), replies.CHANNEL_OPEN_OK),), timeout_s)
+        self.exchange(channel, ((methods.channel_open(channel.number), spec.Channel.OpenOk),), timeout_s)
         return channel
 
     def _connect_with_channel(self, on_event: OnEvent, timeout_s: float | None) -> AmqpChannel:
@@ -223,7 +223,7 @@ class SharedAmqpConnection(AmqpConnection):
         """See `AmqpChannel.close`."""
         if not channel.is_open:
             return
-        ask = (methods.channel_close(channel.number), replies.CHANNEL_CLOSE_OK)
+        ask = (methods.channel_close(channel.number), spec.Channel.CloseOk)
         with suppress(*STORE_ERRORS):
             self.exchange(channel, (ask,), None, last=True)
 
@@ -243,7 +243,7 @@ class SharedAmqpConnection(AmqpConnection):
                     self.wait_for_reply(each, min(deadline, time.monotonic() + bound_s), bound_s)
         except BaseException as exc:
             # Later requests would wait behind the unanswered one, so only a channel with a consumer is kept.
-            awaits_message = any(each.expects == replies.BASIC_GET_OK and not each.done for each in awaited)
+            awaits_message = any(each.expects is spec.Basic.GetOk and not each.done for each in awaited)
             if awaits_message or channel.on_event is ignore_event:
                 self.drop(channel, exc)
             raise
@@ -310,7 +310,7 @@ class SharedAmqpConnection(AmqpConnection):
         with suppress(*STORE_ERRORS):
             channel = self._new_channel(ignore_event)
             frames = methods.channel_open(channel.number) + methods.channel_close(channel.number)
-            answers = (PendingReply(replies.CHANNEL_OPEN_OK), PendingReply(replies.CHANNEL_CLOSE_OK))
+            answers = (PendingReply(spec.Channel.OpenOk), PendingReply(spec.Channel.CloseOk))
             try:
                 self._send_frames(channel, frames, _HEARTBEAT_WRITE_S, answers, True)
             except STORE_ERRORS:
@@ -323,7 +323,7 @@ class SharedAmqpConnection(AmqpConnection):
         if isinstance(why, StoreUnavailable):
             channel.error = why
         with suppress(*STORE_ERRORS):
-            close = PendingReply(replies.CHANNEL_CLOSE_OK)
+            close = PendingReply(spec.Channel.CloseOk)
             self._send_frames(channel, methods.channel_close(channel.number), CLOSE_S, (close,), True)
 
     @shielded

@@ -6,13 +6,11 @@ from functools import lru_cache
 from struct import Struct
 
 from celeriac._core.model.errors import BrokerRejected
-from celeriac.adapters.amqp.codec.fields import encode_short_string
 from celeriac.adapters.amqp.codec.frames import OVERHEAD
-from celeriac.adapters.amqp.codec.methods import method_frame
+from celeriac.adapters.amqp.codec.methods import basic_publish
 
 _DESTINATIONS_MAX = 1000
 """Maximum number of cached destinations. A process normally publishes to few."""
-_MANDATORY = b"\x01"
 _HEAD_BYTES = 12
 """Size of a content header up to its property flags."""
 
@@ -53,6 +51,5 @@ def publish_frames(
 @lru_cache(_DESTINATIONS_MAX)
 def _method_prefix(channel: int, exchange: str, routing_key: str, mandatory: bool) -> bytes:
     """Return the basic.publish frame, and the start of the header frame up to its size field."""
-    names = encode_short_string("exchange", exchange) + encode_short_string("routing_key", routing_key)
-    method = method_frame(channel, 60, 40, b"\x00\x00" + names + (_MANDATORY if mandatory else b"\x00"))
+    method = basic_publish(channel, exchange, routing_key, mandatory=mandatory)
     return method + b"\x02" + channel.to_bytes(2, "big")

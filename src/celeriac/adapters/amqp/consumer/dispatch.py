@@ -64,9 +64,10 @@ from celeriac.adapters.amqp import delays
 from celeriac.adapters.amqp.celery_delays import PREFIX, key_before_delay
 from celeriac.adapters.amqp.client.channel import ChannelEnded
 from celeriac.adapters.amqp.client.errors import AmqpError
+from celeriac.adapters.amqp.codec import spec
 from celeriac.adapters.amqp.codec.errors import ProtocolError
 from celeriac.adapters.amqp.codec.frames import Deliver, GetOk, Method
-from celeriac.adapters.amqp.codec.replies import BASIC_CANCEL, CancelledByServer, read_method
+from celeriac.adapters.amqp.codec.replies import as_text, kind_of, read_method
 from celeriac.adapters.amqp.consumer.unacked import (
     AmqpConsumer,
     InboundChannel,
@@ -514,7 +515,7 @@ class DeliveryDispatcher:
         if isinstance(event, ChannelEnded):
             self.error = event.error
             self.table.end(inbound)
-        elif isinstance(event, Method) and (event.class_id, event.method_id) == BASIC_CANCEL:
+        elif isinstance(event, Method) and kind_of(event) is spec.Basic.Cancel:
             # A malformed method identifies no consumer.
             with suppress(ProtocolError):
                 _note_cancelled(inbound, read_method(event))
@@ -522,8 +523,8 @@ class DeliveryDispatcher:
 
 def _note_cancelled(inbound: InboundChannel, method: object) -> None:
     """Record that the server has cancelled a consumer."""
-    assert isinstance(method, CancelledByServer), method
-    consumer = inbound.consumers.get(method.tag)
+    assert isinstance(method, spec.Basic.Cancel), method
+    consumer = inbound.consumers.get(as_text(method.consumer_tag))
     if consumer is not None and consumer in consumer.feed.consumers:
         consumer.feed.remove_consumer(consumer)
         consumer.feed.was_cancelled = True

@@ -13,8 +13,9 @@ import threading
 import time
 from collections.abc import Sequence
 
+from celeriac.adapters.amqp.client.channel import AmqpQueueCounts
 from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError, is_not_permitted
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.frames import GetOk
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, front_queue_name
 from celeriac.adapters.amqp.consumer.prefetch import QueueLoad
@@ -135,7 +136,7 @@ class FrontQueues:
                 self._fetch(feed, counts.messages)
         return backlogs
 
-    def _counts(self, names: Sequence[str]) -> Sequence[replies.DeclareOk]:
+    def _counts(self, names: Sequence[str]) -> Sequence[AmqpQueueCounts]:
         with self._declaring:
             return self._declarer.counts(names)
 
@@ -158,7 +159,7 @@ class FrontQueues:
         feed.dead_letter_exchange = task_feed.dead_letter_exchange
         try:
             answers = inbound.channel.calls(
-                [(methods.basic_get(inbound.channel.number, feed.source), replies.BASIC_GET_OK)] * count
+                [(methods.basic_get(inbound.channel.number, feed.source), spec.Basic.GetOk)] * count
             )
         except STORE_ERRORS:
             push.connection.drop(inbound.channel)

@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from celeriac.adapters.amqp.client.errors import ChannelRefused, InternalServerError, connection_error, is_queue_limit
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher, front_queue_name, hold_queue_name
 from celeriac.adapters.amqp.consumer.front_queues import FRONT_S, FrontQueues
 from celeriac.adapters.amqp.consumer.prefetch import WINDOW_MAX
@@ -229,7 +229,7 @@ class HoldQueues:
         number = inbound.channel.number
         consumers = [consumer for feed in feeds.values() for consumer in feed.consumers]
         channel.calls(
-            [(methods.basic_cancel(number, consumer.tag), replies.BASIC_CANCEL_OK) for consumer in consumers], _DELETE_S
+            [(methods.basic_cancel(number, consumer.tag), spec.Basic.CancelOk) for consumer in consumers], _DELETE_S
         )
         with self._table.lock:
             # Deliveries that arrived before the reply are in no server count and would be deleted with their queue.
@@ -242,7 +242,7 @@ class HoldQueues:
             if not found.messages and not found.consumers
         ]
         # The server refuses a conditional delete of a quorum queue, and closes the connection.
-        channel.calls([(methods.queue_delete(number, name), replies.QUEUE_DELETE_OK) for name in unused], _DELETE_S)
+        channel.calls([(methods.queue_delete(number, name), spec.Queue.DeleteOk) for name in unused], _DELETE_S)
 
     def _delete_leaderless(self) -> None:
         """Delete leaderless hold queues, which never expire. Does not wait, because the server takes seconds for it."""

@@ -15,11 +15,12 @@ from functools import partial
 
 from celeriac.adapters.amqp import celery_delays, delays
 from celeriac.adapters.amqp.browse import QueueBrowser
+from celeriac.adapters.amqp.client.channel import AmqpQueueCounts
 from celeriac.adapters.amqp.client.errors import ChannelRefused
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.consumer.dispatch import front_queue_name
 from celeriac.adapters.amqp.consumer.unacked import QueueFeed
 from celeriac.adapters.amqp.dead_letters import PARKED, dead_queue
@@ -151,7 +152,7 @@ class QueueKeepAlive:
             return False
         return True
 
-    def _count(self, name: str) -> replies.DeclareOk:
+    def _count(self, name: str) -> AmqpQueueCounts:
         return self._declarer.counts([name])[0]
 
     def _use_delays(self, queues: Sequence[str], last_queue: str) -> None:
@@ -166,7 +167,7 @@ class QueueKeepAlive:
         """Use a queue that forwards a message at its delivery limit. A task that so arrives early is delayed again."""
         # Closing the channel returns the message to its place. A nack may put it at the end.
         with closing(self._connection.open_channel()) as channel:
-            channel.call(methods.basic_get(channel.number, name), replies.BASIC_GET_OK)
+            channel.call(methods.basic_get(channel.number, name), spec.Basic.GetOk)
 
     def _rotate_dead_letters(self, name: str) -> None:
         self._count(name)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from celeriac.adapters.amqp.client.errors import ChannelRefused, copy_error
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.consumer.dispatch import DeliveryDispatcher
 from celeriac.adapters.amqp.consumer.prefetch import added_window, fixed_window, is_too_narrow
 from celeriac.adapters.amqp.consumer.unacked import (
@@ -346,7 +346,7 @@ class PushConsumer:
             for consumer in consumers:
                 consumer.is_cancelled = True
         number = inbound.channel.number
-        requests = [(methods.basic_cancel(number, consumer.tag), replies.BASIC_CANCEL_OK) for consumer in consumers]
+        requests = [(methods.basic_cancel(number, consumer.tag), spec.Basic.CancelOk) for consumer in consumers]
         inbound.channel.calls(requests, timeout_s)
 
     def _await_deliveries(self, inbound: InboundChannel, consumers: Sequence[AmqpConsumer], timeout_s: float) -> None:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.message import Head, Message, Receipt
 from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent, PendingReply
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.consumer.prefetch import QueueLoad
 from celeriac.adapters.amqp.declare import DeadLetterExchange, KnownQueue
 from celeriac.adapters.amqp.dedupe import ClaimRequest, CopyId, identify, is_original_copy
@@ -188,7 +188,7 @@ class AmqpConsumer:
         self.tag = tag
         self.window = window
         self.unacked = 0
-        self.started = PendingReply(replies.BASIC_CONSUME_OK)
+        self.started = PendingReply(spec.Basic.ConsumeOk)
         self.is_cancelled = False
 
 
@@ -225,7 +225,7 @@ class InboundChannel:
         consume = methods.basic_consume(self.channel.number, feed.source, tag, arguments=feed.arguments)
         try:
             # One write, because another thread's `sync` between the two would lift the window.
-            self.channel.send(qos + consume, answers=(PendingReply(replies.BASIC_QOS_OK), consumer.started))
+            self.channel.send(qos + consume, answers=(PendingReply(spec.Basic.QosOk), consumer.started))
         except BaseException:
             with table_lock:
                 feed.remove_consumer(consumer)
@@ -249,7 +249,7 @@ class InboundChannel:
             frames = self._unsent
             frames += [methods.basic_ack(number, tag) for tag in alone]
             if top:
-                frames.append(methods.basic_ack(number, top, True))
+                frames.append(methods.basic_ack(number, top, multiple=True))
             self._send()
 
     def flush(self) -> None:

@@ -28,6 +28,7 @@ from celeriac.adapters.amqp.client import publisher
 from celeriac.adapters.amqp.client.publisher import AmqpPublisher, Nacked, Outgoing
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import SCHEMES, AmqpAddress
+from celeriac.adapters.amqp.codec import spec
 from celeriac.adapters.amqp.rpc.listener import RpcResultListener
 from celeriac.adapters.amqp.rpc.replies import encode_reply
 from celeriac.adapters.base.errors import STORE_ERRORS, StoreMisconfigured, StoreUnavailable
@@ -264,6 +265,7 @@ class RpcBackend(Backend):
 
     def open(self) -> None:
         """Open the backend. Connections are made on the first send or wait. Idempotent."""
+        spec.require_pika()  # not in the constructor, which eager calls also run
         self._store.open(self._user)
 
     def close(self) -> None:

@@ -32,7 +32,7 @@ from celeriac.adapters.amqp.client.channel import AmqpChannel, ChannelEvent
 from celeriac.adapters.amqp.client.declaring import DeclarationLock
 from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac.adapters.amqp.client.url import AmqpAddress
-from celeriac.adapters.amqp.codec import methods, replies
+from celeriac.adapters.amqp.codec import methods, spec
 from celeriac.adapters.amqp.codec.frames import Deliver
 from celeriac.adapters.amqp.declare import Declarer
 from celeriac.adapters.amqp.rpc.replies import ReplyDecoder, fence
@@ -286,7 +286,7 @@ class RpcResultListener:
                 if self._is_replicated:
                     arguments["x-queue-type"] = "quorum"
                 frames = methods.queue_declare(channel.number, self.queue, arguments=arguments)
-                channel.call(frames, replies.QUEUE_DECLARE_OK, timeout_s)
+                channel.call(frames, spec.Queue.DeclareOk, timeout_s)
                 if self._is_replicated and now >= self._reached_until:
                     self._declarer.flush()
                 # A declaration counts as a use, so the queue does not expire while this process sends tasks.
@@ -448,8 +448,8 @@ class RpcResultListener:
             arguments = {"x-priority": self._consumer_count}
             frames = methods.basic_consume(channel.number, self.queue, tag, arguments=arguments)
             try:
-                channel.call(methods.basic_qos(channel.number, _PREFETCH), replies.BASIC_QOS_OK, timeout_s)
-                channel.call(frames, replies.BASIC_CONSUME_OK, timeout_s)
+                channel.call(methods.basic_qos(channel.number, _PREFETCH), spec.Basic.QosOk, timeout_s)
+                channel.call(frames, spec.Basic.ConsumeOk, timeout_s)
             except StoreUnavailable as unanswered:
                 # The channel may be waiting for a leader that has gone silent, and a new one finds its successor.
                 self.connection.drop(channel, unanswered)
@@ -490,7 +490,7 @@ class RpcResultListener:
         if self.is_reached and channel is not None and channel.is_open and not self.connection.is_blocked:
             # If the delete fails, the queue expires later. eventlet refuses to wait for the reply beside another waiter.
             with suppress(*STORE_ERRORS, RuntimeError):
-                channel.call(methods.queue_delete(channel.number, self.queue), replies.QUEUE_DELETE_OK, _CLOSE_S)
+                channel.call(methods.queue_delete(channel.number, self.queue), spec.Queue.DeleteOk, _CLOSE_S)
         self._consumes = False
         self._unacked = 0
         self._channel = None
