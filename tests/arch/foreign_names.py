@@ -196,7 +196,6 @@ FOREIGN_NAMES: dict[str, list[Use]] = {
         Private("typing:NotRequired", "_name", when=PYTHON >= (3, 11)),
         Private("typing:Protocol", "_is_protocol"),
     ],
-    "_core/wire/patterns.py": [Private("re", "_parser", when=PYTHON >= (3, 11))],
     "worker/child/inspection.py": [_CURRENT_FRAMES],
     "worker/debugger.py": [_GETFRAME],
     "worker/ipc.py": [_SOCKET],

@@ -50,7 +50,7 @@ def test_importing_the_package_loads_no_driver_or_slow_library_and_starts_no_thr
 def test_no_public_name_loads_a_driver_or_starts_a_thread_by_being_touched():
     found = _import("getattr(celeriac, name)")
     loaded = {name.split(".")[0] for name in found["modules"]}
-    assert not loaded & (DRIVERS | {"click", "rich", "psutil"})
+    assert not loaded & (DRIVERS | {"click", "rich", "psutil", "regex"})
     assert found["threads"] == 1
 
 

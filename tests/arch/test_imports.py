@@ -107,6 +107,7 @@ CLI_DEPENDENCIES = {"click", "rich"}
 OPTIONAL = {
     ("psutil", "celeriac._core.system.readings"),
     ("pika", "celeriac.adapters.amqp.codec"),
+    ("regex", "celeriac._core.wire.patterns"),
     ("pybase64", "celeriac._core.wire.envelope"),
     ("celery", "celeriac.cli.commands.doctor"),  # asks the compatibility package which names it refuses
     ("yaml", "celeriac._core.wire"),

@@ -10,6 +10,7 @@ from celeriac._core.control.messages import (
     CONTROL_NAME,
     MalformedMessage,
     Reply,
+    Request,
     control_topic,
     decode_request,
     encode_reply,
@@ -36,20 +37,22 @@ class PingResponder(threading.Thread):
         self._topic = control_topic(conf["control_exchange"] or CONTROL_NAME)
         usual_s = max(2 * service.scheduler.max_interval, _TICK_AGE_MIN_S)
         self._tick_age_max_s = conf["beat_remote_control_max_tick_age"] or usual_s
+        self._report = LogOnce(lambda action, text: logger.warning("%s", text, extra={"action": action}))
 
     def run(self) -> None:
         """Listen until the process ends, subscribing again after errors."""
-        report = LogOnce(lambda action, text: logger.warning("%s", text, extra={"action": action}))
         while True:
             try:
                 with closing(self._service.app._celeriac.make_broker()) as broker:
                     if broker.bus is None:
-                        report("beat.no_control", "This broker has no remote control, so beat does not answer pings")
+                        self._report(
+                            "beat.no_control", "This broker has no remote control, so beat does not answer pings"
+                        )
                         return
                     broker.open()
                     self._listen(broker.bus)
             except Exception as exc:  # noqa: BLE001 - a new connection may work, whatever the error
-                report("beat.no_control", f"Cannot listen for pings; trying again: {exc}")
+                self._report("beat.no_control", f"Cannot listen for pings; trying again: {exc}")
                 time.sleep(_RECEIVE_S)
 
     def _listen(self, bus: Bus) -> None:
@@ -59,9 +62,16 @@ class PingResponder(threading.Thread):
                     with suppress(MalformedMessage):  # the workers report it
                         self._answer(bus, data)
 
+    def _is_addressed(self, request: Request) -> bool:
+        try:
+            return request.concerns(self._node)
+        except MalformedMessage as exc:  # the workers may be able to match it, and then report nothing
+            self._report("control_unreadable", f"A ping is ignored, because {exc}")
+            return False
+
     def _answer(self, bus: Bus, data: bytes) -> None:
         request = decode_request(data, self._accept)
         is_ticking = time.monotonic() - self._service.ticked_at <= self._tick_age_max_s
-        if request.command == "ping" and request.reply_to and request.concerns(self._node) and is_ticking:
+        if request.command == "ping" and request.reply_to and self._is_addressed(request) and is_ticking:
             reply = Reply(request.ticket, self._node, {"ok": "pong"}, self._service.app.clock.forward())
             bus.publish_topic(request.reply_to, encode_reply(reply, request.reply_to, self._accept))

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from celeriac._core.model.errors import ContentDisallowed, DecodeError
+from celeriac._core.model.errors import ContentDisallowed, DecodeError, MissingDependency
 from celeriac._core.wire.broadcast import BroadcastMessage, decode_broadcast_envelope, encode_broadcast_envelope
 from celeriac._core.wire.patterns import matches
 from celeriac._core.wire.serialization.serializers import ACCEPT_DEFAULT, preferred_serializer
@@ -75,7 +75,7 @@ class Request(Struct, frozen=True, omit_defaults=True):
         """Return whether the request addresses the node with this name.
 
         Raises:
-            MalformedMessage: The pattern could take too long to match.
+            MalformedMessage: The pattern takes too long to match, or this node lacks the package for its matcher.
         """
         if self.destination is not None:
             return node in self.destination
@@ -84,7 +84,7 @@ class Request(Struct, frozen=True, omit_defaults=True):
         if self.matcher == "pcre":
             try:
                 return matches(self.pattern, node)
-            except ValueError as exc:
+            except (ValueError, MissingDependency) as exc:
                 raise MalformedMessage(f"its pattern cannot be used: {exc}") from exc
         return fnmatchcase(node, self.pattern)
 

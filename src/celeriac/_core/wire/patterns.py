@@ -1,80 +1,63 @@
-"""Matching of untrusted regular expressions, with a bound on backtracking.
+"""Matching of untrusted regular expressions, with limits on time and memory.
 
-Python's matcher backtracks, blocks all threads and cannot be interrupted, so even a short pattern can hang a process. A
-pattern is matched only if its worst case is known to be small.
+Python's matcher backtracks, blocks all threads and cannot be interrupted, so even a short pattern can hang a process.
+The package `regex` has a timeout for matching. But it compiles a repetition into copies of the repeated part, and its
+releases for Python 3.10 have no timeout for that. So the size of the result is bounded beforehand.
 """
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Sequence
-from typing import Any
 
-try:  # the standard library's regex parser
-    from re import _parser  # type: ignore[attr-defined,unused-ignore]
-except ImportError:  # Python 3.10
-    import sre_parse as _parser  # type: ignore[no-redef,unused-ignore]
+from celeriac._core.model.errors import MissingDependency
+from celeriac._core.model.extras import pip_command
 
-PATHS_MAX = 500_000
-"""Maximum number of backtracking paths. This many are tried quickly; typical name patterns have a few hundred."""
-_REPEATS = ("MAX_REPEAT", "MIN_REPEAT", "POSSESSIVE_REPEAT")
+TIMEOUT_S = 0.1
+"""The processor time for one match, during which other threads wait. A usual pattern needs microseconds."""
+EXPANDED_CHARS_MAX = 200_000
+"""The maximum length of a pattern with its repetitions written out."""
 
 
 def matches(pattern: str, text: str) -> bool:
     """Return whether the pattern matches the start of the text.
 
     Raises:
-        ValueError: The pattern is invalid or could take too long on this text.
+        ValueError: The pattern is invalid, is too large, or takes too long on this text.
+        MissingDependency: `regex` is not installed. Only CPython installs it.
     """
     try:
-        parsed: Any = _parser.parse(pattern)
-        paths = _count_paths(parsed, len(text) + 1)
+        import regex  # imported lazily: few workers ever get a regular expression
+    except ImportError as exc:
+        reason = "the matcher 'pcre' needs the regex package on this node, unlike 'glob'"
+        raise MissingDependency(reason, pip_command("regex")) from exc
+
+    try:
+        re.compile(pattern)  # refuses what only `regex` has, such as recursion
     except (re.error, RecursionError, OverflowError) as exc:
         raise ValueError(f"it is not a valid regular expression: {exc}") from exc
-    if paths > PATHS_MAX:
-        raise ValueError("it could take too long to match; use fewer repetitions, especially nested ones")
-    return re.match(pattern, text) is not None
+
+    _check_size(pattern)
+
+    try:
+        compiled = regex.compile(pattern, regex.VERSION0, cache_pattern=False)
+        # The timeout counts the time of the whole process, so other threads must not run meanwhile.
+        return compiled.match(text, timeout=TIMEOUT_S, concurrent=False) is not None
+    except TimeoutError as exc:
+        raise ValueError("it takes too long to match; use fewer repetitions, especially nested ones") from exc
+    except Exception as exc:  # no pattern may end the thread that receives commands
+        raise ValueError(f"it cannot be matched: {exc!r}") from exc
 
 
-def _count_paths(items: Sequence[Any], length: int) -> float:
-    """Return an upper bound on the backtracking paths of a parsed sequence, or infinity above the limit."""
-    paths = 1.0
-    for kind, given in items:
-        paths *= _count_item_paths(kind.name, given, length)
-        if paths > PATHS_MAX:
-            return float("inf")
-    return paths
+def _check_size(pattern: str) -> None:
+    """Raise ValueError if the pattern would be too large with its largest repetitions nested in each other."""
+    unescaped = re.sub(r"\\.", "_", pattern)
+    counts = re.findall(r"\{([0-9]*)[,}]", unescaped)
+    if len(counts) != unescaped.count("{"):
+        raise ValueError("it has a brace that does not begin a plain count; escape it with a backslash")
 
-
-def _count_item_paths(kind: str, given: Any, length: int) -> float:
-    if kind in _REPEATS:
-        fewest, most, inner = given
-        each = _count_paths(inner, length)
-        times = min(int(most), length)
-        if each > 1 or not _has_width(inner):
-            paths = 1.0
-            for _ in range(times):
-                paths = paths * each + 1
-                if paths > PATHS_MAX:
-                    return float("inf")
-            return paths
-        return max(1, times - min(int(fewest), times) + 1)
-    if kind == "BRANCH":
-        _, alternatives = given
-        return sum(_count_paths(one, length) for one in alternatives)
-    if kind == "SUBPATTERN":
-        return _count_paths(given[-1], length)
-    if kind in {"ASSERT", "ASSERT_NOT"}:
-        _, asserted = given
-        return _count_paths(asserted, length)
-    if kind == "ATOMIC_GROUP":
-        return _count_paths(given, length)
-    if kind == "GROUPREF_EXISTS":
-        _, if_matched, otherwise = given
-        return _count_paths(if_matched, length) + (_count_paths(otherwise, length) if otherwise else 1)
-    return 1
-
-
-def _has_width(items: Any) -> bool:
-    low, _ = items.getwidth()
-    return int(low) > 0
+    copies = [int(count or 0) + 1 for count in counts] + [2] * unescaped.count("+")
+    depth_max = unescaped.count("(") + 1
+    expanded_chars = len(pattern) * math.prod(sorted(copies)[-depth_max:])
+    if expanded_chars > EXPANDED_CHARS_MAX:
+        raise ValueError("it could take too long to compile; use smaller counts or fewer groups")

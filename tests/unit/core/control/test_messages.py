@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import math
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from celeriac._core.control.messages import (
 from celeriac._core.wire.serialization.serializers import SERIALIZERS
 from support.paths import VECTORS
 
+NEEDS_REGEX = pytest.mark.cpython("only CPython installs regex")
 TO = reply_topic("somebody")
 
 
@@ -62,8 +64,17 @@ def test_a_request_with_an_invalid_expiry_is_malformed(expires: float):
         decode_request(json.dumps(word).encode())
 
 
-def test_a_pattern_that_could_match_too_slowly_is_refused():
-    asked = Request("ping", pattern=".*" * 60 + "!", matcher="pcre")
+def test_without_regex_only_its_matcher_is_refused(monkeypatch):
+    monkeypatch.setitem(sys.modules, "regex", None)
+    assert Request("ping", pattern="w*").concerns("w1@h")
+    with pytest.raises(MalformedMessage, match=r"needs the regex package.*pip install.* regex"):
+        Request("ping", pattern="w.*", matcher="pcre").concerns("w1@h")
+
+
+@NEEDS_REGEX
+def test_a_pattern_that_matches_too_slowly_is_refused(monkeypatch):
+    monkeypatch.setattr("celeriac._core.wire.patterns.TIMEOUT_S", 0)
+    asked = Request("ping", pattern="celery@.*", matcher="pcre")
     with pytest.raises(MalformedMessage, match="too long"):
         asked.concerns("celery@some.host.example.com")
 
@@ -142,8 +153,8 @@ def test_fields_that_a_later_version_adds_do_no_harm():
         (Request("ping", destination=()), "w1@h", False),
         (Request("ping", pattern="w*@h"), "w1@h", True),
         (Request("ping", pattern="w?"), "w1@h", False),
-        (Request("ping", pattern="^w[0-9]+@", matcher="pcre"), "w1@h", True),
-        (Request("ping", pattern="1@", matcher="pcre"), "w1@h", False),
+        pytest.param(Request("ping", pattern="^w[0-9]+@", matcher="pcre"), "w1@h", True, marks=NEEDS_REGEX),
+        pytest.param(Request("ping", pattern="1@", matcher="pcre"), "w1@h", False, marks=NEEDS_REGEX),
         (Request("ping", destination=("w1@h",), pattern="x"), "w1@h", True),
     ],
 )

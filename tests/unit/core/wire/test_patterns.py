@@ -1,4 +1,4 @@
-"""Patterns of strangers: matched if that ends soon, refused if it might not."""
+"""Patterns of strangers: matched if that ends soon, refused if it does not."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from celeriac._core.wire.patterns import matches
+
+pytestmark = pytest.mark.cpython("only CPython installs regex")
 
 NODE = "celery@ip-10-0-0-1.eu-central-1.compute.internal"
 
@@ -26,31 +28,31 @@ NODE = "celery@ip-10-0-0-1.eu-central-1.compute.internal"
         "(?i)CELERY@",
         r"[a-z]+@\S+",
         "(?:celery)?@?",
+        r"(web|celery)@\w{8}-\w{4}-\w{4}-\w{4}-\w{12}",
+        r"\{name\}",
     ],
 )
 def test_ordinary_patterns_match_as_with_the_re_module(pattern):
     assert matches(pattern, NODE) == (re.match(pattern, NODE) is not None)
 
 
-@pytest.mark.parametrize(
-    "pattern",
-    [
-        ".*" * 60 + "!",
-        "(.+)+!",
-        "(.|.)*!",
-        "(a|a)" * 100,
-        "(a?){50}a{50}",
-        "(?=(.+)+!)x",
-        "((((a*)*)*)*)*b",
-        "x?" * 100,
-        "(?!(.*)*x)y",
-        "(?:.?.?){1,40}!",
-        "(x)?(?(1)(.+)+!|(.+)+!)",
-    ],
-)
-def test_patterns_that_could_take_for_ever_are_refused(pattern):
-    with pytest.raises(ValueError, match="too long"):
+def test_a_match_that_exceeds_the_timeout_is_refused(monkeypatch):
+    monkeypatch.setattr("celeriac._core.wire.patterns.TIMEOUT_S", 0)
+    with pytest.raises(ValueError, match="too long to match"):
+        matches("celery@.*", NODE)
+
+
+@pytest.mark.parametrize("pattern", ["a{30}", "a{30,}", "(a{3}){3}", "(a{8}b)+"])
+def test_a_pattern_that_expands_beyond_the_limit_is_refused(monkeypatch, pattern):
+    monkeypatch.setattr("celeriac._core.wire.patterns.EXPANDED_CHARS_MAX", 100)
+    assert matches("a{3}b{3}", "aaabbb")
+    with pytest.raises(ValueError, match="too long to compile"):
         matches(pattern, NODE)
+
+
+def test_a_count_that_the_limit_cannot_read_is_refused():
+    with pytest.raises(ValueError, match="plain count"):
+        matches("(?x)a{ 2}", NODE)
 
 
 @pytest.mark.parametrize("pattern", ["(", "*", "[", "(?P<a", "\\", "(" * 5000, "a{99999999999999999999}"])

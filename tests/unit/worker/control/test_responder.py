@@ -280,16 +280,17 @@ def test_the_clock_advances_with_each_reply(control_node: ControlNode):
     assert first < second
 
 
-def test_a_request_with_an_unusable_pattern_gets_an_error_and_is_not_executed(control_node: ControlNode):
+def test_a_request_with_an_unusable_pattern_gets_an_error_and_is_not_executed(control_node: ControlNode, monkeypatch):
+    monkeypatch.setattr("celeriac._core.wire.patterns.TIMEOUT_S", 0)
     mailbox = EventQueue()
     voice = ControlChannel(control_node.broker.bus, control_node.app.clock)
     listener = ControlListener(voice, "w1@h", mailbox, SystemClock(), lambda *_: None)
-    endless = Request("shutdown", pattern=".*" * 60 + "!", matcher="pcre", ticket="t", reply_to=REPLY_TO)
+    too_slow = Request("shutdown", pattern="w1@.*", matcher="pcre", ticket="t", reply_to=REPLY_TO)
     listener.start()
     deadline = time.monotonic() + 30
     asked: list[ControlRequest] = []
     while not asked and time.monotonic() < deadline:
-        control_node.broker.bus.publish_topic(control_topic(), encode_request(endless))
+        control_node.broker.bus.publish_topic(control_topic(), encode_request(too_slow))
         select.select([mailbox], [], [], 0.2)
         asked = mailbox.collect()
     listener.stop()
