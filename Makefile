@@ -3,7 +3,7 @@
 #   make demo     set up, then do a real job on real files
 #   make test     set up, then pass the tests
 #
-# `make help` lists the rest. All of it lives in .venv (and .venvs/ for other interpreters); nothing is installed
+# `make help` lists the rest. All of it lives in .venv (and .venvs/ for other environments); nothing is installed
 # outside this folder.
 
 SHELL := /bin/bash
@@ -17,6 +17,8 @@ unexport PYTHONDONTWRITEBYTECODE
 VENV := .venv
 PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
+# noxfile.py defines the environments in .venvs/.
+NOX = JOBS=$(JOBS) $(PY) -m nox
 # Test processes, except in the two tiers (tests/support/tiers.py).
 # Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
 JOBS ?= 2
@@ -44,7 +46,7 @@ $(PY):
 	@.ci/make-venv $(VENV)
 
 $(STAMP): $(PY) pyproject.toml conformance/pyproject.toml constraints/dev.txt
-	.ci/install $(VENV) -e . -e conformance --group dev
+	.ci/install -e . -e conformance --group dev
 	@touch $@
 
 .PHONY: setup
@@ -52,17 +54,18 @@ setup: $(STAMP) ## make .venv and install the project with its tools
 
 .PHONY: upgrade
 upgrade: $(PY) ## pin the newest versions in constraints/ (ONLY=package for one, and for a changed requirement)
-	.ci/install $(VENV) uv
+	.ci/install uv
 	scripts/pin-versions $(if $(ONLY),--upgrade-package '$(ONLY)',--upgrade)
 
 .PHONY: servers
 servers: ## install the servers that tests use, where that is possible; say what is left out without them
 	.ci/servers
 
+# CELERIAC_CELERY_VENV names an environment that already has real Celery.
+HAS_CELERY = $(and $(CELERIAC_CELERY_VENV),$(shell test -x '$(CELERIAC_CELERY_VENV)/bin/python' && echo yes))
 .PHONY: peers
 peers: $(STAMP) ## install real Celery and the `import celery` shim, each in an environment of its own
-	@.ci/celery-venv
-	@.ci/shim-venv
+	@$(NOX) -s $(if $(HAS_CELERY),,celery) shim
 
 .PHONY: clean
 clean: ## remove what was built and cached, the environments too
@@ -155,7 +158,7 @@ test-as-macos: $(STAMP) ## on Linux, the worker's tests with the paths that it t
 
 .PHONY: test-console
 test-console: $(STAMP) ## the web console and the documentation site in the Chromium that is on the PATH (SCREENSHOTS=folder keeps pictures)
-	.ci/install $(VENV) -r tests/browser/requirements.txt
+	.ci/install -r tests/browser/requirements.txt
 	$(PYTEST) -m proof tests/browser
 
 .PHONY: test-windows
@@ -164,25 +167,14 @@ test-windows: $(STAMP) servers ## the unit tests and the portable tests on Pytho
 	scripts/wine -m pytest -q -n $(JOBS) --dist loadfile tests/unit
 	$(PY) scripts/test-windows -q -m '' tests/portable
 
-# A test that exceeds its limit ends its process, with the stacks of all threads.
-PYPY_TEST_LIMIT_S ?= 180
-PYPY_TEST := .venvs/pypy/bin/python -m pytest -q -p no:cacheprovider --timeout $(PYPY_TEST_LIMIT_S)
 .PHONY: test-pypy
 test-pypy: $(STAMP) servers ## the unit and portable tests and real workers on PyPy 3.11: the one on the PATH, or Debian's
-	.ci/pypy-venvs
-	$(PYTEST) --timeout $(PYPY_TEST_LIMIT_S) tests/pypy
-	$(PYPY_TEST) tests/portable
-	$(PYPY_TEST) tests/golden tests/unit --ignore tests/unit/core/pools
-	$(PYPY_TEST) tests/unit/core/pools # alone, because it forks the test process hundreds of times
-
-.PHONY: adapter-venvs
-adapter-venvs: $(STAMP)
-	@.ci/adapter-venvs
+	$(NOX) --error-on-missing-interpreters -s pypy
 
 .PHONY: test-adapters
-test-adapters: adapter-venvs ## all further brokers and result stores, on their servers (ONLY=sqs for some)
+test-adapters: $(STAMP) ## all further brokers and result stores, on their servers (ONLY=sqs for some)
 	-scripts/servers install
-	.venvs/adapters/bin/python -m pytest -q -n $(JOBS) --dist loadfile -m '' tests/adapters $(if $(ONLY),-k '$(ONLY)')
+	$(NOX) -s adapters -- tests/adapters $(if $(ONLY),-k '$(ONLY)')
 
 .PHONY: test-versions
 test-versions: $(STAMP) ## the conformance suites on the oldest and newest servers; needs micromamba (ONLY=redis-6.2 for one)
@@ -199,11 +191,11 @@ test-ecosystem: $(STAMP) ## other projects' packages with ours, each installed i
 
 .PHONY: interpreters
 interpreters: $(STAMP) ## unit tests and a real worker under every other Python from 3.10 on
-	.ci/interpreters
+	$(NOX) -s interpreters
 
 .PHONY: test-lowest
 test-lowest: $(STAMP) ## the same under Python 3.10, with the lowest declared version of each core dependency
-	LOWEST=1 .ci/interpreters 3.10
+	$(NOX) --error-on-missing-interpreters -s lowest
 
 SAMPLED := tests --ignore tests/ecosystem --ignore tests/release --ignore tests/hosts --ignore tests/pypy
 
@@ -214,13 +206,13 @@ proof: export CELERIAC_TEST_FORK = 0
 proof: servers peers pyright ## random faults, clusters, soaks, promptness and other interpreters; takes hours (QUICK=1 for a sample)
 ifdef QUICK
 	CELERIAC_PROOF_QUICK=1 $(RUN_FILES) -m 'not alone' $(SAMPLED)
-	CELERIAC_PROOF_QUICK=1 .ci/interpreters 3.10
+	CELERIAC_PROOF_QUICK=1 $(NOX) -s interpreters-3.10
 	CELERIAC_PROOF_QUICK=1 $(PYTEST) -m alone $(SAMPLED)
 else
 	HYPOTHESIS_PROFILE=proof $(PYTEST) --timeout 3600 -m proof tests --ignore tests/hosts
 	HYPOTHESIS_PROFILE=proof $(RUN_FILES) --timeout 3600 $(UNIT)
 	HYPOTHESIS_PROFILE=proof $(RUN_FILES) --timeout 3600 $(INTEGRATION)
-	.ci/interpreters
+	$(NOX) -s interpreters
 endif
 
 ##@ Measure
@@ -237,7 +229,7 @@ bench-instructions: $(STAMP) ## instructions per task beside BASELINE=commit; fa
 ##@ Documentation
 
 $(VENV)/.docs-installed: $(STAMP)
-	.ci/install $(VENV) --group docs
+	.ci/install --group docs
 	@touch $@
 
 SITE ?= out/site
@@ -252,13 +244,13 @@ docs-serve: docs ## build the site and serve it on this machine; its search need
 	$(PY) -m http.server --bind 127.0.0.1 --directory '$(SITE)' $(DOCS_PORT)
 
 .PHONY: adapter-table
-adapter-table: adapter-venvs ## rewrite the tables of docs/guides/brokers/other-systems.md from the adapters' facts
-	CELERIAC_WRITE_DOCS=1 .venvs/adapters/bin/python -m pytest -q tests/adapters/test_table.py
+adapter-table: $(STAMP) ## rewrite the tables of docs/guides/brokers/other-systems.md from the adapters' facts
+	CELERIAC_WRITE_DOCS=1 $(NOX) -s adapters -- -n 0 tests/adapters/test_table.py
 
 ##@ Release
 
 $(VENV)/.dist-installed: $(STAMP)
-	.ci/install $(VENV) --group dist
+	.ci/install --group dist
 	@touch $@
 
 # Each wheel is built from its sdist, which shows that the sdist is complete.

@@ -1,6 +1,6 @@
 """How fast is a warm worker on PyPy, beside CPython and beside Celery on PyPy?
 
-Usage: python -m bench.pypy, after .ci/pypy-venvs. Each worker has one child and drains a backlog on Redis. Only the
+Usage: python -m bench.pypy. Each worker has one child and drains a backlog on Redis. Only the
 second half of the backlog is timed, because the first warms the JIT. The CPU time is that of all the worker's processes.
 """
 
@@ -19,19 +19,14 @@ from bench.redis_server import BenchError, redis_server
 from bench.stamp import Stamp
 
 PYPY = ROOT / ".venvs" / "pypy" / "bin" / "python"
-CELERY_VENV = ROOT / ".venvs" / "pypy-celery"
+PYPY_WITH_CELERY = ROOT / ".venvs" / "pypy-celery" / "bin" / "python"
 BACKLOGS = {"arithmetic": 200, "empty": 20_000}
 RUN_S_MAX = 300
 POLL_S = 0.01
 
 
-def celery_on_pypy() -> Path:
-    python = CELERY_VENV / "bin" / "python"
-    if not python.exists():
-        subprocess.run([PYPY, "-m", "venv", "--without-pip", CELERY_VENV], check=True)
-    environment = {**os.environ, "CONSTRAINTS": "constraints/celery.txt"}
-    subprocess.run([ROOT / ".ci" / "install", CELERY_VENV, "celery[redis]"], env=environment, check=True)
-    return python
+def install_environments() -> None:
+    subprocess.run([sys.executable, "-m", "nox", "--install-only", "-s", "pypy", "pypy-celery"], cwd=ROOT, check=True)
 
 
 def progress_at(stamp: Stamp, count: int) -> tuple[int, float]:
@@ -66,10 +61,12 @@ def rates(python: Path | str, library: str, task: str) -> tuple[float, float]:
 
 
 def main() -> None:
+    install_environments()
+
     workers = {
         "Celeriac on CPython": (sys.executable, "celeriac"),
         "Celeriac on PyPy": (PYPY, "celeriac"),
-        "Celery on PyPy": (celery_on_pypy(), "celery"),
+        "Celery on PyPy": (PYPY_WITH_CELERY, "celery"),
     }
     for task in BACKLOGS:
         for name, (python, library) in workers.items():

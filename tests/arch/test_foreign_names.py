@@ -93,7 +93,7 @@ def test_one_module_has_all_that_concerns_asyncio():
 @pytest.mark.parametrize(("python", "libraries"), [(sys.executable, []), (SHIM_PYTHON, ["kombu"])], ids=["own", "shim"])
 def test_the_installed_libraries_have_the_names(python, libraries):
     if not Path(python).exists():
-        pytest.skip("the environment of the compatibility package is missing; run make peers")
+        pytest.skip("the compatibility package is not installed; run `make peers`")
     # In another process, because importing gevent or Django would affect later tests.
     check = subprocess.run([python, foreign_names.__file__, *libraries], capture_output=True, text=True, check=False)
     assert check.returncode == 0, check.stdout + check.stderr

@@ -24,11 +24,11 @@ HERE = Path(__file__).parent
 def _missing(item: pytest.Item) -> str:
     """What a test needs and does not find; empty when nothing."""
     if celery_python() is None:
-        return "no environment with the real Celery (.ci/celery-venv makes one)"
+        return "real Celery is not installed; run `make peers`"
     if shutil.which("redis-server") is None:
-        return "no redis-server (.ci/servers installs one)"
+        return "redis-server is not installed; run `make servers`"
     if "rabbitmq" in item.name and not is_installed():
-        return "no rabbitmq-server (.ci/servers installs one)"
+        return "rabbitmq-server is not installed; run `make servers`"
     return ""
 
 

@@ -26,7 +26,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return
     for item in items:
         if Path(__file__).parent in item.path.parents:
-            item.add_marker(pytest.mark.skip(reason="no environment with the stand-in (.ci/shim-venv makes one)"))
+            item.add_marker(pytest.mark.skip(reason="the compatibility package is not installed; run `make peers`"))
 
 
 class Project:

@@ -117,7 +117,7 @@ def listed_differences():
 
 def test_the_guide_lists_exactly_the_differences_from_celery(tmp_path, redis_url):
     if celery_python() is None:
-        pytest.skip("no environment with Celery (.ci/celery-venv makes one)")
+        pytest.skip("real Celery is not installed; run `make peers`")
     hooks = set()
 
     def run(database, mode, python):

@@ -28,9 +28,7 @@ DIFFERENCES = {
 }
 """Our values where the migration guide lists a difference."""
 
-pytestmark = pytest.mark.skipif(
-    celery_python() is None, reason="no environment with Celery (.ci/celery-venv makes one)"
-)
+pytestmark = pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed; run `make peers`")
 
 
 @pytest.fixture

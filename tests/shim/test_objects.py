@@ -14,7 +14,7 @@ from support.waiting import SCALE
 
 def test_each_expression_has_the_value_that_it_has_in_celery(tmp_path, redis_url):
     if celery_python() is None:
-        pytest.skip("no environment with Celery (.ci/celery-venv makes one)")
+        pytest.skip("real Celery is not installed; run `make peers`")
 
     def evaluate(name, python):
         project = Project(PROJECTS / "objects", tmp_path / name, python=python)

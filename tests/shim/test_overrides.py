@@ -201,7 +201,7 @@ def test_the_package_and_its_add_ons_have_no_override_without_effect(tmp_path):
 def test_the_inventory_has_each_method_that_celery_calls(tmp_path):
     real = celery_python()
     if real is None:
-        pytest.skip("no environment with the real Celery (.ci/celery-venv makes one)")
+        pytest.skip("real Celery is not installed; run `make peers`")
     methods = json.loads(run(tmp_path, real, TOOL, "list").stdout)
     assert "execute_using_pool" in methods["celery.worker.request:Request"]
     (tmp_path / "methods.json").write_text(json.dumps(methods))

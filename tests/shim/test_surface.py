@@ -21,7 +21,7 @@ def both(tmp_path: Path) -> tuple[Project, Project]:
     """The project `helpers` with real Celery, and with the shim."""
     python = celery_python()
     if python is None:
-        pytest.skip("no environment with the real Celery (.ci/celery-venv makes one)")
+        pytest.skip("real Celery is not installed; run `make peers`")
     source = PROJECTS / "helpers"
     return Project(source, tmp_path / "real", "memory://", python), Project(source, tmp_path / "shim", "memory://")
 

@@ -162,7 +162,7 @@ def outcomes_of(cases, folder, python, redis_url):
     return json.loads(project.run("python", "try_values.py", redis_url))
 
 
-@pytest.mark.skipif(celery_python() is None, reason="no environment with Celery (.ci/celery-venv makes one)")
+@pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed; run `make peers`")
 @pytest.mark.parametrize(
     "settings", [SAMPLE_SETTINGS.split(), pytest.param(ALL_SETTINGS, marks=pytest.mark.proof)], ids=["sample", "all"]
 )

@@ -18,11 +18,11 @@ IS_AS_MACOS = str(AS_MACOS) in os.environ.get("PYTHONPATH", "").split(os.pathsep
 """Whether this is `make test-as-macos`. A process without that folder on its path has another clock for SQLite."""
 HAS_PROC = Path("/proc/self").exists()
 SHIM_PYTHON = ROOT / ".venvs" / "shim" / "bin" / "python"
-"""The interpreter in which `import celery` is Celeriac. `.ci/shim-venv` makes it."""
+"""The interpreter in which `import celery` is Celeriac. `make peers` makes it."""
 
 
 def celery_python() -> Path | None:
-    """The interpreter of the environment with the real Celery, or None. `.ci/celery-venv` makes one."""
+    """The interpreter of the environment with the real Celery, or None. `make peers` makes one."""
     folder = Path(os.environ.get("CELERIAC_CELERY_VENV", ROOT / ".venvs" / "celery"))
     python = folder / "bin" / "python"
     return python if python.exists() else None

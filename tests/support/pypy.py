@@ -1,4 +1,4 @@
-"""The environments that .ci/pypy-venvs makes, for tests that start processes of PyPy."""
+"""The environments that `make test-pypy` makes, for tests that start processes of PyPy."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ PYPY = ROOT / ".venvs" / "pypy" / "bin" / "python"
 PYPY_WITH_SHIM = ROOT / ".venvs" / "pypy-shim" / "bin" / "python"
 WAIT_S = 30 * SCALE
 
-needs_pypy = pytest.mark.skipif(not PYPY_WITH_SHIM.exists(), reason="PyPy is not installed; run: make test-pypy")
+needs_pypy = pytest.mark.skipif(not PYPY_WITH_SHIM.exists(), reason="PyPy is not installed; run `make test-pypy`")
 
 
 def run_on_pypy(site: Site, program: str, python: Path = PYPY, timeout_s: float = 2 * WAIT_S) -> str:

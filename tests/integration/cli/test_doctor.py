@@ -203,7 +203,8 @@ def test_the_servers_are_checked_for_persistence_eviction_rights_and_reachabilit
 def test_before_the_switch_an_app_of_celery_is_checked_as_it_is_or_on_the_compatibility_package(tmp_path, redis_url):
     python = celery_python()
     if python is None:
-        (pytest.fail if os.environ.get("CELERIAC_REQUIRE_SERVERS") == "1" else pytest.skip)("run .ci/celery-venv")
+        leave_out = pytest.fail if os.environ.get("CELERIAC_REQUIRE_SERVERS") == "1" else pytest.skip
+        leave_out("real Celery is not installed; run `make peers`")
     packages = str(next(python.parents[1].glob("lib/*/site-packages")))
     shop = f"""
         from celery import Celery

@@ -332,7 +332,7 @@ def ours(tmp_path_factory: pytest.TempPathFactory, redis_server: RedisServer) ->
 def theirs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EndingSite]:
     if celery_python() is None:
         leave_out = pytest.fail if os.environ.get("CELERIAC_REQUIRE_SERVERS") == "1" else pytest.skip
-        leave_out("no environment with the real Celery (.ci/celery-venv makes one)")
+        leave_out("real Celery is not installed; run `make peers`")
     server = RedisServer(tmp_path_factory.mktemp("redis"))  # not the one on which our last worker still consumes
     server.start()
     with closing(EndingSite(tmp_path_factory.mktemp("celery"), server, str(celery_python()), "celery")) as site:

@@ -1,7 +1,7 @@
 """Workers run on builds of Python that lack optional names of the standard library, without Linux's facilities, and
 without psutil.
 
-`.ci/interpreters` also runs this file under each supported version of Python.
+`make interpreters` also runs this file under each supported version of Python.
 """
 
 from __future__ import annotations

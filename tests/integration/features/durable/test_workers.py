@@ -306,7 +306,7 @@ def divide(x, y):
 """
 
 
-@pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed (.ci/celery-venv)")
+@pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed; run `make peers`")
 @pytest.mark.parametrize("store", ["redis"])
 def test_the_tasks_of_a_call_may_run_on_celerys_workers(cluster, tmp_path):
     jobs, start = cluster
@@ -322,7 +322,7 @@ def test_the_tasks_of_a_call_may_run_on_celerys_workers(cluster, tmp_path):
         theirs.kill_all()
 
 
-@pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed (.ci/celery-venv)")
+@pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed; run `make peers`")
 @pytest.mark.parametrize("store", ["redis"])
 def test_a_task_that_celerys_workers_or_clients_revoke_cleans_up(cluster, tmp_path):
     jobs, start = cluster
