@@ -53,11 +53,13 @@ def _check_size(pattern: str) -> None:
     """Raise ValueError if the pattern would be too large with its largest repetitions nested in each other."""
     unescaped = re.sub(r"\\.", "_", pattern)
     counts = re.findall(r"\{([0-9]*)[,}]", unescaped)
-    if len(counts) != unescaped.count("{"):
+    possible_counts = re.findall(r"\{[\w\s#,}]", unescaped)  # any other brace is a literal one, as in [^{]
+    if len(counts) != len(possible_counts):
         raise ValueError("it has a brace that does not begin a plain count; escape it with a backslash")
 
     copies = [int(count or 0) + 1 for count in counts] + [2] * unescaped.count("+")
-    depth_max = unescaped.count("(") + 1
+    # Counts multiply only through a group that is repeated. In verbose mode, a space or a comment may come first.
+    depth_max = len(re.findall(r"\)[+{\s#]", unescaped)) + 1
     expanded_chars = len(pattern) * math.prod(sorted(copies)[-depth_max:])
     if expanded_chars > EXPANDED_CHARS_MAX:
         raise ValueError("it could take too long to compile; use smaller counts or fewer groups")
