@@ -103,7 +103,7 @@ def adapters_celery(session: nox.Session) -> None:
 def interpreters(session: nox.Session) -> None:
     """Run the unit tests, the conformance tests that need no server, and a few real workers."""
     if session.python == OWN_PYTHON:
-        session.skip("`make test` covers the version of .venv")
+        session.skip("`make test-all` covers the version of .venv")
 
     _install(session, *TEST_REQUIREMENTS)
 
@@ -113,11 +113,12 @@ def interpreters(session: nox.Session) -> None:
 
 @nox.session(python=PYTHONS[0], requires=["find-python(version='{python}')"])
 def lowest(session: nox.Session) -> None:
-    """Test the oldest Python with the lowest declared versions of the core dependencies and hiredis."""
+    """Test the oldest Python with the lowest declared versions of the core dependencies, hiredis and pika."""
     project = PYPROJECT["project"]
     pins = [requirement.replace(">=", "==", 1) for requirement in project["dependencies"]]
-    (hiredis,) = (line for line in project["optional-dependencies"]["redis"] if line.startswith("hiredis"))
-    pins.append(hiredis.replace(">=", "==") + ".*")
+    for extra, driver in (("redis", "hiredis"), ("amqp", "pika")):
+        (requirement,) = (line for line in project["optional-dependencies"][extra] if line.startswith(driver))
+        pins.append(requirement.replace(">=", "==") + ".*")
 
     # The pinned tools may need newer versions of those.
     _install(session, *TEST_REQUIREMENTS, *pins, constraints=os.devnull)
