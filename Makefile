@@ -19,19 +19,20 @@ PY := $(VENV)/bin/python
 STAMP := $(VENV)/.installed
 # noxfile.py defines the environments in .venvs/.
 NOX = JOBS=$(JOBS) $(PY) -m nox
-# Test processes, except in the two tiers (tests/support/tiers.py).
-# Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
+# Test processes. Unit tests are bound by the processor; integration tests mostly wait for servers and workers.
 JOBS ?= 2
-INTEGRATION_JOBS ?= $(shell expr 4 + $(JOBS))
+INTEGRATION_JOBS ?= $(shell expr 2 + $(JOBS))
 PYTEST := $(PY) -m pytest -q
 # Stretches the leases, delays and time limits that tests use, which leaves room for a busy machine.
 export CELERIAC_TEST_SCALE ?= 2
-UNIT := tests/arch tests/unit tests/property tests/golden tests/typing
-INTEGRATION := tests/adapters tests/conformance tests/integration tests/interop tests/portable tests/shim tests/simulation
+UNIT := tests/arch tests/unit tests/property tests/golden tests/simulation tests/typing
+INTEGRATION := tests/adapters tests/conformance tests/integration tests/interop tests/portable tests/shim
 RUN_FILES := $(PYTEST) -n $(JOBS) --dist loadfile
 # The reports of the tests that failed by chance. Both tiers of `make test-all` share it, and so share the limit of three.
 FLAKY := out/flaky
-RUN_TIER := $(PYTEST) --flaky-dir=$(FLAKY) --tier
+# With CPU_REPORT=1, each run ends with the CPU time of its files.
+RUN_TIER := $(PYTEST) -rfE --dist loadfile --flaky-dir=$(FLAKY) $(if $(CPU_REPORT),--cpu-report) --tier
+FAST_TIER := $(RUN_TIER) fast -n $(JOBS) $(UNIT) $(INTEGRATION)
 
 # Lists the targets that have a `##` comment, under the headings that begin with `##@`.
 .PHONY: help
@@ -93,13 +94,17 @@ format: $(STAMP) ## put the source into its canonical form
 	$(VENV)/bin/ruff format .
 	$(VENV)/bin/ruff check --fix .
 
+# Only this package depends on the system, so the rest is not read again for Windows and macOS.
+SYSTEM := src/celeriac/_core/system
+MYPY_FOR := $(VENV)/bin/mypy --follow-imports skip --platform
+
 .PHONY: lint
 lint: $(STAMP) ## format, lint and types
 	$(VENV)/bin/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
 	$(VENV)/bin/ruff check --quiet .
 	$(VENV)/bin/mypy
-	$(VENV)/bin/mypy --platform win32 --cache-dir .mypy_cache/win32 --exclude /posix/ src/celeriac/_core/system
-	$(VENV)/bin/mypy --platform darwin --cache-dir .mypy_cache/darwin src/celeriac/_core/system
+	$(MYPY_FOR) win32 --cache-dir .mypy_cache/win32 $(SYSTEM)/*.py $(SYSTEM)/windows/*.py
+	$(MYPY_FOR) darwin --cache-dir .mypy_cache/darwin $(SYSTEM)
 	$(VENV)/bin/mypy --cache-dir .mypy_cache/pypy pypy/src/msgspec
 
 .PHONY: pyright
@@ -107,38 +112,40 @@ pyright: $(STAMP) ## a second opinion on the types; part of make proof
 	$(VENV)/bin/basedpyright
 
 .PHONY: check
-check: lint ## lint, types and unit tests; needs no server
-	$(RUN_FILES) $(UNIT)
+check: lint ## lint, types and the fast tier's unit tests; needs no server
+	$(RUN_FILES) --tier fast $(UNIT)
 
-.PHONY: forget-flaky
-forget-flaky:
-	@rm -rf $(FLAKY)
+.PHONY: forget-reports
+forget-reports:
+	@rm -rf $(FLAKY) out/skipped.txt
 
 .PHONY: fast-tier
-fast-tier: $(STAMP) forget-flaky
-	$(RUN_TIER) fast
+fast-tier: $(STAMP) forget-reports
+	$(FAST_TIER)
 
+# Each process imports all files of its run, so the many processes of integration tests get a run of their own.
 .PHONY: slow-tier
-slow-tier: servers peers forget-flaky
-	$(RUN_TIER) slow
+slow-tier: servers peers forget-reports
+	$(RUN_TIER) slow -n $(JOBS) $(UNIT)
+	$(RUN_TIER) slow -n $(INTEGRATION_JOBS) $(INTEGRATION)
 
 # Lint runs beside the tests. Its output is shown only if it fails, and then last.
 .PHONY: test
-test: $(STAMP) forget-flaky ## lint, types and the fast tier: unit tests, real workers and kills; uses Redis and PostgreSQL if installed
+test: $(STAMP) forget-reports ## lint, types and the fast tier: unit tests, real workers and kills; uses Redis if installed
 	@mkdir -p out
 	@$(MAKE) --no-print-directory lint >out/lint.log 2>&1 & \
 	status=0; \
-	$(RUN_TIER) fast || status=$$?; \
+	$(FAST_TIER) || status=$$?; \
 	wait $$! || { status=$$?; cat out/lint.log; }; \
 	exit $$status
 
-# The slow tier also runs after a failure, so that one run shows every fault.
+# A red fast tier ends the run, which leaves time for another.
 .PHONY: test-all
 test-all: servers ## test, and the slow tier: all servers, real Celery and the guides; this is what CI runs
-	@$(MAKE) --no-print-directory --jobs=1 --keep-going test slow-tier
+	@$(MAKE) --no-print-directory --jobs=1 test slow-tier
 
 # Coverage has to start before Celeriac is imported, so nothing is forked from a preloaded process.
-TESTS ?= --tier fast
+TESTS ?= --tier fast $(UNIT) $(INTEGRATION)
 .PHONY: coverage
 coverage: $(STAMP) ## the lines and branches that the fast tier runs, in workers too, in out/coverage (TESTS=... for other tests)
 	rm -rf out/coverage
@@ -210,7 +217,7 @@ ifdef QUICK
 	CELERIAC_PROOF_QUICK=1 $(PYTEST) -m alone $(SAMPLED)
 else
 	HYPOTHESIS_PROFILE=proof $(PYTEST) --timeout 3600 -m proof tests --ignore tests/hosts
-	HYPOTHESIS_PROFILE=proof $(RUN_FILES) --timeout 3600 $(UNIT)
+	HYPOTHESIS_PROFILE=proof $(RUN_FILES) --timeout 3600 --random-order $(UNIT)
 	HYPOTHESIS_PROFILE=proof $(RUN_FILES) --timeout 3600 $(INTEGRATION)
 	$(NOX) -s interpreters
 endif

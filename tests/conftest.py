@@ -15,7 +15,7 @@ from hypothesis.internal.conjecture import providers
 from celeriac import _state
 from celeriac._core.system.interpreter import IS_PYPY, freeze_objects, set_gc_threshold
 from celeriac._core.system.processes import CAN_FORK, FORK_IS_SAFE
-from support.proof_only import is_proof_only
+from celeriac.adapters.memory import store as memory_store
 from support.proof_size import IS_QUICK, quick_sample
 
 # Fixtures; each makes its servers when a test first asks for one.
@@ -40,7 +40,7 @@ from support.servers.fixtures import (
 )
 from support.waiting import SCALE
 
-pytest_plugins = ["support.reruns", "support.tier_plugin", "support.untidy.plugin"]
+pytest_plugins = ["support.cpu_report", "support.reruns", "support.tier_runs", "support.tiers", "support.untidy.plugin"]
 
 __all__ = [
     "authority",
@@ -64,6 +64,9 @@ __all__ = [
 
 # A shell starts `make test &` deaf to Ctrl-C, and the programs that tests interrupt would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+# `nohup` does the same with SIGHUP. A handler that does nothing protects this process too, and is not inherited.
+if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+    signal.signal(signal.SIGHUP, lambda *_: None)
 
 # Some workers accept pickle, and containers run the tests as root.
 os.environ["C_FORCE_ROOT"] = "1"
@@ -88,14 +91,25 @@ _GC_THRESHOLD = 20_000
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _close_apps() -> Iterator[None]:
-    """Close every app after each module, so that no connection or thread of it meets a later module's tests.
-
-    An app that a wider fixture still needs opens its connections again at its next use.
-    """
+def _isolate_module() -> Iterator[None]:
+    """Leave nothing of a module's tests for those of the next, which may be any other."""
+    default_app = _state.get_default_app()
+    context_app = _state.get_context_app()
     yield
+
+    # An app that a wider fixture still needs opens its connections again at its next use.
     for app in list(_state._apps):
         app.close()
+    _state.set_default(default_app)
+    _state.set_context_app(context_app)
+
+    # A memory store otherwise lives as long as its process, with its messages.
+    for name in list(memory_store._stores):
+        memory_store.discard_memory_store(name)
+
+    # Finalizers may log or warn, which would fail whichever test is running then. Freezing keeps this collection short.
+    gc.collect()
+    freeze_objects()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -107,10 +121,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the proofs and the tests that cannot run on this system, and take the sample of a quick proof."""
+    """Skip the tests that cannot run on this system, and take the sample of a quick proof."""
     for item in items:
-        if is_proof_only(item.nodeid):
-            item.add_marker(pytest.mark.proof)
         if sys.platform == "win32" and (posix := item.get_closest_marker("posix")):
             item.add_marker(pytest.mark.skip(reason=f"not on Windows: {posix.args[0]}"))
         if CAN_FORK and not FORK_IS_SAFE and (not_macos := item.get_closest_marker("not_macos")):
@@ -131,7 +143,9 @@ def pytest_collection() -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_pycollect_makeitem(collector: pytest.Collector, obj: object) -> list[pytest.Item] | None:
     """Do not build the thousands of tests in classes that would be deselected anyway."""
-    if isinstance(obj, type) and collector.config.option.markexpr == "not proof":
+    options = collector.config.option
+    leaves_out_proofs = options.tier is not None or options.markexpr == "not proof"
+    if isinstance(obj, type) and leaves_out_proofs:
         marks = (mark for base in obj.__mro__ for mark in vars(base).get("pytestmark", ()))
         if any(mark.name == "proof" for mark in marks):
             return []

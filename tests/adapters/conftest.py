@@ -1,20 +1,14 @@
-"""Outside the environment of `make test-adapters`, only the files that need no large driver or server are collected."""
+"""Outside the environment of `make test-adapters`, only the files with the mark `slow` are imported.
+
+The others need a large driver or server.
+"""
 
 import sys
 from pathlib import Path
 
 import pytest
 
-_IN_MAKE_TEST = {
-    "base_classes",
-    "drivers",
-    "filesystem_broker",
-    "filesystem_store",
-    "http_stores",
-    "memcached",
-    "table",
-    "tls",
-}
+from support.tiers import tier_of_module
 
 
 class _SkippedModule(pytest.Module):
@@ -23,6 +17,6 @@ class _SkippedModule(pytest.Module):
 
 
 def pytest_pycollect_makemodule(module_path, parent):
-    if Path(sys.prefix).name == "adapters" or module_path.stem.removeprefix("test_") in _IN_MAKE_TEST:
+    if Path(sys.prefix).name == "adapters" or tier_of_module(module_path) == "slow":
         return None
     return _SkippedModule.from_parent(parent, path=module_path)

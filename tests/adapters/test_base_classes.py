@@ -20,6 +20,8 @@ from celeriac_conformance.proxy import FaultyProxy
 from support.brokers import opened
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 PLAIN_STORE = """
 from celeriac.adapters.base.key_value import KeyValueBackend
 from celeriac.adapters.base.kv_chords import PolledChords

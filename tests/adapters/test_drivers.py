@@ -8,6 +8,8 @@ import pytest
 
 from celeriac.adapters.table import BACKENDS, BROKERS
 
+pytestmark = pytest.mark.slow
+
 # The driver of Redis is optional.
 _ROWS = [
     (role, row.schemes[0], row.extra)

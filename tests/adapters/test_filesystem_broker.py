@@ -1,4 +1,8 @@
+import pytest
+
 from adapters import harness
+
+pytestmark = [pytest.mark.slow, pytest.mark.proof_methods("random_histories")]
 
 
 def settings(place):

@@ -15,6 +15,8 @@ from celeriac.adapters.simple.http import HttpClient
 from support.servers.tls import Authority
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 DRIVERS = {"consul": "httpx", "couchdb": "httpx", "elasticsearch": "elastic_transport"}
 
 

@@ -9,6 +9,8 @@ from celeriac_conformance.proxy import FaultyProxy
 from support.servers import catalog
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.slow
+
 
 def settings(place):
     return {
@@ -18,7 +20,10 @@ def settings(place):
 
 
 SYSTEM = harness.System("memcached", "store", settings, server="memcached", driver="pymemcache")
-globals().update(harness.tests_of(SYSTEM))
+SUITES = harness.tests_of(SYSTEM)
+globals().update(SUITES)
+TestKv = pytest.mark.proof(SUITES["TestKv"])
+TestChords = pytest.mark.proof(SUITES["TestChords"])
 
 
 @pytest.fixture

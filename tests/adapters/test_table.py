@@ -4,7 +4,11 @@ import importlib
 import os
 import re
 
+import pytest
+
 from adapters.harness import HERE, ROOT, documented_row
+
+pytestmark = pytest.mark.slow
 
 PAGE = ROOT / "docs/guides/brokers/other-systems.md"
 

@@ -29,6 +29,8 @@ from support.servers.sql import MariaDbServer, PostgresServer, sql
 from support.servers.tls import Authority
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 MISCONFIGURED = (BrokerMisconfigured, BackendMisconfigured)
 TLS_1_2, TLS_1_3 = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3
 CIPHER = "ECDHE-RSA-AES128-GCM-SHA256"

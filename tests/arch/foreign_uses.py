@@ -11,6 +11,8 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator
 
+from arch.source import nodes
+
 COMPUTED = "<computed>"
 """Stands for a patched name that is not written at the patch."""
 
@@ -49,7 +51,7 @@ class Scan:
 
     def __init__(self, tree: ast.Module) -> None:
         self._nodes = defaultdict(list)
-        for node in ast.walk(tree):
+        for node in nodes(tree):
             self._nodes[type(node)].append(node)
         self._foreign_variables = {variable for variable, _ in self._foreign_imports()}
         for assignment in self._of(ast.NamedExpr, ast.AnnAssign, ast.Assign):

@@ -111,6 +111,12 @@ def modules(package: Path = PACKAGE) -> tuple[Module, ...]:
 
 
 @functools.cache
+def nodes(tree: ast.AST) -> tuple[ast.AST, ...]:
+    """Return all nodes of a tree. A walk over the whole source takes seconds, so the tests share one."""
+    return tuple(ast.walk(tree))
+
+
+@functools.cache
 def names() -> frozenset[str]:
     """Names of all modules."""
     return frozenset(module.name for module in modules())
@@ -126,7 +132,7 @@ def definitions(module: Module) -> tuple[Definition, ...]:
                 name = f"{prefix}{child.name}"
                 yield Definition(module, name, child, parent)
                 yield from walk(child, f"{name}.", child)
-            else:
+            elif not isinstance(child, ast.expr):  # an expression contains no definition
                 yield from walk(child, prefix, parent)
 
     return tuple(walk(module.tree, "", None))
@@ -165,8 +171,11 @@ def count_branches(function: ast.AST) -> int:
     return count
 
 
-def _is_type_checking(test: ast.expr) -> bool:
-    return ast.unparse(test) in {"TYPE_CHECKING", "typing.TYPE_CHECKING"}
+def last_name(node: ast.expr) -> str:
+    """Return ``b`` for the expressions ``b`` and ``a.b``, and an empty string for any other kind."""
+    if isinstance(node, ast.Attribute):
+        return node.attr
+    return node.id if isinstance(node, ast.Name) else ""
 
 
 @functools.cache
@@ -181,30 +190,20 @@ def _imports(module: Module) -> Iterator[Import]:
     `from celeriac._core.model import errors` is an import of `celeriac._core.model.errors`. Strings given to
     `import_module` or `__import__` count as imports as well, so that nothing hides there.
     """
-
-    def walk(node: ast.AST, for_types_only: bool) -> Iterator[Import]:
-        for child in ast.iter_child_nodes(node):
-            if isinstance(child, ast.If) and _is_type_checking(child.test):
-                for part in child.body:
-                    yield from visit(part, True)
-                for part in child.orelse:
-                    yield from visit(part, for_types_only)
-            else:
-                yield from visit(child, for_types_only)
-
-    def visit(node: ast.AST, for_types_only: bool) -> Iterator[Import]:
-        if isinstance(node, ast.Import):
+    nodes_for_types: set[ast.AST] = set()
+    for node in nodes(module.tree):  # a parent comes before its children
+        for_types_only = node in nodes_for_types
+        if isinstance(node, ast.If) and last_name(node.test) == "TYPE_CHECKING":
+            nodes_for_types.update(*map(ast.walk, node.body))
+        elif isinstance(node, ast.Import):
             for alias in node.names:
                 yield Import(alias.name, node.lineno, for_types_only)
         elif isinstance(node, ast.ImportFrom):
             yield from _import_from(module, node, for_types_only)
-        elif isinstance(node, ast.Call) and ast.unparse(node.func).split(".")[-1] in {"import_module", "__import__"}:
+        elif isinstance(node, ast.Call) and last_name(node.func) in {"import_module", "__import__"}:
             first = node.args[0] if node.args else None
             if isinstance(first, ast.Constant) and isinstance(first.value, str):
                 yield Import(first.value, node.lineno, for_types_only)
-        yield from walk(node, for_types_only)
-
-    yield from walk(module.tree, False)
 
 
 def _import_from(module: Module, node: ast.ImportFrom, for_types_only: bool) -> Iterator[Import]:

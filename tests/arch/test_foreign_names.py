@@ -90,6 +90,7 @@ def test_one_module_has_all_that_concerns_asyncio():
     assert files == {ASYNCIO_INTERNALS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("python", "libraries"), [(sys.executable, []), (SHIM_PYTHON, ["kombu"])], ids=["own", "shim"])
 def test_the_installed_libraries_have_the_names(python, libraries):
     if not Path(python).exists():

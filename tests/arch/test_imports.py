@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import sys
 
-from arch.source import PACKAGE, Import, Module, imports, is_within, modules, names, package_of
+from arch.source import PACKAGE, Import, Module, imports, is_within, modules, names, nodes, package_of
 
 CLIENT_SIDE = ("utils", "_settings", "_state", "security", "_client", "result", "canvas", "schedules", "beat")
 """The sibling of `worker`: neither side imports the other. Each of these packages may import those before it."""
@@ -443,7 +443,7 @@ def test_the_modules_that_decide_have_no_io_threads_clock_or_chance():
             for found in imports(module)
             if {found.target, found.target.split(".")[0]} & IMPURE or "SystemClock" in found.names
         ]
-        for node in ast.walk(module.tree):
+        for node in nodes(module.tree):
             if isinstance(node, ast.Call):
                 called = ast.unparse(node.func)
                 if called in {"open", "print", "input"} or (

@@ -6,8 +6,8 @@ import re
 
 from arch.source import PACKAGE
 from support.paths import ROOT
-from support.tiers import PROCESSES, TESTS, tiers_of_file
 
+TESTS = ROOT / "tests"
 TIERS = sorted(path.name for path in TESTS.iterdir() if any(path.rglob("test_*.py")) and path.name != "typing")
 """`typing` is left out: that name imports the standard library's module."""
 
@@ -47,11 +47,6 @@ def test_tiers_share_helpers_only_through_the_support_package():
 
 
 def test_continuous_integration_runs_every_file_outside_the_folders_with_a_target_of_their_own():
-    folders = {path.relative_to(TESTS).parts[0] for path in TESTS.rglob("test_*.py") if not tiers_of_file(path)}
-    assert folders == {"browser", "ecosystem", "hosts", "proof", "pypy", "release"}
-
-
-def test_each_entry_of_a_tier_exists_and_belongs_to_one_process():
-    for processes in PROCESSES.values():
-        entries = [entry for entries in processes.values() for entry in entries]
-        assert [entry for entry in entries if not (TESTS / entry).exists() or entries.count(entry) > 1] == []
+    lists = re.findall(r"^(?:UNIT|INTEGRATION) := (.*)", (ROOT / "Makefile").read_text(), re.MULTILINE)
+    in_tiers = {folder.removeprefix("tests/") for folders in lists for folder in folders.split()}
+    assert set(TIERS) - in_tiers == {"browser", "ecosystem", "hosts", "proof", "pypy", "release"}

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from arch.source import PACKAGE, modules, names
+from arch.source import PACKAGE, modules, names, nodes
 from support.paths import ROOT
 
 ARCHITECTURE = ROOT / "ARCHITECTURE.md"
@@ -86,7 +86,7 @@ def _identifiers_below() -> dict[str, set[tuple[str, int]]]:
     for module in modules():
         if module.package in ABOVE_THE_ENGINE:
             continue
-        for node in ast.walk(module.tree):
+        for node in nodes(module.tree):
             identifier = getattr(node, "id", None) or getattr(node, "attr", None) or getattr(node, "arg", None)
             if identifier:
                 places[identifier].add((module.name, node.lineno))

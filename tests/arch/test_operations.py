@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 
-from arch.source import Module, imports, modules
+from arch.source import Module, imports, modules, nodes
 
 FRONT_ENDS = {"cli", "console", "web"}
 
@@ -32,7 +32,7 @@ def _direct_uses(module: Module) -> list[str]:
     ]
     return found + [
         f"{module.where}:{node.lineno} uses .{node.attr}"
-        for node in ast.walk(module.tree)
+        for node in nodes(module.tree)
         if isinstance(node, ast.Attribute) and node.attr in CLOSED_NAMES
     ]
 

@@ -89,6 +89,7 @@ def python(*arguments: str, path: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
 
 
+@pytest.mark.slow
 def test_every_name_and_argument_that_we_use_exists_in_the_substitute():
     texts = {path: path.read_text(encoding="utf-8") for path in SOURCES}
     users = {path: text for path, text in texts.items() if "msgspec" in text or "__struct_" in text}
@@ -110,6 +111,7 @@ def test_a_part_that_the_substitute_lacks_is_found(source, part):
     assert list(missing_parts(source)) == [part]
 
 
+@pytest.mark.slow
 def test_our_structs_and_decoders_can_be_created_with_the_substitute():
     modules = [
         ".".join(path.relative_to(ROOT / "src").with_suffix("").parts)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 
-from arch.source import imports, modules
+from arch.source import imports, modules, nodes
 
 ONE_SYSTEM = re.compile(
     r"(fcntl|resource|pwd|grp|termios|tty|pty|posix|msvcrt|_winapi|winreg|psutil|celeriac\._core\.system\.(posix|windows))(\..*)?"
@@ -26,7 +26,7 @@ def test_no_other_package_uses_a_name_that_only_one_system_has():
         if module.package != "_core.system":
             names = {each.target for each in imports(module)} | {
                 f"{node.value.id}.{node.attr}"
-                for node in ast.walk(module.tree)
+                for node in nodes(module.tree)
                 if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name)
             }
             if used := set(filter(ONE_SYSTEM.fullmatch, names)):

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from arch.source import modules
+from arch.source import last_name, modules, nodes
 
 NAMES = frozenset({"app", "broker", "backend", "store"})
 """An object of another library gets that library's type, or another name."""
@@ -19,23 +19,19 @@ def _is_any(annotation: ast.expr | None) -> bool:
         return _is_any(ast.parse(annotation.value, mode="eval").body)
     if isinstance(annotation, ast.BinOp):
         return _is_any(annotation.left) or _is_any(annotation.right)
-    if isinstance(annotation, ast.Subscript) and _last_name(annotation.value) in {"Optional", "Union", "ClassVar"}:
+    if isinstance(annotation, ast.Subscript) and last_name(annotation.value) in {"Optional", "Union", "ClassVar"}:
         inner = annotation.slice
         return any(map(_is_any, inner.elts if isinstance(inner, ast.Tuple) else [inner]))
-    return annotation is not None and _last_name(annotation) == "Any"
-
-
-def _last_name(node: ast.expr) -> str:
-    return node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
+    return annotation is not None and last_name(annotation) == "Any"
 
 
 def _untyped(tree: ast.AST) -> Iterator[tuple[int, str]]:
     """Yield the line and name of each parameter, attribute, variable and function of those names that is `Any`."""
-    for node in ast.walk(tree):
+    for node in nodes(tree):
         if isinstance(node, ast.arg):
             name, annotation = node.arg, node.annotation
         elif isinstance(node, ast.AnnAssign):
-            name, annotation = _last_name(node.target), node.annotation
+            name, annotation = last_name(node.target), node.annotation
         elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
             name, annotation = node.name, node.returns
         else:

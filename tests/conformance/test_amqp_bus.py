@@ -8,6 +8,8 @@ from celeriac.adapters.amqp.client.shared import SharedAmqpConnection
 from celeriac_conformance.bus_suite import BusSuite
 from support.servers.vhosts import vhosts_of
 
+pytestmark = pytest.mark.slow
+
 _STORES = 6
 
 

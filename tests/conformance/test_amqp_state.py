@@ -11,7 +11,7 @@ from celeriac_conformance.broker.admin import BrokerAdminTests
 from celeriac_conformance.broker.failures import BrokerFailureTests
 from conformance.rabbit import OnRabbit
 
-pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:queue .* has no priorities")]
 
 
 class BrokerWithState(AmqpBroker):

@@ -13,7 +13,7 @@ from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac_conformance import fault_suite
 from support.servers import faults
 
-pytestmark = pytest.mark.filterwarnings("ignore:queue .* has no priorities")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:queue .* has no priorities")]
 
 
 class OnRpc(faults.OnRabbit):
@@ -21,17 +21,55 @@ class OnRpc(faults.OnRabbit):
         return "rpc" + super().new_url(folder).removeprefix("amqp")
 
 
-# TestBrokerOnRedis, TestBackendOnRedis and so on.
-for _server, _broker, _backend in (
-    (faults.OnRedis, RedisBroker, RedisBackend),
-    (faults.OnPostgres, SqlBroker, SqlBackend),
-    (faults.OnMariaDb, SqlBroker, SqlBackend),
-    (faults.OnMySql, SqlBroker, SqlBackend),
-    (faults.OnSqlite, SqliteBroker, SqliteBackend),
-    (faults.OnRabbit, AmqpBroker, None),
-    (OnRpc, None, RpcBackend),
-):
-    for _suite, _adapter in ((fault_suite.BrokerFaultSuite, _broker), (fault_suite.BackendFaultSuite, _backend)):
-        if _adapter is not None:
-            _name = f"Test{_suite.__name__.removesuffix('FaultSuite')}{_server.__name__}"
-            globals()[_name] = type(_name, (_server, _suite), {"adapter": _adapter})
+@pytest.mark.proof_methods("causes_no_error|stay_silent")  # CI tests these through workers
+class BrokerFaults(fault_suite.BrokerFaultSuite):
+    pass
+
+
+class TestBrokerOnRedis(faults.OnRedis, BrokerFaults):
+    adapter = RedisBroker
+
+
+class TestBackendOnRedis(faults.OnRedis, fault_suite.BackendFaultSuite):
+    adapter = RedisBackend
+
+
+class TestBrokerOnPostgres(faults.OnPostgres, BrokerFaults):
+    adapter = SqlBroker
+
+
+@pytest.mark.proof_methods("test_each_call")  # CI tests this on Redis
+class TestBackendOnPostgres(faults.OnPostgres, fault_suite.BackendFaultSuite):
+    adapter = SqlBackend
+
+
+class TestBrokerOnMariaDb(faults.OnMariaDb, BrokerFaults):
+    adapter = SqlBroker
+
+
+class TestBackendOnMariaDb(faults.OnMariaDb, fault_suite.BackendFaultSuite):
+    adapter = SqlBackend
+
+
+class TestBrokerOnMySql(faults.OnMySql, BrokerFaults):
+    adapter = SqlBroker
+
+
+class TestBackendOnMySql(faults.OnMySql, fault_suite.BackendFaultSuite):
+    adapter = SqlBackend
+
+
+class TestBrokerOnSqlite(faults.OnSqlite, BrokerFaults):
+    adapter = SqliteBroker
+
+
+class TestBackendOnSqlite(faults.OnSqlite, fault_suite.BackendFaultSuite):
+    adapter = SqliteBackend
+
+
+class TestBrokerOnRabbit(faults.OnRabbit, BrokerFaults):
+    adapter = AmqpBroker
+
+
+class TestBackendOnRpc(OnRpc, fault_suite.BackendFaultSuite):
+    adapter = RpcBackend

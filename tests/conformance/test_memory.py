@@ -1,5 +1,7 @@
 from pathlib import Path
 
+import pytest
+
 from celeriac.adapters.memory.backend import MemoryBackend
 from celeriac.adapters.memory.broker import MemoryBroker
 from celeriac_conformance.backend_suite import BackendSuite
@@ -8,6 +10,8 @@ from celeriac_conformance.bus_suite import BusSuite
 from celeriac_conformance.chord_suite import ChordSuite
 from celeriac_conformance.kv_suite import KvSuite
 from conformance.probes import SqliteProbe
+
+pytestmark = pytest.mark.slow
 
 
 class _Memory:

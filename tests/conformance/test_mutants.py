@@ -29,6 +29,8 @@ from conformance.mutants_chords import Chords, ChordsOnFile
 from conformance.mutants_kv import Kv, KvOnFile
 from conformance.probes import SqliteProbe
 
+pytestmark = pytest.mark.slow
+
 SHORT_WAITS = "0.2"
 PATIENT = os.environ.get(SCALE_VARIABLE, "1")
 
@@ -64,6 +66,7 @@ def suite_for(adapter):
 CASES = [(mutant, test) for mutant in MUTANTS for test in mutant.CAUGHT_BY]
 
 
+@pytest.mark.proof
 @pytest.mark.proof
 @pytest.mark.parametrize(("mutant", "test"), CASES, ids=[f"{mutant.__name__}-{test}" for mutant, test in CASES])
 def test_a_planted_fault_is_caught(mutant, test, monkeypatch):

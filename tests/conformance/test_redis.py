@@ -10,6 +10,8 @@ from conformance.probes import RedisBrokerProbe
 from support.servers.redis import KVROCKS
 from support.untidy.suites import Untidy
 
+pytestmark = pytest.mark.slow
+
 
 class TestRedisBroker(Untidy, BrokerSuite):
     adapter = RedisBroker

@@ -7,6 +7,8 @@ from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.redis.client.connection import RedisConnection
 from celeriac_conformance.bus_suite import BusSuite
 
+pytestmark = pytest.mark.slow
+
 
 class LinksProbe:
     """How often this process waited for a server, over connections that are there when it counts or come later."""

@@ -32,6 +32,8 @@ from conformance.test_redis_bus import LinksProbe
 from support.paths import ROOT
 from support.servers.redis import RedisServer
 
+pytestmark = pytest.mark.slow
+
 GUIDE = ROOT / "docs/guides/brokers/redis.md"
 
 

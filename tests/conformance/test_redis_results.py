@@ -10,6 +10,8 @@ from celeriac_conformance.kv_suite import KvSuite
 from conformance.probes import RedisResultsProbe
 from support.untidy.suites import Untidy
 
+pytestmark = pytest.mark.slow
+
 
 class _Redis(Untidy):
     bad_urls = ("redis://localhost/x", "redis://localhost?no_such=1&global_keyprefx=a", "unix://")

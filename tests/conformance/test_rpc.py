@@ -10,6 +10,8 @@ from celeriac.adapters.amqp.rpc.listener import RpcResultListener
 from celeriac_conformance.backend_suite import BackendSuite
 from support.servers.vhosts import vhosts_of
 
+pytestmark = pytest.mark.slow
+
 _STORES = 6
 
 

@@ -14,6 +14,8 @@ from support.servers.sql import sql
 from support.sql_probe import SqlProbe
 from support.untidy.suites import Untidy
 
+pytestmark = pytest.mark.slow
+
 _EMPTY = """
 DO $$ DECLARE name text; BEGIN
     FOR name IN SELECT tablename FROM pg_tables WHERE schemaname = '{0}' AND tablename <> 'celeriac_schema' LOOP
@@ -23,6 +25,8 @@ END $$
 """
 
 
+# Each client process and each history costs about a second with SQLAlchemy.
+@pytest.mark.proof_methods("(?<!killed_)process|death_of|random_histories|thousands|many_threads|many_keys_expire")
 class _Sql(Untidy):
     bad_urls = ("db+postgresql://localhost:port/x", "db+firebird://localhost/x", "db+sqlite:///{folder}/no/such.db")
     fixture = ""
@@ -88,6 +92,7 @@ class Results(
     adapter = SqlBackend
 
 
+@pytest.mark.proof
 class Keys(kv_suite.KvStorageTests, kv_suite.KvAtomicTests, kv_suite.KvConcurrencyTests, kv_suite.KvModelTests):
     adapter = SqlBackend
 
@@ -111,6 +116,7 @@ class Queues(
     backend_adapter = SqlBackend
 
 
+@pytest.mark.proof
 class Topics(bus_suite.BusDeliveryTests):
     adapter = SqlBroker
     shared = True

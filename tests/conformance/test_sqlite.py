@@ -2,6 +2,8 @@ import sqlite3
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from celeriac_conformance.backend_suite import BackendSuite
@@ -12,7 +14,10 @@ from celeriac_conformance.kv_suite import KvSuite
 from conformance.probes import SqliteProbe
 from support.untidy.suites import Untidy
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.proof_methods("random_histories")  # the memory store runs them on the same code
 class _Sqlite(Untidy):
     bad_urls = ("sqlite:///{folder}/missing/q.db", "sqlite://", "sqlite:///{folder}")
 

@@ -6,6 +6,8 @@ from celeriac.adapters.extra.filesystem.broker import FileBroker
 from celeriac_conformance.broker.failures import BrokerFailureTests
 from support.deploy import url_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _state_store(request, tmp_path):

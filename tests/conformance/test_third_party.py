@@ -20,6 +20,8 @@ from support.paths import ROOT
 from support.waiting import SCALE, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 try:
     import tomllib
 except ImportError:  # Python 3.10, where pytest brings it
@@ -95,6 +97,7 @@ def run(program: str, folder: Path, *folders: Path) -> subprocess.CompletedProce
     )
 
 
+@pytest.mark.proof_variants("solo")
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
 def test_an_installed_third_party_adapter_runs_tasks_and_returns_results(pool: str, site: Path, tmp_path: Path):
     (tmp_path / "hello.py").write_text(APP)

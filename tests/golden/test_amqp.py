@@ -25,6 +25,8 @@ from celeriac.adapters.amqp.messages.tasks import copy_properties, decode_messag
 from support import vectors
 from support.paths import VECTORS
 
+pytestmark = pytest.mark.slow
+
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})
 QUICK_SHARE_MIN = 0.7
 

@@ -15,6 +15,8 @@ from celeriac._core.wire.headers import aware
 from support import vectors
 from support.paths import VECTORS
 
+pytestmark = pytest.mark.slow
+
 ACCEPT = frozenset({"json", "yaml", "msgpack", "pickle"})
 SEP = "\x06\x16"
 STEPS = (0, 3, 6, 9)

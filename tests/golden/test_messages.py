@@ -93,6 +93,7 @@ def check_request(request, head, headers):
     assert dict(request.headers) == {name: headers[name] for name in custom}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TASKS)
 def test_a_captured_message_is_decoded_correctly(name):
     seen = 0

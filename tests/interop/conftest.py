@@ -46,8 +46,11 @@ def _repeats_with_own_workers(item: pytest.Item, world: str | None) -> bool:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Make our mark known."""
+    """Make our marks known."""
     config.addinivalue_line("markers", "worlds(*names): the servers that a test of interop is run on")
+    config.addinivalue_line(
+        "markers", "proof_repeats: the variants with one package on both sides, or on a further world, are proofs"
+    )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -61,7 +64,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             if world is not None and (world not in wanted or not is_run_in(item, world)):
                 continue
             is_repeated = _repeats_with_own_workers(item, world) or (world == BOTH and is_run_in(item, RPC))
-            if _is_of_one_side(item) or is_in_full_only(item, world) or is_repeated:
+            is_repeated = is_repeated or _is_of_one_side(item)
+            if is_in_full_only(item, world) or (is_repeated and item.get_closest_marker("proof_repeats")):
                 item.add_marker(pytest.mark.proof)
             reason = _missing(item)
             if reason and os.environ.get("CELERIAC_REQUIRE_SERVERS") != "1":
@@ -88,23 +92,23 @@ def world(request: pytest.FixtureRequest, interop_redis: RedisServer) -> Servers
 Fleets = tuple[dict[str, MixedFleet], ExitStack]
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def _fleets_on_redis(interop_redis: RedisServer) -> Iterator[Fleets]:
     with ExitStack() as stack:
         yield {}, stack
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def _fleets_on_rabbitmq(interop_redis: RedisServer, rabbit_server: Rabbit) -> Iterator[Fleets]:
     with ExitStack() as stack:
         yield {}, stack
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def fleet(request: pytest.FixtureRequest, world: Servers, tmp_path_factory: pytest.TempPathFactory) -> MixedFleet:
     """One worker of each side, each on a queue named as its side, for all tests that need no other.
 
-    The fleet of a world lives from its first test to the end of all, but not longer than its servers: tests go from
+    The fleet of a world lives from its first test to the last of this folder, but not longer than its servers: tests go from
     world to world file by file.
     """
     fleets: Fleets = request.getfixturevalue("_fleets_on_rabbitmq" if world.has_rabbit else "_fleets_on_redis")

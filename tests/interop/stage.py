@@ -6,7 +6,6 @@ import json
 import os
 import queue
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -18,7 +17,7 @@ import pytest
 
 from support import waiting, workers
 from support.paths import ROOT, celery_python
-from support.processes import start_python
+from support.processes import start_python, start_with_pipes
 from support.servers.rabbit import Vhost
 from support.waiting import SCALE
 
@@ -153,16 +152,13 @@ class Client:
     def __init__(self, place: Place, side: str, default_queue: str, **environment: str) -> None:
         self.side, self.default_queue = side, default_queue
         self._errors = place.folder / f"client-{side}-{default_queue}-{time.monotonic_ns()}.log"
-        with self._errors.open("wb") as errors:
-            self._process = subprocess.Popen(
-                [place.python(side), str(PROGRAMS / "client.py"), app_of(side)],
-                cwd=place.folder,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=errors,
-                start_new_session=True,
-                env={**place.environment(side, default_queue), **environment},
-            )
+        self._process = start_with_pipes(
+            [str(PROGRAMS / "client.py"), app_of(side)],
+            cwd=place.folder,
+            log=self._errors,
+            env={**place.environment(side, default_queue), **environment},
+            python=place.python(side),
+        )
         self._answers: queue.Queue[bytes] = queue.Queue()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()

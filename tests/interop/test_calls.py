@@ -10,6 +10,8 @@ from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, MixedFleet, ev
 from interop.worlds import on
 from support.waiting import limit_s
 
+pytestmark = [pytest.mark.slow, pytest.mark.proof_repeats]
+
 LIBRARIES = {"zstd": "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd", "brotli": "brotli"}
 
 
@@ -58,6 +60,7 @@ def test_a_date_in_any_zone_is_waited_for(client: Client, hours_east: float) -> 
     assert -0.1 < late_s < limit_s(10)
 
 
+@pytest.mark.proof_variants("rabbitmq")  # it drops an expired message unless a consumer happens to wait
 def test_an_expired_task_ends_as_revoked(client: Client) -> None:
     ended = client.play("ending", task="add", args=[1, 1], options={"expires": -5})
     assert (ended["state"], ended["type"], ended["args"]) == ("REVOKED", "TaskRevokedError", ["expired"])

@@ -13,7 +13,7 @@ from interop.worlds import on
 from support.processes import run_python
 from support.waiting import SCALE
 
-pytestmark = [on(REDIS, RPC)]
+pytestmark = [pytest.mark.slow, on(REDIS, RPC), pytest.mark.proof_repeats]
 
 WAYS = [(OURS, THEIRS), (THEIRS, OURS), (OURS, OURS), (THEIRS, THEIRS)]
 both_ways = pytest.mark.parametrize(("asker", "node"), WAYS, ids=str)
@@ -181,6 +181,7 @@ def _line(stage: MixedFleet, side: str, *words: str) -> str:
     return done.stdout
 
 
+@pytest.mark.proof_variants("rabbitmq-rpc-words[1-9]")
 @on(RPC, in_full=REDIS)
 @pytest.mark.parametrize("side", [OURS, THEIRS])
 @pytest.mark.parametrize("words", [("status",), ("inspect", "ping"), ("inspect", "active_queues")])
@@ -199,6 +200,7 @@ COMMANDS = [
 ]
 
 
+@pytest.mark.proof_variants("time_limit")
 @on(REDIS, in_full=RPC)
 @pytest.mark.parametrize("words", COMMANDS, ids=lambda words: words[0])
 @both_ways
@@ -210,6 +212,7 @@ def test_each_command_line_controls_workers_of_both_sides(
     assert "error" not in said.lower()
 
 
+@pytest.mark.proof_variants("ours-theirs")
 @pytest.mark.parametrize(("teller", "node"), [(OURS, THEIRS), (THEIRS, OURS)])
 def test_a_worker_obeys_a_shutdown_from_the_other_side(
     make_stage: Callable[..., MixedFleet], teller: str, node: str
@@ -223,6 +226,7 @@ def test_a_worker_obeys_a_shutdown_from_the_other_side(
     assert worker.process.wait(30 * SCALE) == 0
 
 
+@pytest.mark.proof  # CI tests the other direction
 def test_a_worker_of_celery_that_starts_learns_from_ours_what_is_revoked(make_stage: Callable[..., MixedFleet]) -> None:
     stage = make_stage()
     stage.start(OURS, "-c", "1").ready()

@@ -9,6 +9,8 @@ import pytest
 from interop.stage import OURS, REDIS, RPC, THEIRS, MixedFleet
 from interop.worlds import Servers, on
 
+pytestmark = [pytest.mark.slow, pytest.mark.proof_repeats]
+
 
 @on(REDIS, in_full=RPC)
 @pytest.mark.parametrize("serializer", ["tagged", pytest.param("wrapped", marks=pytest.mark.proof)])

@@ -11,7 +11,7 @@ from interop.stage import BOTH, OURS, REDIS, RPC, THEIRS, Client, MixedFleet, ev
 from interop.worlds import on
 from support.waiting import SCALE
 
-pytestmark = [on(REDIS, RPC)]
+pytestmark = [pytest.mark.slow, on(REDIS, RPC), pytest.mark.proof_repeats]
 
 
 def ending(client: Client, task: str, *args: Any, **options: Any) -> Any:
@@ -191,6 +191,7 @@ def test_a_result_of_either_worker_is_forgotten_by_either_client(client: Client)
     assert client.play("state", task_id=task_id)["state"] == "PENDING"
 
 
+@pytest.mark.proof_variants("yaml|msgpack")
 @pytest.mark.parametrize("serializer", ["yaml", "msgpack", "pickle"])
 def test_results_in_any_serializer_are_read_by_the_other_side(make_stage: Any, serializer: str) -> None:
     stage = make_stage(result_serializer=serializer)
@@ -207,6 +208,7 @@ def test_results_in_any_serializer_are_read_by_the_other_side(make_stage: Any, s
             assert (ended["type"], ended["args"]) == ("ValueError", ["why"])
 
 
+@pytest.mark.proof  # CI tests each side alone
 def test_compressed_results_are_read_by_the_other_side(make_stage: Any) -> None:
     stage = make_stage(result_compression="zlib")
     for side in (OURS, THEIRS):
@@ -227,6 +229,7 @@ RECORDS = {
 }
 
 
+@pytest.mark.proof_variants("False")
 @on(REDIS)
 @pytest.mark.parametrize("extended", [False, True])
 def test_records_lie_on_the_server_with_the_fields_that_celery_writes(

@@ -24,7 +24,7 @@ from interop.stage import (
 )
 from interop.worlds import on
 
-pytestmark = [on(REDIS, RPC)]
+pytestmark = [pytest.mark.slow, on(REDIS, RPC), pytest.mark.proof_repeats]
 
 OF_THE_RECEIVER = {"local_received", "latency"}
 
@@ -144,6 +144,7 @@ def test_workers_are_received_coming_and_going(watcher: Watcher, fleet: MixedFle
         eventually(lambda name=name: watcher.heard(type="worker-offline", hostname=f"{name}@interop"))
 
 
+@pytest.mark.proof_variants("rpc|theirs-ours")
 @pytest.mark.parametrize("asker", [OURS, THEIRS])
 def test_task_events_are_enabled_and_disabled_by_remote_control(
     watcher: Watcher, fleet: MixedFleet, asker: str
@@ -180,6 +181,7 @@ def test_the_command_line_of_ours_dumps_events_of_both(fleet: MixedFleet) -> Non
         dump.kill()
 
 
+@pytest.mark.proof_variants("rabbitmq")
 def test_the_command_line_of_celery_dumps_events_of_ours(fleet: MixedFleet) -> None:
     dump = Process(fleet.place, THEIRS, ["-m", "celery", "-A", app_of(THEIRS), "events", "--dump"], THEIRS)
     try:

@@ -14,7 +14,7 @@ from interop.worlds import left, on
 from support.reruns import never_rerun
 from support.waiting import SCALE, limit_s
 
-pytestmark = [pytest.mark.delays, on(REDIS, RPC)]
+pytestmark = [pytest.mark.slow, pytest.mark.delays, on(REDIS, RPC), pytest.mark.proof_repeats]
 
 TASKS = 2000
 
@@ -147,6 +147,7 @@ def test_tasks_released_by_our_worker_are_run_by_celery(make_stage: Callable[...
     assert {line.split()[1] for line in stage.notes("counted")} == {OURS, THEIRS}
 
 
+@pytest.mark.proof  # CI tests the other direction
 def test_tasks_released_by_a_celery_worker_are_run_by_ours(make_stage: Callable[..., MixedFleet]) -> None:
     stage, queue = make_stage(), "given-back-by-them"
     theirs = stage.start(THEIRS, "-c", "1", name="giver", queues=queue).ready()
@@ -171,6 +172,7 @@ def test_an_eta_that_ours_parked_is_run_on_time(make_stage: Callable[..., MixedF
     assert -0.1 < late_s < 5 * SCALE
 
 
+@pytest.mark.proof  # CI tests each side alone
 @on(REDIS)
 def test_keys_with_a_prefix_are_shared_by_both(make_stage: Callable[..., MixedFleet], stored: Any) -> None:
     stage = make_stage(
@@ -192,6 +194,7 @@ def test_keys_with_a_prefix_are_shared_by_both(make_stage: Callable[..., MixedFl
             assert answers == {f"prefixed-{runner}@interop": {"ok": "pong"}}
 
 
+@pytest.mark.proof  # CI tests each side alone
 @pytest.mark.never_rerun
 @on(REDIS, in_full=BOTH)
 def test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst(
@@ -207,6 +210,7 @@ def test_a_chord_completes_though_a_worker_of_ours_is_killed_in_the_midst(
     assert client.play("result", task_id=body, within_s=40) == list(range(100))
 
 
+@pytest.mark.proof  # CI tests each side alone
 @on(REDIS, in_full=RPC)
 def test_retries_and_countdowns_work_on_a_mixed_fleet(make_stage: Callable[..., MixedFleet]) -> None:
     stage, queue = make_stage(), "either"
@@ -225,6 +229,7 @@ def test_retries_and_countdowns_work_on_a_mixed_fleet(make_stage: Callable[..., 
         assert client.play("chain")["value"] == 111
 
 
+@pytest.mark.proof_variants("theirs-ours")
 @on(REDIS)
 @pytest.mark.parametrize(("first", "then"), [(THEIRS, OURS), (OURS, THEIRS)])
 def test_an_eta_is_honoured_when_the_other_side_takes_over(

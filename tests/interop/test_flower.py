@@ -17,7 +17,7 @@ from interop.worlds import on
 from support.servers.ports import free_port
 from support.waiting import SCALE
 
-pytestmark = [on(REDIS, RPC)]
+pytestmark = [pytest.mark.slow, on(REDIS, RPC)]
 
 
 class Flower(Process):

@@ -9,6 +9,8 @@ import pytest
 from interop.stage import BOTH, OURS, REDIS, THEIRS, Client, MixedFleet, eventually
 from interop.worlds import on
 
+pytestmark = [pytest.mark.slow, pytest.mark.proof_repeats]
+
 
 def test_a_chain_runs_in_order_and_every_step_can_be_read(client: Client) -> None:
     assert client.play("chain") == {"value": 111, "before": [11, 13, 3]}

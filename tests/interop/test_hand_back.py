@@ -21,7 +21,7 @@ from support.processes import run_python
 from support.waiting import SCALE, eventually
 from support.workers import Site
 
-pytestmark = pytest.mark.clean_store("the command judges every task on the broker")
+pytestmark = [pytest.mark.slow, pytest.mark.clean_store("the command judges every task on the broker")]
 
 MODULE = APPS / "returned_jobs.py"
 DELAY_S = 4 * SCALE

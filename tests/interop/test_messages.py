@@ -17,7 +17,7 @@ from support.reruns import never_rerun
 from support.servers.redis import RedisServer
 from support.waiting import limit_s
 
-pytestmark = [on(REDIS)]
+pytestmark = [pytest.mark.slow, on(REDIS), pytest.mark.proof_repeats]
 
 
 @pytest.fixture
@@ -41,6 +41,7 @@ def test_a_message_of_protocol_1_is_run(old_client: Client) -> None:
     assert old_client.call("echo", 1, kwargs={"two": "zwei"}) == {"args": [1], "kwargs": {"two": "zwei"}}
 
 
+@pytest.mark.proof_variants("rabbitmq")  # it drops an expired message unless a consumer happens to wait
 @on(REDIS, RPC)
 def test_a_message_of_protocol_1_is_waited_for_retried_and_expires(old_client: Client) -> None:
     assert -0.1 < old_client.play("eta", seconds=1.2) < limit_s(10)
@@ -63,6 +64,7 @@ def test_workflows_of_protocol_1_are_run(old_client: Client) -> None:
     assert old_client.play("chord") == 10
 
 
+@pytest.mark.proof_variants("ours-theirs")
 @pytest.mark.parametrize("runner", [OURS, THEIRS])
 @pytest.mark.parametrize("sender", [OURS, THEIRS])
 def test_lower_numbers_are_run_first_and_equals_in_the_order_they_were_sent(

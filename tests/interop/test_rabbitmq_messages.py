@@ -15,7 +15,7 @@ from support.mutations import examples, mutated, mutated_json
 from support.reruns import never_rerun
 from support.servers.rabbit import Message, Vhost
 
-pytestmark = [on(RPC)]
+pytestmark = [pytest.mark.slow, on(RPC), pytest.mark.proof_repeats]
 
 QUIET = ("--without-gossip", "--without-mingle", "--without-heartbeat")
 """A worker of Celery that starts sooner."""
@@ -72,6 +72,7 @@ def _entities(vhost: Vhost) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.proof  # CI tests each side alone
 def test_a_worker_of_ours_declares_what_celery_s_own_declares(make_stage: Callable[..., MixedFleet]) -> None:
     declared = {}
     shared = {"queues tasks", "queues of commands", "exchanges celeryev", "exchanges celery.pidbox"}
@@ -87,6 +88,7 @@ def test_a_worker_of_ours_declares_what_celery_s_own_declares(make_stage: Callab
         assert ours.get(name) == theirs[name], name
 
 
+@pytest.mark.proof_variants("ours")
 @pytest.mark.parametrize("first", [OURS, THEIRS])
 def test_each_side_can_use_the_queues_that_the_other_declared_first(
     make_stage: Callable[..., MixedFleet], first: str
@@ -116,6 +118,7 @@ def test_messages_from_clients_in_other_languages_are_run(fleet: MixedFleet, sid
 _JSON = {"content_type": "application/json", "content_encoding": "utf-8"}
 
 
+@pytest.mark.proof  # CI tests the other direction
 @pytest.mark.never_rerun
 def test_a_worker_of_ours_survives_messages_it_cannot_read(make_stage: Callable[..., MixedFleet]) -> None:
     stage = make_stage()
@@ -156,6 +159,7 @@ def test_a_client_of_ours_sees_each_state_that_comes_as_a_message(fleet: MixedFl
     assert client.play("state_becomes", task_id=task_id, wanted="SUCCESS")["info"] == "at last"
 
 
+@pytest.mark.proof_variants("ours-theirs")
 @pytest.mark.parametrize("runner", [OURS, THEIRS])
 @pytest.mark.parametrize("asker", [OURS, THEIRS])
 def test_a_result_for_a_closed_client_does_not_disturb_the_worker(

@@ -16,7 +16,7 @@ from support.reruns import never_rerun
 from support.servers.rabbit import RabbitError, Vhost
 from support.waiting import SCALE, limit_s
 
-pytestmark = [pytest.mark.delays, on(RPC)]
+pytestmark = [pytest.mark.slow, pytest.mark.delays, on(RPC), pytest.mark.proof_repeats]
 
 WAYS = [(OURS, THEIRS), (THEIRS, OURS), (OURS, OURS)]
 all_ways = pytest.mark.parametrize(("sender", "runner"), WAYS, ids=str)
@@ -33,6 +33,7 @@ def _counted(stage: MixedFleet) -> Counter[int]:
     return Counter(int(line.split()[0]) for line in stage.notes("counted"))
 
 
+@pytest.mark.proof_variants("ours-theirs")
 @all_ways
 def test_higher_numbers_are_run_first_and_equals_in_the_order_they_were_sent(
     make_stage: Callable[..., MixedFleet], sender: str, runner: str
@@ -96,6 +97,7 @@ def quorum(
 on_quorum = pytest.mark.parametrize("quorum", WAYS, ids=str, indirect=True)
 
 
+@pytest.mark.proof_variants(r"\('theirs'")
 @on_quorum
 def test_a_quorum_queue_is_declared_and_served(quorum: tuple[MixedFleet, Client, str]) -> None:
     stage, client, runner = quorum
@@ -131,6 +133,7 @@ def test_tasks_released_to_a_quorum_queue_run_once_on_the_other_side(
     assert {line.split()[1] for line in stage.notes("counted")} == {OURS, THEIRS}
 
 
+@pytest.mark.proof_variants("rabbitmq-rpc-classic")
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 def test_tasks_of_our_killed_worker_are_run_by_celery(make_stage: Callable[..., MixedFleet], kind: str) -> None:
@@ -183,6 +186,8 @@ def _delayed(stage: MixedFleet) -> int | None:
         return None
 
 
+@pytest.mark.delays
+@pytest.mark.proof_variants("theirs")
 @pytest.mark.parametrize("sender", [OURS, THEIRS])
 def test_a_distant_eta_waits_on_the_server_and_not_in_a_worker(
     make_stage: Callable[..., MixedFleet], sender: str
@@ -195,6 +200,7 @@ def test_a_distant_eta_waits_on_the_server_and_not_in_a_worker(
     eventually(lambda: _delayed(stage) == 3, 10, "the server keeps all three")
 
 
+@pytest.mark.delays
 def test_a_retry_with_a_countdown_is_kept_by_the_server(make_stage: Callable[..., MixedFleet]) -> None:
     stage = make_stage()
     stage.start(OURS, "-c", "1", name="worker", queues="tasks").ready()
@@ -247,6 +253,7 @@ ROUTED = [
 """Queues on every kind of exchange."""
 
 
+@pytest.mark.proof_variants("ours-theirs")
 @all_ways
 def test_routing_by_topic_headers_and_key_brings_a_task_where_it_belongs(
     make_stage: Callable[..., MixedFleet], sender: str, runner: str

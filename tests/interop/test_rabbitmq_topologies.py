@@ -16,7 +16,7 @@ from interop.stage import OURS, RPC, THEIRS, MixedFleet, PlayError, eventually
 from interop.worlds import on
 from support.reruns import never_rerun
 
-pytestmark = [pytest.mark.delays, on(RPC)]
+pytestmark = [pytest.mark.slow, pytest.mark.delays, on(RPC), pytest.mark.proof_repeats]
 
 KEY = "order.paid"
 BINDING_KEYS = {"direct": KEY, "topic": "order.#", "fanout": "", "headers": ""}

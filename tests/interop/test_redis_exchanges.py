@@ -11,7 +11,7 @@ from interop.stage import OURS, REDIS, THEIRS, MixedFleet, eventually
 from interop.worlds import on
 from support.reruns import never_rerun
 
-pytestmark = [pytest.mark.timeout(180), on(REDIS)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180), on(REDIS), pytest.mark.proof_repeats]
 
 ROUTED = [
     {"name": "europe", "exchange": ["regions", "topic"], "routing_key": "eu.#"},
@@ -20,6 +20,7 @@ ROUTED = [
 ]
 
 
+@pytest.mark.proof_variants("theirs-ours")
 @pytest.mark.parametrize(("sender", "runner"), [(OURS, THEIRS), (THEIRS, OURS), (OURS, OURS)], ids=str)
 def test_routing_by_topic_and_key_brings_a_task_where_it_belongs(
     make_stage: Callable[..., MixedFleet], sender: str, runner: str
@@ -45,6 +46,7 @@ def test_a_broadcast_of_ours_is_run_by_every_worker_of_both(make_stage: Callable
         assert Counter(stage.notes("counted")) == {f"1 {OURS}": 2, f"1 {THEIRS}": 2}
 
 
+@pytest.mark.proof  # CI tests the other direction
 def test_a_broadcast_of_celery_is_run_by_every_worker_of_ours(make_stage: Callable[..., MixedFleet]) -> None:
     """Those of its own miss it."""
     stage = fleet_of_both(make_stage)

@@ -6,9 +6,13 @@ import json
 import subprocess
 from typing import Any
 
+import pytest
+
 from celeriac._settings.defaults import SETTINGS
 from celeriac._settings.upgrade import DIFFERENCES
 from support.paths import celery_python
+
+pytestmark = pytest.mark.slow
 
 SAME_BY_OTHER_WORDS = {
     "result_expires": "a day",

@@ -14,7 +14,7 @@ pytest.importorskip("cryptography", reason="signed messages need cryptography")
 
 from support.signers import make_signer
 
-pytestmark = [pytest.mark.timeout(240), on(REDIS, BOTH)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240), on(REDIS, BOTH), pytest.mark.proof_repeats]
 
 
 @pytest.fixture

@@ -17,6 +17,8 @@ from support.servers.sql import sql
 from support.waiting import WAIT_S
 from support.workers import lines
 
+pytestmark = [pytest.mark.slow, pytest.mark.proof_repeats]
+
 
 @pytest.mark.parametrize("database", variants("sqlite"))
 def test_each_reads_the_others_results_and_celerys_chords_complete(request, database, redis_url, tmp_path):
@@ -47,6 +49,7 @@ def test_each_reads_the_others_results_and_celerys_chords_complete(request, data
     assert seen["group"] == [[1.5, "é"]]
 
 
+@pytest.mark.proof  # CI tests each side alone
 @pytest.mark.parametrize("database", variants("sqlite"))
 def test_migrate_empties_kombus_tables_into_ours_in_the_same_database(request, database, tmp_path):
     plain = clean_url(request, database, tmp_path)

@@ -24,6 +24,8 @@ from support.paths import APPS, ROOT
 from support.servers.ports import free_port
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 60.0 * SCALE
 TEXT = "größe → 任务"
 """No code page of Windows has all of these."""

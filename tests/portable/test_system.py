@@ -15,6 +15,8 @@ import pytest
 from celeriac._core.system import files, notifications, sockets
 from support.waiting import eventually, limit_s
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = limit_s(5.0)
 UNIT_BYTES = 64 * 1024
 

@@ -24,6 +24,8 @@ from support.reruns import never_rerun
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Site, lines
 
+pytestmark = pytest.mark.slow
+
 IS_WINDOWS = sys.platform == "win32"
 WAIT_S = limit_s(20 * SCALE)
 COMMAND = ("-m", "celeriac", "-A", "portable_jobs", "worker", "-l", "info")

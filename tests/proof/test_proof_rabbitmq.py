@@ -69,6 +69,7 @@ def test_a_hundred_random_kills_during_ten_thousand_tasks(stage: Stage):
     kills.random_kills_lose_nothing(stage, tasks=sized(10_000, 500), kills=sized(100, 10), run_s=0.03, seed=224)
 
 
+@pytest.mark.proof_variants("tree-sqlite|node-redis|main")
 @on_rabbitmq_with_redis
 @pytest.mark.parametrize("victim", ["tree", "node", "main"])
 def test_unstarted_tasks_of_a_dead_worker_start_elsewhere(stage: Stage, victim: str):

@@ -25,7 +25,9 @@ from celeriac.adapters.amqp.codec.frames import (
 from celeriac.adapters.amqp.codec.properties import Properties, decode_properties, encode_properties
 from celeriac.adapters.amqp.codec.publishing import publish_frames
 from celeriac.adapters.amqp.codec.replies import read_method
-from support.proof_only import examples
+from support.proof_size import examples
+
+pytestmark = pytest.mark.slow
 
 FRAME_MAX = 256
 BODIES_MAX = 4096

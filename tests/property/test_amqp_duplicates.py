@@ -29,6 +29,8 @@ from celeriac.adapters.base.state import StateStore
 from celeriac.adapters.memory.backend import MemoryBackend
 from support.amqp_interleavings import TASK, Held, Rules, Scenario, Search, Stored, Worker
 
+pytestmark = pytest.mark.slow
+
 NAMED = (Stored(TASK, "root:0:"),)
 UNNAMED = (Stored(TASK, ""),)
 FORWARDED_TWICE = (Stored(TASK, "root:0:", was_forwarded=True),) * 2

@@ -35,6 +35,8 @@ from property.test_amqp_codec import outcome_of as read_properties
 from property.test_envelope import messages
 from property.test_wire import SAFE, any_texts, calls, outcome_of, plain, texts
 
+pytestmark = pytest.mark.slow
+
 marks = st.builds(
     DeliveryMarks,
     st.integers(0, 10**9 - 1),

@@ -21,6 +21,8 @@ from support.bystanders.programs import ACTS, PARENTS, TASKS, WORKFLOWS, Act, Se
 from support.bystanders.worlds import SandboxPlayer
 from support.proof_size import sized
 
+pytestmark = pytest.mark.slow
+
 SEEDS = (*range(30), 328)
 _PROOF_SEEDS = 3000
 _SEEDS_PER_PROOF = 20
@@ -44,6 +46,7 @@ def check_each_act(player, seed):
             assert not comparison.problems(), f"seed {seed}: {comparison.report()}"
 
 
+@pytest.mark.proof_variants(r"^[12]\d$")
 @pytest.mark.parametrize("seed", SEEDS)
 def test_an_act_reaches_its_target_and_no_bystander(player, seed):
     check_each_act(player, seed)

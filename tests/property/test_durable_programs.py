@@ -13,11 +13,14 @@ import pytest
 
 from support.durable_execution import TASK_ID, Execution, Outcome
 from support.durable_programs import EVENTS, LAST_EVENT, generate
-from support.proof_only import examples
+from support.proof_size import examples
+
+pytestmark = pytest.mark.slow
 
 _OWN_FAILURES = ("Declined", "ConnectionError", "ChordError", "WaitTimeout")
 
 
+@pytest.mark.proof_variants(r"-([3-9]\d|\d{3})$")  # from the seed 30 on
 @pytest.mark.parametrize("seed", range(examples(600)))
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_a_program_does_the_same_with_and_without_replays(kind, seed):
@@ -61,6 +64,7 @@ def check_promises(execution: Execution, outcome: Outcome) -> None:
             assert received == sent[: len(received)], "events are lost, repeated or out of order"
 
 
+@pytest.mark.proof_variants(r"-\d{2,}$")
 @pytest.mark.parametrize("seed", range(examples(100)))
 @pytest.mark.parametrize("kind", ["def", "async def"])
 def test_an_edit_between_runs_causes_no_effect_twice_or_for_the_past(kind, seed):

@@ -22,6 +22,8 @@ from celeriac._core.wire.serialization.serializers import JSON
 from property.test_wire import SAFE, any_texts, calls, keys, outcome_of, plain, texts, values
 from support.mutations import mutated_json
 
+pytestmark = pytest.mark.slow
+
 tags = st.text(alphabet=string.ascii_letters + string.digits + "-", min_size=1, max_size=20)
 priorities = st.none() | st.integers(0, 9) | st.sampled_from(["high", "normal", "low"])
 property_names = keys.filter(lambda name: name not in RESERVED | {"delivery_mode"})

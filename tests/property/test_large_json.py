@@ -19,6 +19,8 @@ from celeriac._core.model.errors import EncodeError
 from celeriac._core.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac._core.wire.serialization.json import LARGE_BYTES, encode_bytes, encode_text
 
+pytestmark = pytest.mark.slow
+
 
 class Text(str):
     __slots__ = ()

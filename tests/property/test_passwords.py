@@ -19,6 +19,8 @@ from celeriac.adapters.sql.dialects import parse_database_url
 from celeriac.cli import main
 from celeriac.worker.control.snapshot import broker_facts
 
+pytestmark = pytest.mark.slow
+
 # The number can pass for a port or a database, the words for hosts, paths and schemes.
 PIECES = ("Tiger", "Walnut", "48151", "Comet")
 SEPARATORS = (*"/;?#@:[], %=", "://", "\N{FULLWIDTH SOLIDUS}")

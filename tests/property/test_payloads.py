@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from datetime import timedelta
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -14,7 +15,9 @@ from celeriac._core.model.message import Message
 from celeriac._core.wire.protocol2 import decode_head, decode_request, encode_call
 from celeriac._core.wire.serialization.compression import decompress, encoders
 from celeriac._core.wire.serialization.serializers import SERIALIZERS, load_body
-from support.proof_only import examples
+from support.proof_size import examples
+
+pytestmark = pytest.mark.slow
 
 READ = frozenset({"json", "msgpack", "yaml"})
 TYPES = st.sampled_from([SERIALIZERS[name].content_type for name in READ]) | st.text(max_size=8)

@@ -30,6 +30,8 @@ from celeriac.worker.child.execute import JobSlot
 from support.clock import ManualClock
 from support.sample_task import SampleTask, message_of
 
+pytestmark = pytest.mark.slow
+
 
 def read_request():
     context = get_current_run().context

@@ -24,6 +24,8 @@ from support import vectors
 from support.mutations import mutated_json
 from support.paths import VECTORS
 
+pytestmark = pytest.mark.slow
+
 LATER = datetime(2040, 1, 1, tzinfo=timezone.utc)
 USUAL = {
     "plain": lambda n: {},

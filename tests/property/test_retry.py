@@ -18,6 +18,8 @@ from celeriac._core.rules.retry import (
     retries_automatically,
 )
 
+pytestmark = pytest.mark.slow
+
 factors = st.floats(0, 1e6, allow_nan=False)
 chances = st.floats(0, 1, exclude_max=True)
 counts = st.integers(0, 10_000)

@@ -16,6 +16,8 @@ from hypothesis import strategies as st
 from support.substitute import Colour, Level, Pair, Tree, annotations, describe, encodings, load_substitute, outcome
 from support.substitute_cases import NAMES, damaged, well_formed
 
+pytestmark = pytest.mark.slow
+
 substitute = load_substitute()
 CASES_PER_SEED = 8
 seeds = st.integers(0, 2**32)

@@ -20,7 +20,9 @@ from celeriac._core.wire.exceptions import exception_from, exception_record
 from celeriac._core.wire.saferepr import CHARS_MAX, saferepr
 from celeriac._core.wire.serialization.compression import compress, decompress, encoders
 from celeriac._core.wire.serialization.serializers import ACCEPT_DEFAULT, JSON, SERIALIZERS
-from support.proof_only import examples
+from support.proof_size import examples
+
+pytestmark = pytest.mark.slow
 
 SAFE = frozenset({"json", "yaml", "msgpack"})
 CONTENT_TYPES = [

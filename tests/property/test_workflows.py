@@ -13,6 +13,8 @@ from celeriac._core.wire.signatures import mapping_of, node_of
 from support.workflow_bench import CRASHES, Bench, Case
 from support.workflow_meaning import grown
 
+pytestmark = pytest.mark.slow
+
 SIZES = st.integers(1, 50)
 SEEDS = st.integers(0, 2**32)
 

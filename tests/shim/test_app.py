@@ -12,6 +12,8 @@ from support.paths import ROOT
 from support.processes import run_python
 from support.servers.vhosts import vhosts_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def run(tmp_path):

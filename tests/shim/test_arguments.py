@@ -13,6 +13,8 @@ import pytest
 from shim.conftest import PROJECTS, PYTHON, Project
 from support.paths import ROOT, celery_python
 
+pytestmark = pytest.mark.slow
+
 MODES = ("hooks", "overrides")
 WORKER_OPTIONS = ("-Q", "celery,other", "-n", "worker@here", "--without-mingle", "--without-gossip", "-E")
 NOT_CAUSED = ("beat_*", "eventlet_*", "task_internal_error", "task_rejected")

@@ -2,7 +2,11 @@
 
 import subprocess
 
+import pytest
+
 from shim.conftest import PYTHON
+
+pytestmark = pytest.mark.slow
 
 PROGRAM = """
 from celery import Celery

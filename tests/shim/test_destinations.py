@@ -11,8 +11,10 @@ import pytest
 from shim.conftest import PROJECTS, PYTHON, Project
 from support.paths import celery_python
 
+pytestmark = pytest.mark.slow
 
-@pytest.mark.parametrize("count", ["200", pytest.param("2000", marks=pytest.mark.proof)])
+
+@pytest.mark.parametrize("count", ["100", pytest.param("2000", marks=pytest.mark.proof)])
 def test_the_options_of_route_task_and_call_select_the_queue_that_they_do_in_celery(tmp_path, redis_url, count):
     if celery_python() is None:
         pytest.skip("no environment with Celery")

@@ -9,6 +9,8 @@ import pytest
 
 from shim.conftest import PROJECTS, PYTHON, Project
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_worker_runs_checks_closes_connections_and_gets_only_committed_tasks(project):
     site = project("django_site")
@@ -22,6 +24,7 @@ def test_a_worker_runs_checks_closes_connections_and_gets_only_committed_tasks(p
 ROWS = """[('shop.tasks.add', '"hidden"')]"""
 
 
+@pytest.mark.proof_variants("django-cache")
 @pytest.mark.parametrize(
     ("backend", "state", "expected"),
     [

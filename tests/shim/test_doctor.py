@@ -10,6 +10,8 @@ from shim.conftest import PYTHON
 from support.doctor import assert_marked_lines, doctor, messages, write
 from support.processes import run_python
 
+pytestmark = pytest.mark.slow
+
 NAMES = """
 from typing import TYPE_CHECKING
 import celery.worker.loops  # error: celery.worker.loops is not available: use a bootstep

@@ -1,5 +1,9 @@
 """Components written for Celery's worker behave the same with the compatibility package."""
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 
 def test_steps_consumers_requests_and_commands_run_as_in_celery(everywhere):
     printed = everywhere("extended", "depot", "client.py", ("--site", "Basel"))

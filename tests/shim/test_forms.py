@@ -7,6 +7,8 @@ import pytest
 
 from shim.conftest import PROJECTS, Project
 
+pytestmark = pytest.mark.slow
+
 HEAD = """
 import os
 from pathlib import Path

@@ -7,6 +7,8 @@ from support.paths import celery_python
 from support.waiting import eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["shim", pytest.param("celery", marks=pytest.mark.proof)])
 def python(request):

@@ -28,7 +28,10 @@ DIFFERENCES = {
 }
 """Our values where the migration guide lists a difference."""
 
-pytestmark = pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed; run `make peers`")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed; run `make peers`"),
+]
 
 
 @pytest.fixture
@@ -78,6 +81,7 @@ def test_the_methods_of_the_app_tasks_signatures_results_and_control(report):
     compare(report, ["app", "signatures", "results", "control"], has_worker=True)
 
 
+@pytest.mark.proof_variants("sql")
 @pytest.mark.parametrize(
     ("backend", "tables"),
     [

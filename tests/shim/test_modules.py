@@ -1,6 +1,10 @@
 """The modules of the compatibility package load, and its computed attributes can be read on a running worker."""
 
+import pytest
+
 from shim.test_names import say
+
+pytestmark = pytest.mark.slow
 
 
 def test_every_module_can_be_imported_unless_the_package_that_it_supports_is_missing():

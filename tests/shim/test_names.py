@@ -7,6 +7,8 @@ import pytest
 from shim.conftest import PYTHON
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 
 def say(program: str) -> list[str]:
     """The lines that a program prints, in the environment with the stand-in."""

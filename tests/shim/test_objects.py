@@ -11,6 +11,8 @@ from shim.conftest import PROJECTS, PYTHON, Project
 from support.paths import celery_python
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 
 def test_each_expression_has_the_value_that_it_has_in_celery(tmp_path, redis_url):
     if celery_python() is None:

@@ -13,6 +13,8 @@ from support.doctor import assert_marked_lines, doctor, messages, write
 from support.paths import ROOT, celery_python
 from support.processes import run_python
 
+pytestmark = pytest.mark.slow
+
 TOOL = ROOT / "scripts" / "celery_methods.py"
 STORING_NOTES = ["done vault.describe", "done vault.join", "stored FAILURE", "stored SUCCESS"]
 

@@ -8,6 +8,8 @@ from celeriac._core.model.options import ADDED_OPTIONS
 from shim.conftest import PROJECTS, PYTHON, celery_python
 from support.processes import run_python
 
+pytestmark = pytest.mark.slow
+
 ADDITIONS = {
     "task": """aapply_async adelay apply_async_on_commit delay_on_commit keep_failures progress autoretry_for compression
         dont_autoretry_for queue retry_backoff retry_backoff_max retry_jitter retry_kwargs""",

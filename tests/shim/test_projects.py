@@ -2,6 +2,8 @@
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 NEXT_STEPS = [
     "4 True",
     "proj.tasks.add(2, 2) 4",
@@ -42,6 +44,7 @@ CLASSES = [
 ]
 
 
+@pytest.mark.proof_variants("^(?!workflows)")
 @pytest.mark.parametrize(
     ("name", "app", "client", "options", "printed"),
     [

@@ -14,6 +14,7 @@ from support.waiting import SCALE, eventually
 from support.workers import Site
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.clean_store("real Celery cannot import the neighbour's tasks"),
     pytest.mark.skipif(celery_python() is None, reason="no environment with the real Celery"),
 ]

@@ -9,6 +9,8 @@ import pytest
 from support.paths import SHIM_PYTHON, celery_python
 from support.processes import run_python
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import sys
 from datetime import timedelta

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_subclass_of_redbeats_scheduler_sends_static_old_style_and_added_entries(project, redis_url):
     jobs = project("redbeat_jobs")

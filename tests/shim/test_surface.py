@@ -13,6 +13,8 @@ from shim.test_names import say
 from support.paths import ROOT, celery_python
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 TOOL = str(ROOT / "scripts" / "celery_surface.py")
 
 

@@ -7,7 +7,10 @@ import pytest
 from support.paths import SHIM_PYTHON, celery_python
 from support.switching import CELERY, SHIM, Deployment, check_mixed_chords, check_switch
 
-pytestmark = pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed; run `make peers`")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(celery_python() is None, reason="real Celery is not installed; run `make peers`"),
+]
 
 
 @pytest.fixture

@@ -15,6 +15,8 @@ from support.doctor import assert_marked_lines, doctor, write
 from support.inventory import entries
 from support.paths import ROOT, celery_python
 
+pytestmark = pytest.mark.slow
+
 ALL_SETTINGS = [entry.name for entry in entries("setting")]
 # Each case of a setting needs a new app, so only the proof tries all settings.
 SAMPLE_SETTINGS = """imports result_backend result_expires task_always_eager task_default_priority task_default_queue

@@ -11,6 +11,8 @@ from simulation.simulator.cluster import simulate
 from simulation.simulator.plan import MIXED_FROM, plan_of
 from support.proof_size import sized
 
+pytestmark = pytest.mark.slow
+
 CHUNK = 100
 """Seeds per test: so many that the tests can be spread, so few that a failure names its neighbourhood."""
 
@@ -36,6 +38,7 @@ def test_a_cluster_loses_nothing_repeats_nothing_and_is_prompt(first):
     assert_rules_hold(range(first, first + CHUNK))
 
 
+@pytest.mark.proof  # others test this on another store or pool
 @pytest.mark.parametrize("first", _mostly_in_full_form(range(MIXED_FROM, MIXED_FROM + 500, CHUNK // 2)))
 def test_a_cluster_with_several_pools_obeys_the_same_rules(first):
     assert_rules_hold(range(first, first + CHUNK // 2))
@@ -103,6 +106,7 @@ def test_the_simulated_clusters_cover_every_kind_of_fault():
     }
 
 
+@pytest.mark.proof  # others test this on another store or pool
 def test_the_simulated_clusters_with_several_pools_cover_every_pool_event():
     seen = {fact.what for seed in range(MIXED_FROM, MIXED_FROM + 20) for fact in simulate(seed).history}
     assert seen >= {"aside", "concluding", "crashed", "interrupt", "resumes", "retire", "waits"}

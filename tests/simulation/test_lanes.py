@@ -14,6 +14,8 @@ from celeriac._core.engine import events as ev
 from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import FAIR, IDLE_POOL, KEY, ORDERED, SLOTS, Cluster, Node
 
+pytestmark = pytest.mark.slow
+
 
 def shared(by=(), **amounts):
     """Return the limits of the task `t`, with one that holds for all nodes."""
@@ -32,6 +34,8 @@ def make(request):
         yield make_cluster
 
 
+@pytest.mark.proof_variants("one pool-limits[1345]|two pools-limits[06]")
+@pytest.mark.proof_variants("^one pool.*-3$|^two pools.*-1$|^two pools-limits2")
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize(
     ("limits", "run_s", "for_s", "starts_per_key"),
@@ -62,6 +66,8 @@ def test_a_limited_backlog_stays_in_the_store_and_another_key_starts_at_once(
     assert cluster.starts("c")
 
 
+@pytest.mark.proof_variants("one pool.*limits1|limits0-1")
+@pytest.mark.proof_variants("two pools-300-limits0")
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("limits", [shared(concurrency_max=1, by=KEY), TaskLimits(60.0, by=KEY)])
 @pytest.mark.parametrize("keys", [300, pytest.param(10_000, marks=pytest.mark.proof)])
@@ -74,6 +80,7 @@ def test_many_keys_cost_fewer_than_two_deliveries_per_start(make, nodes, limits,
     assert not any(node.state.limits.skipped for node in cluster.nodes)
 
 
+@pytest.mark.proof_variants("one pool-limits1|two pools-limits[02]")
 @pytest.mark.parametrize("limits", [TaskLimits(0.5), TaskLimits(0.02), shared(concurrency_max=1)])
 def test_a_limit_without_a_key_moves_each_message_once_and_keeps_their_order(make, limits):
     cluster = make(limits)
@@ -124,6 +131,7 @@ def test_tenants_take_turns_under_a_shared_limit_which_holds_up_none_of_their_ot
     assert len(cluster.starts("b")) == 3
 
 
+@pytest.mark.proof_variants(r"-([3-57]|1\d)$")
 @pytest.mark.parametrize("seed", range(12))
 def test_an_order_survives_limits_prefetch_and_killed_nodes(make, seed):
     chance = random.Random(seed)
@@ -169,6 +177,7 @@ def test_an_ordered_message_is_not_acknowledged_early(make):
     assert [t for t, _ in cluster.starts()] == [0.0, 1.0]
 
 
+@pytest.mark.proof_variants("one pool-limits0|two pools-limits1")
 @pytest.mark.parametrize("limits", [TaskLimits(0.5, by=KEY), shared(concurrency_max=1, by=KEY)])
 def test_small_claims_for_a_limit_do_not_slow_other_tasks(make, limits):
     cluster = make(limits)
@@ -185,6 +194,7 @@ def test_small_claims_for_a_limit_do_not_slow_other_tasks(make, limits):
     assert cluster.claims < 140
 
 
+@pytest.mark.proof_variants("two pools-limits1")
 @pytest.mark.parametrize(("limits", "run_s"), [(TaskLimits(0.1), 8.0), (shared(concurrency_max=1), 40.0)])
 def test_jobs_that_are_held_for_too_long_stay_ahead_of_the_backlog(make, limits, run_s):
     cluster = make(limits, run_s=run_s)
@@ -216,6 +226,8 @@ def test_a_worker_that_is_slower_than_the_rate_keeps_the_order(make):
     assert [n for _, n in cluster.starts()] == list(range(90))
 
 
+@pytest.mark.proof_variants("one pool-[37]")
+@pytest.mark.proof_variants("two pools-[03]")
 @pytest.mark.parametrize("run_s", [0.7, 3.0, 7.0])
 def test_a_busy_worker_does_not_waste_the_turns_of_a_global_rate(make, run_s):
     cluster = make(shared(interval_s=20.0, by=KEY), run_s=run_s)

@@ -13,6 +13,8 @@ from simulation.simulator.cluster import Cluster, Report, simulate
 from simulation.simulator.plan import MIXED_FROM, Fault, Plan, TaskPlan, plan_of
 from simulation.simulator.promptness import READY_WAIT_S, WAKEUP_BOUND_S
 
+pytestmark = pytest.mark.slow
+
 POOLS = {"prefork": PoolPolicy("prefork", 4), "threads": PoolPolicy("threads", 1, 8, kills=False)}
 
 

@@ -39,6 +39,8 @@ from celeriac._core.model.message import Release
 from simulation.simulator.cluster import simulate
 from simulation.simulator.plan import MIXED_FROM
 
+pytestmark = pytest.mark.slow
+
 SEEDS_MAX = 400
 """A fault that hides in so many clusters is not caught."""
 
@@ -498,6 +500,7 @@ FIRST_SEED = {
 """Where to look first for the faults that only few clusters show: it only saves time."""
 
 
+@pytest.mark.proof_variants("^(?!never_recalls)")
 @pytest.mark.parametrize(
     "plant",
     # A third of them in each run, all in the full form.

@@ -14,6 +14,8 @@ from celeriac._core.limits.table import LimitTable, Override
 from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import FAIR, KEY, ORDERED, Cluster, Node
 
+pytestmark = pytest.mark.slow
+
 RATE = SharedLimit("provider", interval_s=0.1)
 SLOW_RATE = SharedLimit("provider", interval_s=6.0)
 PLACES = SharedLimit("provider", concurrency_max=2)
@@ -57,6 +59,7 @@ def assert_holds(cluster, limit):
             earliest = max(earliest, at) + limit.interval_s
 
 
+@pytest.mark.proof_variants("1-False|3-True")
 @on_any_broker
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("limit", [RATE, PLACES])
@@ -85,6 +88,8 @@ def test_a_task_on_another_worker_gets_its_turn_beside_a_backlog(make, limit, ot
     assert_holds(cluster, limit)
 
 
+@pytest.mark.proof_variants("^2-.*(1-True|1-False|3-True)|^20-total0-each0-(1|3-False)")
+@pytest.mark.proof_variants("^20-total(1-each1-(3|1-False)|2-each2-(1|3-False))")
 @on_any_broker
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize(("total", "each"), [(RATE, EACH_RATE), (PLACES, EACH_RATE), (RATE, EACH_PLACE)])
@@ -125,6 +130,7 @@ def test_customers_that_wait_for_their_own_limit_do_not_hold_up_a_new_one(make):
     assert cluster.starts("new")
 
 
+@pytest.mark.proof_variants("total1")
 @pytest.mark.parametrize(("total", "per_s"), [(RATE, 10), (PLACES, 10), (SLOW_RATE, 1 / 6)])
 def test_many_customers_take_turns_at_one_limit_and_wait_in_the_store(make, total, per_s):
     customers = 150 if per_s > 1 else 60
@@ -198,6 +204,7 @@ def test_nodes_with_two_definitions_of_a_limit_stay_within_the_wider_one(make):
     assert_holds(cluster, wider)
 
 
+@pytest.mark.proof_variants("[024]-False|[135]-True")
 @on_any_broker
 @pytest.mark.parametrize("seed", range(6))
 def test_limits_hold_and_every_task_runs_although_nodes_are_killed(make, seed, has_lanes):

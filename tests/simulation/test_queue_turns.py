@@ -7,6 +7,8 @@ import pytest
 
 from support.simulated_lanes import IDLE_POOL, Cluster, Node
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("tasks", "run_s", "starts"),

@@ -12,6 +12,8 @@ from celeriac._core.limits.table import LimitTable, Override
 from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import Cluster, Node
 
+pytestmark = pytest.mark.slow
+
 PLACES = 20
 LIMIT = SharedLimit("provider", concurrency_max=PLACES)
 TASKS = (TaskPolicy("t", limits=TaskLimits(shared=(LIMIT,))), TaskPolicy("paced", limits=TaskLimits(0.02)))

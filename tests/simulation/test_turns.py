@@ -7,6 +7,8 @@ import pytest
 from celeriac._core.model.policy import PoolPolicy, SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import FAIR, IDLE_POOL, KEY, Cluster, Node
 
+pytestmark = pytest.mark.slow
+
 KEYED = {
     "fair": TaskPolicy("t", lane=FAIR),
     "rate": TaskPolicy("t", limits=TaskLimits(1.0, by=KEY)),

@@ -10,11 +10,14 @@ from celeriac._core.engine.events import TasksCancelled
 from celeriac._core.model.policy import SharedLimit, TaskLimits, TaskPolicy
 from support.simulated_lanes import KEY, Cluster
 
+pytestmark = pytest.mark.slow
+
 HOURLY = SharedLimit("hourly", interval_s=3600.0, by=KEY)
 PLACES = SharedLimit("places", concurrency_max=5)
 TENANTS = [f"tenant {number}" for number in range(12)]
 
 
+@pytest.mark.proof_variants("1-False|2-True")
 @pytest.mark.parametrize("has_lanes", [True, False])
 @pytest.mark.parametrize("nodes", [1, 2])
 @pytest.mark.parametrize("limits", [(HOURLY,), (HOURLY, PLACES)], ids=["rate", "rate and places"])

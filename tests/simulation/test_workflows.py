@@ -13,6 +13,8 @@ from celeriac.adapters.sqlite.chords import SqliteChords
 from support.workflow_bench import CRASHES, Case
 from support.workflow_meaning import Chain, Chord, Group, Leaf, leaves, numbered
 
+pytestmark = pytest.mark.slow
+
 TASKS = 11
 CASES_MAX = 40
 """A fault that hides in so many workflows is not caught."""
@@ -80,6 +82,7 @@ def forgets_the_chord_of_a_chain_that_has_failed(patch):
     patch.setattr(child_workflow, "skipped_positions", lambda signatures, reply_to: ())
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize(
     "fault",
     [counts_runs_not_parts, begins_a_body_for_the_first_who_asks_alone, forgets_the_chord_of_a_chain_that_has_failed],

@@ -23,7 +23,11 @@ def variants(*in_proof: str, first: str = "postgres") -> list[Any]:
 
 def new_url(request: pytest.FixtureRequest, name: str, folder: Path) -> str:
     """Return the URL of a database without visible tasks. On a server, it has an `OpenSend` until `request` ends."""
-    url = clean_url(request, name, folder)
+    if name == "postgres":
+        url = request.getfixturevalue("postgres_server").new_database_with_tables()
+    else:
+        url = clean_url(request, name, folder)
+
     if name != "sqlite":  # it has one writer at a time
         keep_send_open(request, url)
     return url

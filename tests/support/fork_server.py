@@ -9,6 +9,7 @@ differently in them.
 
 from __future__ import annotations
 
+import atexit
 import gc
 import importlib
 import json
@@ -36,7 +37,7 @@ def serve(descriptor: int) -> dict[str, Any]:
                 reply = os.waitstatus_to_exitcode(status) if pid else None
                 children.discard(pid)
             else:
-                reply = fork_session()
+                reply = fork_session(request["streams"])
                 if reply == 0:
                     return request
                 children.add(reply)
@@ -46,25 +47,32 @@ def serve(descriptor: int) -> dict[str, Any]:
     os._exit(0)
 
 
-def fork_session() -> int:
-    """Like `os.fork`, but return only once the child leads a session, so that its group can be signalled."""
+def fork_session(streams: list[str]) -> int:
+    """Like `os.fork`, but return only once the child leads a session, so that its group can be signalled.
+
+    By then it has also opened these paths as its stdin, stdout and stderr.
+    """
     reader, writer = os.pipe()
     pid = os.fork()
     if pid == 0:
         os.setsid()
+        redirect(streams)
     os.close(writer)
     os.read(reader, 1)
     os.close(reader)
     return pid
 
 
-def run(request: dict[str, Any]) -> None:
-    """Give this process the state of a new interpreter with the requested command line, and run that."""
+def redirect(streams: list[str]) -> None:
     append = os.O_WRONLY | os.O_APPEND
-    for target, (path, flags) in enumerate(zip(request["streams"], (os.O_RDONLY, append, append), strict=True)):
+    for target, (path, flags) in enumerate(zip(streams, (os.O_RDONLY, append, append), strict=True)):
         descriptor = os.open(path, flags)
         os.dup2(descriptor, target)
         os.close(descriptor)
+
+
+def run(request: dict[str, Any]) -> None:
+    """Give this process the state of a new interpreter with the requested command line, and run that."""
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["env"])
@@ -95,11 +103,31 @@ def run_main(target: str, *arguments: str) -> None:
         exec(compile(script.read_bytes(), script, "exec", dont_inherit=True), vars(main))
 
 
+def spare_modules(modules: dict[str, ModuleType]) -> None:
+    """Hide these modules from the interpreter's shutdown, which takes apart each one that it finds.
+
+    That would copy most of the server's memory, and cost more than a short program. The program's own modules, its exit
+    handlers and its exit code are not affected.
+    """
+    for name in modules:
+        sys.modules.pop(name, None)
+
+
 if __name__ == "__main__":
     del sys.path[0]  # this folder
+    own_modules = set(sys.modules)
+    libraries: dict[str, ModuleType] = {}
+    atexit.register(spare_modules, libraries)  # before the handlers of the libraries, so that it runs after them
+
     gc.disable()
     for name in sys.argv[2:]:
         importlib.import_module(name)
+
+    # A frozen cycle is never collected, and so keeps the libraries alive to the end.
+    libraries.update({name: module for name, module in sys.modules.items() if name not in own_modules})
+    cycle: list[object] = [libraries]
+    cycle.append(cycle)
+
     gc.freeze()
     gc.enable()
     run(serve(int(sys.argv[1])))

@@ -10,6 +10,7 @@ import atexit
 import json
 import os
 import re
+import selectors
 import signal
 import socket
 import subprocess
@@ -18,9 +19,11 @@ import tempfile
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
 from support.paths import AS_MACOS, IS_AS_MACOS, SHIM_PYTHON, celery_python
 from support.waiting import SCALE
@@ -29,12 +32,16 @@ _CAN_FORK = sys.platform == "linux" and os.environ.get("CELERIAC_TEST_FORK") != 
 _TIMEOUT_S = 60 * SCALE
 _POLL_S = 0.02
 _CELERIAC_MODULES = (
+    "celeriac._core.monitoring.history",
     "celeriac.adapters.amqp.broker",
+    "celeriac.adapters.amqp.rpc.backend",
+    "celeriac.adapters.base.scope",
     "celeriac.adapters.redis.backend",
     "celeriac.adapters.redis.broker",
     "celeriac.adapters.sqlite.backend",
     "celeriac.adapters.sqlite.broker",
     "celeriac.app.base",
+    "celeriac.app.builtins",
     "celeriac.app.control",
     "celeriac.app.worker",
     "celeriac.app.worker_options",
@@ -44,21 +51,37 @@ _CELERIAC_MODULES = (
     "celeriac.worker.child.main",
     "celeriac.worker.node.build",
     "celeriac.worker.start",
+    "concurrent.futures.thread",
+    "ctypes",
+    "encodings.ascii",
+    "encodings.idna",
     "importlib.metadata",
+    "multiprocessing.process",
     "psutil",
     "rich.console",
     "rich.table",
+    "ssl",
 )
 """None of these may import asyncio, since a worker looks whether the app has done that."""
+_CELERY_MODULES = (
+    "celery.app.amqp",
+    "celery.apps.worker",
+    "celery.backends.redis",
+    "celery.bin.celery",
+    "celery.worker.consumer",
+    "kombu.transport.redis",
+)
 _MODULES_BY_PYTHON = {
     sys.executable: _CELERIAC_MODULES,
     str(SHIM_PYTHON): ("celery", "celery.app.base", *_CELERIAC_MODULES),
-    str(celery_python()): ("celery.bin.celery", "celery.apps.worker", "celery.worker.consumer", "redis"),
+    str(celery_python()): _CELERY_MODULES,
 }
 """What the fork server imports. Any other interpreter is always started anew."""
 _SQL_MODULES = ("celeriac.adapters.sql.backend", "celeriac.adapters.sql.broker", "psycopg")
 _SQL_DATABASE = re.compile(r"(postgresql|mysql)[+\w]*://|django\.db\.backends")
-_DJANGO_MODULES = ("django.core.management", "django.db.models", "django.urls")
+_DJANGO_MODULES = ("django.core.management", "django.db.migrations", "django.db.models", "django.urls")
+_ASYNCIO_MODULES = ("celeriac._core.execution.thread_calls", "celeriac._core.pools.asyncio")
+_IMPORTS_ASYNCIO = re.compile(r"^import asyncio$", re.MULTILINE)
 _DEPENDS_ON_IMPORTS = re.compile(r"gevent|eventlet|sys\.modules|sys\.meta_path|^pytest$")
 """Signs that a program patches, lists or rewrites modules, so that nothing may be imported before it."""
 _READ_AT_STARTUP = re.compile(r"PYTHON(?!PATH)|LANG|LC_|LD_|C_FORCE_ROOT|AUTOSCALE_KEEPALIVE|REMAP_SIGTERM")
@@ -106,7 +129,10 @@ _fork_server = cache(_ForkServer)
 
 
 class ForkedProcess:
-    """A child of a fork server, with the methods of `subprocess.Popen` that do not concern pipes."""
+    """A child of a fork server, with the usual methods of `subprocess.Popen`. Only `start_with_pipes` gives it pipes."""
+
+    stdin: BinaryIO | None = None
+    stdout: BinaryIO | None = None
 
     def __init__(self, server: _ForkServer, pid: int) -> None:
         self._server = server
@@ -196,6 +222,54 @@ def run_python(
         return subprocess.CompletedProcess(command, code, stdout.read_text(), stderr.read_text())
 
 
+def start_with_pipes(
+    arguments: Sequence[str], *, cwd: Path, log: Path, env: Mapping[str, str], python: str | Path = sys.executable
+) -> Process:
+    """Like `start_python`, but `log` gets only stderr. The process has the pipes `stdin` and `stdout`, to be closed."""
+    command = [python, *arguments]
+    if not _CAN_FORK:
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with log.open("ab") as stderr:
+            return subprocess.Popen(command, cwd=cwd, env=env, stderr=stderr, start_new_session=True, **pipes)
+
+    # A fork server's child inherits nothing from this process, so it opens its ends through /proc.
+    child_stdin, stdin = os.pipe()
+    stdout, child_stdout = os.pipe()
+    descriptors = Path(f"/proc/{os.getpid()}/fd")
+    streams = (descriptors / str(child_stdin), descriptors / str(child_stdout), log)
+    process = _start(command, cwd, env, streams, new_interpreter=False)
+    os.close(child_stdin)
+    os.close(child_stdout)
+
+    _logs[process] = log
+    process.stdin = os.fdopen(stdin, "wb")
+    process.stdout = os.fdopen(stdout, "rb")
+    return process
+
+
+def run_on_terminal(arguments: Sequence[str], *, cwd: Path, env: Mapping[str, str]) -> tuple[int, bytes]:
+    """Run Python to its end with a terminal as its stdout and stderr. Return its exit code and what it has printed."""
+    with ExitStack() as stack:
+        reader, writer = os.openpty()
+        stack.callback(os.close, reader)
+        stack.callback(os.close, writer)
+
+        terminal = Path(os.ttyname(writer))
+        streams = (Path(os.devnull), terminal, terminal)
+        process = _start([sys.executable, *arguments], cwd, env, streams, new_interpreter=False)
+        stack.callback(process.kill)
+
+        selector = stack.enter_context(selectors.DefaultSelector())
+        selector.register(reader, selectors.EVENT_READ)
+        printed = b""
+        while True:
+            code = process.poll()  # before the read, so that nothing is printed after the last one
+            if selector.select(_POLL_S):
+                printed += os.read(reader, 4096)
+            elif code is not None:
+                return code, printed
+
+
 def with_sitecustomize(folder: Path, program: str, *, keeps_system: bool = True) -> dict[str, str]:
     """Return the variables with which every new interpreter runs `program` first.
 
@@ -245,7 +319,7 @@ def _start(
                 start_new_session=True,
                 creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
             )
-    server = _server_for(python, arguments, env)
+    server = _server_for(python, arguments, cwd, env)
     paths = [stream.absolute() for stream in streams]
     pid = server.request(arguments=arguments, cwd=Path(cwd).absolute(), env=env, streams=paths)
     return ForkedProcess(server, pid)
@@ -271,11 +345,33 @@ def _may_fork(python: str, arguments: list[str], cwd: Path, env: Mapping[str, st
     return not any(Path(folder, "sitecustomize.py").exists() for folder in env.get("PYTHONPATH", "").split(os.pathsep))
 
 
-def _server_for(python: str, arguments: list[str], env: Mapping[str, str]) -> _ForkServer:
+def _server_for(python: str, arguments: list[str], cwd: Path, env: Mapping[str, str]) -> _ForkServer:
     modules = _MODULES_BY_PYTHON[python]
-    if python == sys.executable and any(map(_SQL_DATABASE.search, [*arguments, *env.values()])):
-        modules += _SQL_MODULES
-    if python == sys.executable and "DJANGO_SETTINGS_MODULE" in env:
-        modules += _DJANGO_MODULES
+    if python == sys.executable:
+        modules += _libraries_of(arguments, cwd, env)
+
     variables = frozenset((name, value) for name, value in env.items() if _READ_AT_STARTUP.match(name))
     return _fork_server(python, modules, variables)
+
+
+def _libraries_of(arguments: list[str], cwd: Path, env: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the costly modules that a program is going to import. Each combination needs a server of its own."""
+    source = _source_of_app(arguments, cwd)
+    modules = ()
+    if any(map(_SQL_DATABASE.search, [source, *arguments, *env.values()])):
+        modules += _SQL_MODULES
+    if "DJANGO_SETTINGS_MODULE" in env:
+        modules += _DJANGO_MODULES
+
+    # SQLAlchemy and Django import it too.
+    if modules or _IMPORTS_ASYNCIO.search(source):
+        modules += _ASYNCIO_MODULES
+    return modules
+
+
+def _source_of_app(arguments: list[str], cwd: Path) -> str:
+    """Return the text of ``jobs.py`` for a command line with ``-A jobs``, or an empty string without such a file."""
+    for option, value in pairwise(arguments):
+        if option == "-A" and (file := Path(cwd, f"{value}.py")).is_file():
+            return file.read_text(errors="replace")
+    return ""

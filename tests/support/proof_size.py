@@ -26,6 +26,11 @@ def sized(count: float, least: int = 1) -> int:
     return max(least, int(count * SIZE))
 
 
+def examples(count: int) -> int:
+    """Return how many examples a property test draws: `count` in `make proof`, otherwise a fifth."""
+    return count if os.environ.get("HYPOTHESIS_PROFILE") == "proof" else count // 5
+
+
 def quick_sample(items: Sequence[pytest.Item]) -> set[pytest.Item]:
     """Return one in fifty, and at least one, of each kind of proof, and one in a hundred of the ordinary tests.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -32,15 +33,22 @@ class Signer:
         (self.store / f"{other.certificate.parent.name}.pem").write_bytes(other.certificate.read_bytes())
 
 
+@cache
+def _key_of(name: str) -> Any:
+    """Return the same key for the same name, because generating one costs more than most tests."""
+    from cryptography.hazmat.primitives.asymmetric import rsa
+
+    return rsa.generate_private_key(public_exponent=65537, key_size=2048)
+
+
 def make_signer(folder: Path, name: str, days: float = 1, password: bytes | None = None) -> Signer:
-    """Create a key, a self-signed certificate that expires in `days`, and a store that trusts it."""
+    """Save the key of this name, a self-signed certificate that expires in `days`, and a store that trusts it."""
     from cryptography import x509
     from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import rsa
 
     place = folder / name
     (place / "trusted").mkdir(parents=True)
-    key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+    key = _key_of(name)
     who = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
     now = datetime.now(timezone.utc)
     certificate = (

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 EXAMPLES = sorted((HERE / "examples").glob("*.py"))
@@ -51,6 +53,7 @@ def test_mypy_refuses_wrong_lines_and_nothing_else():
     assert found == EXPECTED, _difference(found.keys()) + done.stdout + done.stderr
 
 
+@pytest.mark.proof
 def test_pyright_refuses_wrong_lines_and_nothing_else():
     pytest.importorskip("basedpyright")
     done = subprocess.run(

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
 import pytest
 
@@ -32,10 +32,22 @@ NEVER_S = 3600.0
 """A delay that outlasts any test."""
 _ROUNDS = 6
 
+_Test = TypeVar("_Test", bound=Callable[..., None])
+
 
 def prompt_s() -> float:
     """Return the seconds within which something counts as prompt in this run."""
     return wait_limit_s(PROMPT_S * scale())
+
+
+def depends_on_timing(test: _Test) -> _Test:
+    """Declare that a test's verdict depends on luck or on the speed of the machine.
+
+    This sets the function's attribute ``depends_on_timing``, so ``pytest -k 'not depends_on_timing'`` leaves it out.
+    A mark of pytest would have to be registered by every project that runs the suites.
+    """
+    vars(test)["depends_on_timing"] = True
+    return test
 
 
 class StoreTestBase:

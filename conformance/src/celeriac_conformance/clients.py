@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Generic, TypeVar, Union
 
 import msgspec
@@ -144,6 +144,11 @@ _REPLY_TYPES: Mapping[str, Any] = {
 """Reply types of the commands that need conversion. All other replies are plain values."""
 
 
+def start_interpreter(arguments: Sequence[str], env: Mapping[str, str]) -> subprocess.Popen[bytes]:
+    """Start Python with pipes as its stdin and stdout. Unlike a fork, it inherits no state from this process."""
+    return subprocess.Popen([sys.executable, *arguments], stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=env)
+
+
 class ClientProcess:
     """A subprocess that opens one adapter and executes commands on it. Call `ready` first.
 
@@ -153,13 +158,8 @@ class ClientProcess:
 
     def __init__(self, spec: AdapterSpec) -> None:
         paths = os.pathsep.join(path for path in sys.path if path)
-        # Start a new interpreter instead of forking, so that the client inherits no state from this process.
-        self._process = subprocess.Popen(
-            [sys.executable, "-m", "celeriac_conformance.client_program", msgspec.json.encode(spec).decode()],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env={**os.environ, "PYTHONPATH": paths},
-        )
+        arguments = ["-m", "celeriac_conformance.client_program", msgspec.json.encode(spec).decode()]
+        self._process = start_interpreter(arguments, {**os.environ, "PYTHONPATH": paths})
         self._asked: deque[str] = deque(["open"])
         self._buffer = b""
 

@@ -15,6 +15,8 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from support.databases import new_url
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["redis", "sqlite"])
 def store(request, tmp_path):

@@ -23,6 +23,8 @@ from support.servers.sql import sql
 from support.sql_probe import SqlProbe
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 MANY = tuple(f"q{number}" for number in range(120))
 """Enough for surveys on Redis."""
 
@@ -78,9 +80,15 @@ class Store:
 @pytest.fixture(params=["redis", "postgres"])
 def store(request):
     kind = request.param
-    url = request.getfixturevalue("redis_url" if kind == "redis" else f"{kind}_server")
+    if kind == "redis":
+        url = request.getfixturevalue("redis_url")
+    elif kind == "postgres":
+        url = request.getfixturevalue("postgres_server").new_database_with_tables()
+    else:
+        url = request.getfixturevalue(f"{kind}_server").new_database()
+
     with ExitStack() as stack:
-        yield Store(kind, url if kind == "redis" else url.new_database(), stack)
+        yield Store(kind, url, stack)
 
 
 def test_a_wakeup_names_its_queue_until_a_claim_does(store):

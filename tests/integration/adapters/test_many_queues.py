@@ -12,6 +12,8 @@ from celeriac._core.model.message import Ack, Claim, Message, Settlement
 from celeriac.adapters.redis.broker import RedisBroker
 from celeriac.adapters.sql.broker import SqlBroker
 
+pytestmark = pytest.mark.slow
+
 QUEUES = tuple(f"q{number:03}" for number in range(1000))
 on_redis = pytest.mark.parametrize("open_broker", ["redis"], indirect=True)
 on_postgres = pytest.mark.parametrize("open_broker", ["postgres"], indirect=True)

@@ -11,6 +11,8 @@ from support.paths import APPS
 from support.waiting import WAIT_S
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 import os
 from celeriac import Celeriac

@@ -11,6 +11,8 @@ from celeriac._settings.adapters import find_ineffective_options
 from support.waiting import eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 from celeriac import Celeriac
 
@@ -27,6 +29,7 @@ def app_with(url, strategy):
     return Celeriac(broker=url, broker_transport_options={"queue_order_strategy": strategy}, set_as_current=False)
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("store", ["sqlite", "redis", "postgres"])
 @pytest.mark.parametrize(("strategy", "order"), [("priority", "bca"), ("sorted", "abc")])
 def test_a_worker_empties_its_queues_in_order(store, strategy, order, request, tmp_path):

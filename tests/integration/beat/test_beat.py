@@ -23,6 +23,8 @@ from support.reruns import never_rerun
 from support.waiting import SCALE, eventually
 from support.workers import Site, is_alive
 
+pytestmark = pytest.mark.slow
+
 
 def start_beat(site: Site, *options: str, **environment: str) -> Process:
     return site.start_command("beat", "-l", "info", *options, **environment)
@@ -59,6 +61,7 @@ def test_a_worker_with_beat_runs_periodic_tasks_and_restarts_its_scheduler(site,
     assert not is_alive(int(here.lines("signals")[-1].split()[1]))
 
 
+@pytest.mark.proof_variants("sqlite")
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("broker", ["sqlite", "redis", pytest.param("rabbit", marks=pytest.mark.proof)])
 def test_a_run_that_is_sent_again_after_a_scheduler_was_killed_runs_once(site, broker, request):
@@ -152,6 +155,7 @@ def test_runs_of_an_entry_do_not_overlap_if_its_policy_is_skip(site):
             assert list(dict.fromkeys(here.lines(task))) == [running.id, following.id]
 
 
+@pytest.mark.one_store
 @pytest.mark.filterwarnings("ignore:.*not registered")
 @pytest.mark.parametrize(
     "stores",

@@ -14,6 +14,8 @@ from support.doctor import messages
 from support.waiting import WAIT_S, eventually
 from support.workers import APPS, Site
 
+pytestmark = pytest.mark.slow
+
 JOBS = APPS / "rights_jobs.py"
 
 

@@ -27,6 +27,8 @@ from celeriac.signals import after_task_publish
 from support.clock import ManualClock
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 MINUTE_S = 60
 
 
@@ -137,6 +139,7 @@ def respelled(url):
     return url.replace("127.0.0.1", "localhost")
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize(
     ("store", "brokers"),
     [

@@ -20,6 +20,8 @@ from support.reruns import never_rerun
 from support.waiting import eventually
 from support.workers import lines
 
+pytestmark = pytest.mark.slow
+
 on_stores = pytest.mark.parametrize("folder", ["sqlite", "redis", "postgres"], indirect=True)
 
 

@@ -17,6 +17,8 @@ from support.servers.vhosts import vhosts_of
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module", params=["sqlite", "redis", "rabbitmq"])
 def flows(request, tmp_path_factory):
@@ -47,6 +49,7 @@ def flows(request, tmp_path_factory):
         yield module
 
 
+@pytest.mark.one_store
 def test_a_group_of_one_gives_a_list_of_one(flows):
     assert (group([flows.add.s(1, 2)]) | flows.keep.s()).delay().get(timeout=WAIT_S) == [[3]]
     assert flows.fan_out.delay([3]).get(timeout=WAIT_S) == [3]

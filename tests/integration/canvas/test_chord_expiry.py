@@ -3,6 +3,8 @@
 import sqlite3
 from contextlib import closing
 
+import pytest
+
 from celeriac._core.model.chords import ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.message import Record
 from celeriac.adapters.sql.backend import SqlBackend
@@ -10,6 +12,8 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from support.brokers import opened
 from support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 LAST = HeaderResult("g", "t", 0, b"result", 0.001)
 

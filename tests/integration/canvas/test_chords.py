@@ -11,6 +11,7 @@ from support.waiting import WAIT_S
 from support.workflows import on_stores
 
 
+@pytest.mark.proof_variants("sqlite")
 @on_stores
 def test_chained_and_nested_chords_complete(flows, start):
     start()

@@ -25,6 +25,7 @@ IN_FLIGHT_MAX = 64
 """Of one child: steps that had run and whose ends were not committed yet when it was killed."""
 
 
+@pytest.mark.proof_variants("sqlite")
 @on_stores
 def test_a_workflow_whose_worker_is_killed_in_one_step_repeats_only_that_step(flows, start, folder):
     worker = start("-c", "1")

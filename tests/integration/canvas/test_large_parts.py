@@ -10,6 +10,8 @@ from celeriac.exceptions import ChordError
 from celeriac.testing.worker import start_worker
 from support.waiting import limit_s
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = limit_s(20)
 PAGE_BYTES = 500_000
 

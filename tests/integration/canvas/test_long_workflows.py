@@ -7,7 +7,10 @@ import pytest
 from celeriac.canvas import chain, group
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.one_store
 @pytest.mark.parametrize("folder", ["sqlite", "redis", "rabbitmq"], indirect=True)
 def test_long_chains_and_wide_chords_complete(flows, start):
     line = chain(flows.add.s(0, 1), *(flows.add.s(1) for _ in range(39))).delay()

@@ -10,6 +10,8 @@ from support.waiting import WAIT_S, eventually
 from support.workers import lines
 from support.workflows import on_stores
 
+pytestmark = pytest.mark.slow
+
 SIZE = 520
 """More than one step of a retry, and enough for the node to count in batches."""
 

@@ -13,6 +13,8 @@ from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["sqlite", "redis", "rabbitmq", pytest.param("postgres", marks=pytest.mark.proof)])
 def site(request, tmp_path) -> Iterator[Site]:
@@ -24,6 +26,7 @@ def site(request, tmp_path) -> Iterator[Site]:
             yield site
 
 
+@pytest.mark.one_store
 def test_only_the_items_of_a_chunk_that_is_not_revoked_run(site):
     app = site.app
     worker = site.start_worker("-c", "1", "-Q", "celery")

@@ -13,6 +13,8 @@ from celeriac.beat.store import ScheduleStore
 from celeriac.testing import start_worker
 from support.waiting import eventually, limit_s
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = limit_s(20)
 
 

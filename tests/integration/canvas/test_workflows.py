@@ -12,6 +12,8 @@ from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
+pytestmark = pytest.mark.slow
+
 
 def test_chains_groups_and_callbacks_complete(flows, start, folder):
     start()
@@ -57,6 +59,7 @@ def test_a_failure_fails_the_chain_and_runs_its_error_callbacks_once(flows, star
     assert lines(folder / "errors3") == [f"{failed.id} ValueError"]
 
 
+@pytest.mark.proof_variants("hard limit")
 @pytest.mark.parametrize(
     ("task", "error"), [("die", WorkerLostError), ("overrun", TimeLimitExceeded)], ids=["crashes", "hard limit"]
 )

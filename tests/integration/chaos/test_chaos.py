@@ -24,7 +24,7 @@ from support.paths import BROKEN_WORKER
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
 
-pytestmark = pytest.mark.never_rerun
+pytestmark = [pytest.mark.slow, pytest.mark.never_rerun]
 
 _SMALL = ("--workers", "2", "--kill-each", "0.3s", "--task-time", "30ms")
 _RECOVERY_MAX_S = 10 * SCALE
@@ -148,6 +148,7 @@ def test_a_recovery_slower_than_the_bound_fails(chaos: Chaos) -> None:
     assert any("recovery p99" in problem for problem in report["problems"])
 
 
+@pytest.mark.proof
 def test_chaos_fails_if_no_kill_hits_a_task(chaos: Chaos) -> None:
     code, report = chaos.prove("--tasks", "5", "--kill-each", "1m")
     assert code == 1
@@ -215,6 +216,7 @@ def test_an_interrupt_during_cluster_start_kills_the_started_workers(
     assert started[0].returncode == -signal.SIGKILL
 
 
+@pytest.mark.proof_variants(r"0\.05")
 @pytest.mark.parametrize("after_s", [0.05, 0.5])
 def test_terminating_chaos_while_workers_start_leaves_no_process(chaos: Chaos, after_s: float) -> None:
     process = chaos.start("--workers", "3", "--tasks", "20000", "--kill-each", "50ms")
@@ -231,6 +233,7 @@ def test_terminating_chaos_while_workers_start_leaves_no_process(chaos: Chaos, a
     assert chaos.folders() == []
 
 
+@pytest.mark.proof_variants("SIGTERM|SIGKILL")
 @pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda each: each.name)
 def test_stopping_chaos_leaves_no_process_and_a_graceful_stop_leaves_no_files(
     chaos: Chaos, signum: signal.Signals

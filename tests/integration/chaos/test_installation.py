@@ -11,6 +11,8 @@ import pytest
 
 from support.paths import ROOT
 
+pytestmark = pytest.mark.slow
+
 PRINT_MODULES = "import sys; from celeriac.cli import main; code = main(); print(*sys.modules); sys.exit(code)"
 
 

@@ -21,6 +21,8 @@ from support.processes import Process, run_python
 from support.waiting import SCALE, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 RUN_S = 30 * SCALE
 
 PROJECT = """
@@ -222,6 +224,7 @@ def test_a_task_of_unknown_name_is_parked_and_its_result_says_so(celeriac: Progr
     assert celeriac("-A", "proj", "queues", "revive", task_id).stdout == "Retried 1 dead letter.\n"
 
 
+@pytest.mark.proof  # the guide to the command line runs these commands too
 def test_queues_peek_and_purge_report_the_waiting_messages(celeriac: Program):
     for word in ("a", "b"):
         assert (
@@ -246,6 +249,7 @@ def test_queues_peek_and_purge_report_the_waiting_messages(celeriac: Program):
     assert celeriac("-A", "proj", "purge", "-f", "-Q", "slow,celery").stdout == "Deleted 1 message from slow, celery.\n"
 
 
+@pytest.mark.proof  # the guide to the command line runs these commands too
 def test_ids_by_the_thousand_pass_through_a_pipe(celeriac: Program, folder: Path):
     fill = (
         "from proj import app\n"

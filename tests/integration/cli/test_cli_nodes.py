@@ -21,6 +21,8 @@ from support.processes import Process, run_python, start_python
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Site, sleeps, stop_between_writes
 
+pytestmark = pytest.mark.slow
+
 RUN_S = 30 * SCALE
 ANSWER_S = 20 * SCALE
 """How long nodes may take to answer. It is waited out only where one does not."""
@@ -97,6 +99,7 @@ def data(done: subprocess.CompletedProcess[str]) -> Any:
     return json.loads(done.stdout)
 
 
+@pytest.mark.proof  # the guide to the command line runs these commands too
 def test_no_nodes_is_an_error_of_its_own_and_leaves_no_database_behind(celeriac: Program, folder: Path):
     for words in (["status"], ["inspect", "ping"], ["control", "shutdown"], ["inspect", "active", "-t", "0.1"]):
         done = celeriac(*words)
@@ -131,6 +134,7 @@ def on_terminal(folder: Path, *words: str) -> str:
     return text.decode().replace("\r", "")
 
 
+@pytest.mark.proof  # the guide to the command line runs these commands too
 @pytest.mark.clean_store("lists all of a worker's queues")
 def test_status_inspect_and_control_work_with_two_nodes(celeriac: Program, node: Node, folder: Path):
     first, second = node("w1@h"), node("w2@h", "-Q", "other")

@@ -9,6 +9,8 @@ from celeriac.cli import main
 from celeriac.testing import start_worker
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 NAME = "prod.v2"
 
 

@@ -16,6 +16,8 @@ from support.paths import ROOT, celery_python
 from support.waiting import eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 # A comment "# LEVEL: WORDS" marks a line that must be reported. No other line may be.
 HABITS = """
 import invoke, multiprocessing

@@ -15,6 +15,8 @@ from support.deploy import url_of
 from support.memory_app import drain, plain_environment
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["drain", "plain_environment"]
 
 OLD = make_dataclass("Page", [("text", str)])

@@ -10,6 +10,8 @@ from support.doctor import doctor, messages, write
 from support.waiting import eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 WEEK_S = 7 * 86400
 CODE = """
     from dataclasses import dataclass

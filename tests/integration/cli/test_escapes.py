@@ -8,6 +8,8 @@ from celeriac.exceptions import Reject
 from celeriac.testing import start_worker
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 TEXT = "one\x1b]0;title\x07\x9b\r\ttwo\nthree"
 SHOWN = "one ]0;title   \ttwo\nthree"
 

@@ -13,6 +13,8 @@ from support.processes import run_python
 from support.waiting import eventually, limit_s
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 APP = """
 from celeriac import Celeriac
 from celeriac.schedules import crontab

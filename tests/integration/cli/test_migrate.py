@@ -15,6 +15,8 @@ from celeriac.testing import start_worker
 from support.databases import new_url
 from support.waiting import SCALE
 
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
+
 QUICK = {"timeout": 0}
 
 

@@ -36,6 +36,8 @@ from celeriac.testing import start_worker
 from celeriac.worker.node.startup import refuse_moved_stores
 from support.processes import run_python
 
+pytestmark = pytest.mark.slow
+
 DAY_S = 86400.0
 KINDS = ("sqlite", "redis", "postgres", "mariadb")
 QUICK_PAIRS = {("sqlite", "redis"), ("redis", "postgres")}

@@ -15,6 +15,8 @@ from support.reruns import never_rerun
 from support.waiting import eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 KILLED_MOVE = """
 import os, signal, sys
 from celeriac.cli import main

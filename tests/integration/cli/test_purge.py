@@ -24,6 +24,8 @@ from support.servers.sql import sql
 from support.waiting import eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 DAY_S = 86400.0
 KINDS = ["sqlite", "redis", "postgres", pytest.param("mariadb", marks=pytest.mark.proof)]
 ALSO_STATE = {"sqlite": ("chords", "results"), "redis": (), "postgres": ("chords",), "mariadb": ("chords",)}
@@ -187,6 +189,7 @@ def test_other_tables_are_listed_and_left(postgres_url, stack, purge):
     assert [kind for kind, count in copy.contents().items() if count] == ["results"]
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("kind", ["postgres", "mariadb"])
 def test_results_to_which_a_table_of_the_application_refers_are_listed_and_left(kind, request, stack, purge):
     url = request.getfixturevalue(f"{kind}_server").new_database()
@@ -200,6 +203,7 @@ def test_results_to_which_a_table_of_the_application_refers_are_listed_and_left(
     assert [kind for kind, count in copy.contents().items() if count] == ["results"]
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_queues_in_a_store_that_is_not_the_apps_broker_are_left(kind, url_of, stack, purge):
     url = url_of(kind, "other")

@@ -24,6 +24,8 @@ from support.paths import SOURCE
 from support.waiting import SCALE
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 import time
 from pathlib import Path

@@ -22,6 +22,8 @@ from celeriac.worker.child.execute import perform
 from support.paths import SOURCE
 from support.waiting import limit_s
 
+pytestmark = pytest.mark.slow
+
 
 def work(app: Celeriac, count: int) -> None:
     """Run `count` tasks in this thread, as a worker would."""

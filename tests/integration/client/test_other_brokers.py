@@ -14,6 +14,8 @@ from celeriac.testing import Sandbox
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 from celeriac import Celeriac
 

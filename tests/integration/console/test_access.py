@@ -22,7 +22,10 @@ from support.logins import GuardedConsole, site_with_login
 from support.paths import ROOT
 from support.waiting import WAIT_S
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs gunicorn, and the address 127.0.0.2")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.platform != "linux", reason="needs gunicorn, and the address 127.0.0.2"),
+]
 
 everywhere = pytest.mark.parametrize("site", ["nginx", "wsgi", "asgi"], indirect=True)
 in_django = pytest.mark.parametrize("site", ["wsgi", "asgi"], indirect=True)
@@ -77,6 +80,7 @@ def is_paused(site: GuardedConsole) -> bool:
         return any(each.paused for each in app.operations.queues.list())
 
 
+@pytest.mark.proof_variants("(typo|unlisted)-.*sgi|(support|stranger)-.*wsgi")
 @everywhere
 @pytest.mark.parametrize(
     ("user", "reading", "writing"),
@@ -109,7 +113,9 @@ def test_each_route_follows_the_role(site, routes, user, reading, writing):
     ],
 )
 def test_without_a_login_only_the_probe_and_the_metrics_are_served(site, routes, headers, opened):
-    with httpx.Client(base_url=site.direct_url, headers=headers, timeout=WAIT_S, trust_env=False) as client:
+    with httpx.Client(
+        base_url=site.direct_url, headers=headers, timeout=WAIT_S, trust_env=False, verify=False
+    ) as client:
         found = statuses(client, routes)
     assert {path for path, status in found.items() if status not in {302, 401, 403}} == opened
     assert all(found[path] == "served" for path in opened)

@@ -23,6 +23,8 @@ from celeriac.console import Access, cluster, console_app
 from support.console import NODE, runs_of, serving, shop_on
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 
 class Api:
     """A client that expects every request to succeed."""

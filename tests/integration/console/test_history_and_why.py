@@ -19,6 +19,8 @@ from support.console import NODE, runs_of, shop_on
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 
 def reason_of(app: Celeriac, task_id: str, kind: str) -> Reason:
     """Wait until the reason is of this kind, and return it."""

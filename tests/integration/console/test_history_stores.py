@@ -17,6 +17,8 @@ from celeriac._core.monitoring.history.writer import HistoryWriter
 from celeriac.exceptions import ImproperlyConfigured
 from support.databases import new_url
 
+pytestmark = pytest.mark.slow
+
 NOW = 1_800_000_000.0
 EVERYTHING = (b"", b"\xff")
 
@@ -66,6 +68,7 @@ def all_pages(app: Celeriac, limit: int, **conditions) -> list[TaskRun]:
     raise AssertionError("the pages do not end")
 
 
+@pytest.mark.proof_variants("postgres")
 @pytest.mark.never_rerun
 def test_pages_list_each_matching_run_of_several_workers_once_and_newest_first(app):
     runs = [run for seed in (1, 2) for run in some_runs(150, seed, span_s=8)]

@@ -24,6 +24,8 @@ from support.counted import address_of, send, working
 from support.paths import APPS, ROOT
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 
 def scrape(client: httpx.Client, **headers: str) -> dict[str, float]:
     """Return the samples, each under its name and the values of its labels, sorted by label."""

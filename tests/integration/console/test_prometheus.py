@@ -39,6 +39,7 @@ OF_WARNINGS = {
 }
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.proof,
     pytest.mark.skipif(not (shutil.which("prometheus") and shutil.which("promtool")), reason="needs Prometheus"),
 ]

@@ -13,6 +13,8 @@ from celeriac.operations import unfinished
 from celeriac.operations.bulk import STEP_SIZE
 from support.console import serving
 
+pytestmark = pytest.mark.slow
+
 MOVE = {"queue": "exports", "to": "slow", "match": {"search": "tenant=umbrella"}}
 
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from celeriac import Celeriac
 from celeriac.console import cluster
 from celeriac.operations import activity
 from support.waiting import eventually
+
+pytestmark = pytest.mark.slow
 
 
 def test_an_unwatched_console_only_counts_the_known_queues_while_they_are_empty(redis_server, redis_url, monkeypatch):

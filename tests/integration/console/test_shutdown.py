@@ -3,11 +3,15 @@
 import threading
 import time
 
+import pytest
+
 from celeriac import Celeriac
 from celeriac.console import console_app
 from celeriac.console.cluster import Cluster
 from support.console import serving
 from support.waiting import WAIT_S
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_sample_of_the_queues_does_not_outlast_the_console(tmp_path, monkeypatch):

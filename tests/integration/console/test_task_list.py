@@ -20,6 +20,8 @@ from support.deploy import url_of
 from support.tenants import SECRET, tenants_on
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 ACME = {"search": "tenant=acme"}
 ENCRYPTED = {
     "encryption_keys": ["a" * 43 + "="],
@@ -55,6 +57,8 @@ def app(tmp_path) -> Iterator[Celeriac]:
         yield app
 
 
+@pytest.mark.proof_variants("postgres")
+@pytest.mark.one_store
 @pytest.mark.parametrize("store", ["sqlite", "redis", "postgres"])
 def test_one_search_lists_counts_and_cancels_a_tenant_in_every_state(request, store, tmp_path, capsys):
     url = url_of(request, store, tmp_path)

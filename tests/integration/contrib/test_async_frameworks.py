@@ -14,6 +14,8 @@ from celeriac.exceptions import ImproperlyConfigured
 from support.projects import SampleProject
 from support.waiting import SCALE, limit_s
 
+pytestmark = pytest.mark.slow
+
 ORDER = {"item": "lamp", "count": 3}
 
 

@@ -12,6 +12,8 @@ import pytest
 from support.paths import APPS
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("django_tasks", reason="the site needs django and django-tasks")
 
 CLIENT = """
@@ -41,6 +43,7 @@ assert count_words.get_result(far.id).status == "READY"
 """
 
 
+@pytest.mark.proof_variants("django-cache")
 @pytest.mark.parametrize("backend", ["", "django-cache"])
 def test_the_site_runs_its_task_and_its_schedule(tmp_path, backend):
     site = shutil.copytree(APPS / "django_site", tmp_path / "site")

@@ -9,6 +9,8 @@ from support.projects import SampleProject
 from support.reruns import never_rerun
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("django_tasks", reason="the task API needs django-tasks")
 
 PROJECT = Path(__file__).parent / "projects/django_tasks"

@@ -9,6 +9,8 @@ from celeriac.contrib.flask import init_app
 from celeriac.exceptions import ImproperlyConfigured
 from support.projects import SampleProject
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):

@@ -12,6 +12,8 @@ from celeriac.exceptions import ImproperlyConfigured
 from celeriac.schedules import crontab
 from support.projects import SampleProject
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_bottle_view_sends_to_a_worker_that_is_configured_by_pylons_keys(tmp_path):
     with SampleProject(Path(__file__).parent / "projects/pylons", tmp_path) as site:

@@ -4,6 +4,8 @@ import pytest
 
 from support.projects import SampleProject
 
+pytestmark = pytest.mark.slow
+
 APP = "celeriac.contrib.pyramid"
 INI = ("--ini", "site.ini", "--ini-var", "store=celeriac.db")
 DESCRIPTION = {

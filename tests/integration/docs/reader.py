@@ -16,18 +16,19 @@ from __future__ import annotations
 
 import json
 import os
-import pty
 import re
+import shlex
 import signal
 import socket
 import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 
 from support.paths import ROOT
+from support.processes import Process, run_on_terminal, start_python
 from support.waiting import SCALE, eventually
 
 _WAIT_S = 10 * SCALE
@@ -36,6 +37,7 @@ _BLOCK = re.compile(r"^(<!-- log -->\n)?```(\w*)\n(.*?)^```$", re.MULTILINE | re
 _FILE = re.compile(r"# ([\w/]+\.py)( \(add .*\))?\n")
 _PRINTS = re.compile(r"^\s*print\(.*\)\s+# (.+)$", re.MULTILINE)
 _SERVER = re.compile(r"celeriac .*\bworker\b|uvicorn ")
+_NEEDS_NO_SHELL = re.compile(r"celeriac [^|<>$&;#*]*")
 _MOVE = re.compile(r"celeriac .*\bmigrate\b")
 _READY = re.compile(r"ready for tasks|Uvicorn running")
 _ESCAPE = re.compile(r"\x1b\[[\d;?]*\w")
@@ -55,6 +57,7 @@ _VARYING = {
 }
 """What a page shows, and what may be printed in its place."""
 
+_EXEC_BASH = "import os, sys; os.execvp('bash', ['bash', '-c', sys.argv[1]])"
 _SHELL = """
 import code, contextlib, io, json, sys
 
@@ -80,7 +83,7 @@ class Reader(ExitStack):
         self.differences: list[str] = []
         self._folder = folder
         self._shell: subprocess.Popen[str] | None = None
-        self._servers: dict[str, subprocess.Popen[bytes]] = {}
+        self._servers: dict[str, Process] = {}
         self._ids: dict[str, str] = {}
         with socket.create_server(("127.0.0.1", 0)) as free:
             self._port = str(free.getsockname()[1])
@@ -132,27 +135,21 @@ class Reader(ExitStack):
             _stop(self._servers[command])
         log = self._folder / f"{command.split()[0]}.log"
         log.unlink(missing_ok=True)  # an earlier worker keeps its own file
-        with log.open("w") as file:
-            server = self.enter_context(self._start(f"exec {command}", file.fileno()))
+        server = start_python(_script_arguments(command), cwd=self._folder, log=log, env=self._environment)
         self._servers[command] = server
         self.callback(_stop, server)
         eventually(lambda: _READY.search(log.read_text()) or server.poll() is not None, within_s=_START_S)
         assert server.poll() is None, log.read_text()
         self._expect(command, f"...{shown}...", log.read_text)
 
-    def _start(self, command: str, output: int) -> subprocess.Popen[bytes]:
-        streams = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
-        return subprocess.Popen(["bash", "-c", command], cwd=self._folder, env=self._environment, **streams)
-
     def _run(self, command: str) -> str:
-        ours, theirs = pty.openpty()
-        printed = b""
-        with self._start(command, theirs) as process, open(ours, "rb", buffering=0) as terminal:  # noqa: PTH123
-            os.close(theirs)
-            with suppress(OSError):  # how a terminal reports its end
-                while chunk := terminal.read(4096):
-                    printed += chunk
-        failure = f"(exit code {process.returncode})" if process.returncode else ""
+        if _NEEDS_NO_SHELL.fullmatch(command):
+            arguments = _script_arguments(command)
+        else:
+            arguments = ["-c", _EXEC_BASH, command]
+
+        code, printed = run_on_terminal(arguments, cwd=self._folder, env=self._environment)
+        failure = f"(exit code {code})" if code else ""
         return _ESCAPE.sub("", printed.decode()) + failure
 
     def _expect(self, what: str, shown: str, read: Callable[[], str]) -> None:
@@ -176,7 +173,13 @@ class Reader(ExitStack):
         return True
 
 
-def _stop(server: subprocess.Popen[bytes]) -> None:
+def _script_arguments(command: str) -> list[str]:
+    """Return Python's arguments for a command that is an installed script. Without a shell, it can be forked."""
+    script, *arguments = shlex.split(command)
+    return [str(Path(sys.executable).with_name(script)), *arguments]
+
+
+def _stop(server: Process) -> None:
     server.send_signal(signal.SIGTERM)
     try:
         server.wait(timeout=_WAIT_S)

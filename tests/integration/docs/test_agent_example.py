@@ -11,9 +11,12 @@ from support.paths import ROOT
 from support.processes import run_python
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 EXAMPLE = ROOT / "examples" / "agent"
 
 
+@pytest.mark.proof  # CI runs the example as docs/learn/agents.md describes
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="Pydantic AI needs Python 3.11")
 def test_its_own_tests_pass(tmp_path):
     folder = shutil.copytree(EXAMPLE, tmp_path / "agent")

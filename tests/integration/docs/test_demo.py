@@ -14,6 +14,8 @@ import pytest
 from support.paths import ROOT
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.slow
+
 DEMO = ROOT / "examples" / "demo.py"
 RUN_S = 50 * SCALE
 

@@ -25,6 +25,8 @@ from support.processes import run_python, start_python
 from support.waiting import SCALE
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/guides/*/*.md"), *ROOT.glob("docs/reference/*/*.md")])
 ALL_PAGES = sorted([*ROOT.glob("*.md"), *(path for path in ROOT.glob("docs/**/*.md") if path.parent.name != "adr")])
 SCALING_OUT = ROOT / "docs/guides/production/scaling-out.md"

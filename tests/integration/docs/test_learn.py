@@ -14,6 +14,8 @@ from support.paths import ROOT
 
 from . import reader
 
+pytestmark = pytest.mark.slow
+
 PAGES = sorted([*ROOT.glob("docs/learn/*.md"), *ROOT.glob("docs/recipes/*.md")])
 _AGENT = "$HOME/celeriac/examples/agent"
 _REDIS = "redis://queue.internal"

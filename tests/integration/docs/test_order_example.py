@@ -10,6 +10,8 @@ from support.databases import new_url
 from support.paths import ROOT
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 DJANGO_SETTINGS = """
 INSTALLED_APPS = ["celeriac.contrib.django"]
 DATABASES = {

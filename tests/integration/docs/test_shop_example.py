@@ -32,6 +32,8 @@ from support.servers.sql import sql
 from support.waiting import SCALE
 from support.workers import name_of
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("gunicorn", reason="the shop needs gunicorn")
 pytest.importorskip("pytest_django", reason="the shop needs Django and pytest-django")
 

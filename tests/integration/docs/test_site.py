@@ -16,6 +16,8 @@ from celeriac._settings.defaults import SETTINGS
 from celeriac.cli.command_table import COMMANDS
 from support.paths import ROOT
 
+pytestmark = pytest.mark.slow
+
 _CODE = re.compile(r"^(`{3,}).*?^\1$", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\(([^)#\s:]*)(?:#([^)]*))?\)")
 

@@ -29,6 +29,8 @@ from support.console import serving
 from support.recipes import Recipe, contacts_file, files_of
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("page", ["outgoing-webhooks", "import-a-file", "billing-by-period"])
 def test_a_program_has_at_most_120_lines(page):

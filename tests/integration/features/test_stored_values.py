@@ -30,6 +30,8 @@ from celeriac.operations import FailureFilter
 from celeriac.testing import Sandbox
 from support.signers import make_signer
 
+pytestmark = pytest.mark.slow
+
 KEY = Fernet.generate_key()
 WAIT_S = 60
 

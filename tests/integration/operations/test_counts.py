@@ -20,6 +20,8 @@ from support.console import serving
 from support.counted import counts_of, send, working
 from support.waiting import WAIT_S, eventually
 
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
+
 STORES = [
     "sqlite",
     "redis",

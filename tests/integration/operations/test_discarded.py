@@ -26,6 +26,8 @@ from support.servers.ports import free_port
 from support.waiting import eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 DISCARDED = {
     "plain": {"expired": 11, "revoked": 1},
     "linked": {"expired": 1, "revoked": 1},

@@ -26,6 +26,8 @@ from support.deploy import url_of
 from support.memory_app import drain, plain_environment
 from support.waiting import WAIT_S
 
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
+
 __all__ = ["drain", "plain_environment"]
 
 on_sqlite = pytest.mark.parametrize("app", ["sqlite"], indirect=True)

@@ -14,6 +14,8 @@ from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
+
 QUEUE = "waiting"
 ACTIONS = {
     "delete": lambda operations, task_id: operations.queues.deleting(QUEUE, task_id).run(),

@@ -26,6 +26,8 @@ from support.console import serving
 from support.manual_worker import Shop, on_all_stores, shop
 from support.memory_app import plain_environment
 
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
+
 __all__ = ["plain_environment", "shop"]
 
 SHAPES: dict[str, Callable[[Shop], Any]] = {

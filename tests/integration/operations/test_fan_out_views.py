@@ -12,6 +12,8 @@ from support.apps.shop_jobs import make_app
 from support.databases import new_url
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def shop(request, tmp_path):

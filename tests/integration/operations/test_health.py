@@ -20,6 +20,8 @@ from support.apps.shop_jobs import make_app
 from support.console import NODE, serving, shop_on
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["sqlite", "redis", pytest.param("postgres", marks=pytest.mark.proof)])
 def url(request, tmp_path) -> str:
@@ -37,6 +39,7 @@ def status(app, capsys, *options: str) -> tuple[int, str, str]:
     return code, *capsys.readouterr()
 
 
+@pytest.mark.one_store
 def test_each_fault_is_reported_in_python_by_status_and_in_the_console(url, tmp_path, monkeypatch, capsys):
     with shop_on(tmp_path, url) as (app, worker), serving(console_app(app)) as client:
         assert warned(app) == {"no_scheduler": ["nightly"]}

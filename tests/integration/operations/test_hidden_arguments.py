@@ -16,6 +16,8 @@ from support.apps.shop_jobs import make_app
 from support.console import NODE, runs_of, serving, shop_on
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 SECRET = "s3cret, (it's]"
 
 

@@ -16,6 +16,8 @@ from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 VERDICTS = {
     "failure": Bury("failed: KeyError", by_task=True, error=ErrorSummary("KeyError", "'price'"), failed=True),
     "dead letter": Bury("given up"),

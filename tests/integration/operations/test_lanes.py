@@ -19,6 +19,8 @@ from support.console import serving
 from support.deploy import url_of
 from support.memory_app import plain_environment
 
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
+
 __all__ = ["plain_environment"]
 
 

@@ -14,6 +14,8 @@ from celeriac.worker.health import ConsumerStatus
 from support.apps.counted_jobs import make_app
 from support.large_stores import STORES, WEEK_S
 
+pytestmark = pytest.mark.slow
+
 
 def costs_of(store, app):
     counter = make_counter(app, app._celeriac.producer.broker, data_formats, imports_tasks=False)

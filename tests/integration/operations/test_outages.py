@@ -15,6 +15,8 @@ from support.apps.deploy_jobs import make_app
 from support.deploy import seed_failures, url_of
 from support.memory_app import plain_environment
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["plain_environment"]
 
 ORDERS = 6
@@ -33,6 +35,7 @@ def waiting(app: Celeriac) -> dict[str, int]:
     return {each.queue: each.ready for each in app.operations.queues.list(exact=True) if each.ready}
 
 
+@pytest.mark.proof_variants("move")
 @pytest.mark.parametrize("action", ["retry", "move", "delete"])
 @pytest.mark.parametrize(
     ("store", "stride_bytes"),

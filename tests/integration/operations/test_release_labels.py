@@ -19,6 +19,8 @@ from support.untidy.world import IDLE_QUEUES
 from support.waiting import eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 SOURCE = """
 from celeriac import Celeriac
 

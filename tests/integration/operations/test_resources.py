@@ -29,6 +29,8 @@ from support.servers.sql import sql
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 
 class Watched:
     """An app with a console, a webhook, and two monitors that check when they are told to."""
@@ -201,6 +203,7 @@ def test_a_read_only_database_is_announced(postgres_server, postgres_url, watch)
     watched.expect_end("store_failing", "broker")
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("store", ["postgres", "redis"])
 def test_a_login_that_may_only_read_gets_the_other_warnings_and_announces_none(store, request, make_redis, watch):
     server = make_redis() if store == "redis" else None

@@ -22,7 +22,9 @@ from celeriac.operations.resume import prepare_resume
 from support.manual_worker import Shop, on_all_stores, shop
 from support.memory_app import plain_environment
 from support.proof_size import sized
-from support.waiting import eventually
+from support.waiting import WAIT_S, eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
 
 __all__ = ["plain_environment", "shop"]
 
@@ -38,13 +40,13 @@ NESTED_VALUE = [[["a", [["b", ["c", "d"]], "e"]], "f"], "g"]
 def test_a_retry_resets_and_resumes_every_chord_around_the_task(shop):
     result = shop.start(nested(shop.s), "c")
     with pytest.raises(ChordError):
-        result.get(timeout=5)
+        result.get(timeout=WAIT_S)
     assert shop.preview("c").obstacle is None
     assert result.state == "FAILURE", "a preview changes nothing"
     shop.retry("c")
     assert {shop.app.AsyncResult(name).state for name in "cdefg"} == {"PENDING"}
     shop.work()
-    assert result.get(timeout=5) == NESTED_VALUE
+    assert result.get(timeout=WAIT_S) == NESTED_VALUE
     assert shop.succeeded == Counter("abcdefg")
 
 
@@ -62,7 +64,7 @@ def test_the_body_stays_failed_until_each_member_is_retried_and_its_errbacks_run
         assert result.state == "PENDING"
         shop.work()
         assert (result.state, shop.refunds) == (state, ["body", "body"])
-    assert result.get(timeout=5) == [["a", "b", "c"], "body"]
+    assert result.get(timeout=WAIT_S) == [["a", "b", "c"], "body"]
 
 
 @on_all_stores
@@ -73,7 +75,7 @@ def test_a_chord_that_is_still_open_waits_for_the_retry(shop):
     assert not shop.preview("a").has_run_errbacks
     shop.retry("a")
     shop.work()
-    assert (result.get(timeout=5), shop.refunds) == ([["a", "b"], "body"], [])
+    assert (result.get(timeout=WAIT_S), shop.refunds) == ([["a", "b"], "body"], [])
 
 
 def test_a_retry_waits_for_the_commit_of_a_chord_that_is_just_failing(shop, monkeypatch):
@@ -90,7 +92,7 @@ def test_a_retry_waits_for_the_commit_of_a_chord_that_is_just_failing(shop, monk
     operator.join()
     assert result.state == "PENDING"
     shop.work()
-    assert result.get(timeout=5) == [["a", "b"], "body"]
+    assert result.get(timeout=WAIT_S) == [["a", "b"], "body"]
 
 
 @on_all_stores
@@ -105,7 +107,7 @@ def test_a_late_second_operator_leaves_the_new_outcome(shop):
     shop.retry("d")
     shop.work()
     prepare_resume(shop.connections(), listed)
-    assert result.get(timeout=5) == NESTED_VALUE
+    assert result.get(timeout=WAIT_S) == NESTED_VALUE
 
 
 @on_all_stores
@@ -114,7 +116,7 @@ def test_a_task_that_was_added_to_a_chord_resumes_it(shop):
     shop.retry("added")
     assert result.state == "PENDING"
     shop.work()
-    assert sorted(result.get(timeout=5)[0]) == ["added", "adder"]
+    assert sorted(result.get(timeout=WAIT_S)[0]) == ["added", "adder"]
 
 
 @on_all_stores
@@ -124,7 +126,7 @@ def test_a_step_that_fails_before_a_group_in_a_header_fails_and_resumes_each_of_
     shop.retry("a")
     assert result.state == "PENDING"
     shop.work()
-    assert result.get(timeout=5) == [[[["a", "b"], ["a", "c"]], "d"], "body"]
+    assert result.get(timeout=WAIT_S) == [[[["a", "b"], ["a", "c"]], "d"], "body"]
 
 
 @pytest.mark.parametrize("shop", ["sqlite", "redis", "postgres"], indirect=True)
@@ -221,11 +223,11 @@ def test_a_chord_on_a_store_that_cannot_count_again_says_so(shop, tmp_path):
 def test_the_same_group_result_waits_for_a_retried_member(shop):
     result = shop.start(group(shop.s("a"), shop.s("b") | shop.s("c")), "b")
     with pytest.raises(KeyError):
-        result.get(timeout=5)
+        result.get(timeout=WAIT_S)
     shop.retry("b")
     assert not result.ready()
     shop.work()
-    assert result.get(timeout=5) == ["a", ["b", "c"]]
+    assert result.get(timeout=WAIT_S) == ["a", ["b", "c"]]
 
 
 def test_a_pickled_member_resumes_its_chord_although_the_console_cannot_reset_it(shop):
@@ -235,7 +237,7 @@ def test_a_pickled_member_resumes_its_chord_although_the_console_cannot_reset_it
     assert shop.preview("a").obstacle is None
     shop.app.operations.without_pickle.failures.retry("a")
     shop.work()
-    assert result.get(timeout=5) == [["a", "b"], "body"]
+    assert result.get(timeout=WAIT_S) == [["a", "b"], "body"]
 
 
 @pytest.mark.parametrize("shop", ["redis"], indirect=True)
@@ -264,7 +266,7 @@ def test_the_console_resets_pickled_results(shop):
     assert shop.app.operations.without_pickle.failures.retry("a").warnings == {}
     assert result.state == "PENDING"
     shop.work()
-    assert result.get(timeout=5) == [["a", "b"], "body"]
+    assert result.get(timeout=WAIT_S) == [["a", "b"], "body"]
 
 
 def test_a_large_message_resumes_its_chain_while_its_blob_exists(shop, tmp_path):
@@ -317,7 +319,7 @@ def run_at_random(shop: Shop, seed: int, failing_share: float) -> tuple[Any, Cou
             if len(some) == len(failed):
                 assert "FAILURE" not in {leaf.state for leaf in result.leaves()}, seed
         elif not commit:
-            return result.get(timeout=5), shop.succeeded.copy()
+            return result.get(timeout=WAIT_S), shop.succeeded.copy()
 
 
 @on_all_stores

@@ -33,6 +33,8 @@ from support.signers import make_signer
 from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
+
 __all__ = ["plain_environment"]
 
 SQL_STORES = ["sqlite", "postgres", "mariadb", "mysql"]

@@ -31,6 +31,8 @@ from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, stands_still
 
+pytestmark = pytest.mark.slow
+
 proof = pytest.mark.proof
 NODE = "watched@test"
 POOLS = ["prefork", "asyncio", "gevent", *(pytest.param(name, marks=proof) for name in ("threads", "solo", "eventlet"))]
@@ -224,6 +226,7 @@ def test_each_attempt_keeps_its_lines_however_it_ends(site, how, expected):
     assert all(run.pid and run.started_at <= run.ended_at for run in runs)
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize(
     "store", ["sqlite", "redis", *(pytest.param(each, marks=proof) for each in ("postgres", "mysql"))]
 )

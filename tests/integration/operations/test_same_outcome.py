@@ -16,6 +16,8 @@ from celeriac.operations import DeadLetterFilter, Operations
 from support.console import serving
 from support.memory_app import drain, plain_environment
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["drain", "plain_environment"]
 
 BEFORE = {

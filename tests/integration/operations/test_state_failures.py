@@ -27,6 +27,8 @@ from support.memory_app import plain_environment
 from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["plain_environment"]
 
 FAILED = Bury("failed: KeyError", by_task=True, error=ErrorSummary("KeyError", "'price'"), failed=True)
@@ -97,7 +99,7 @@ def test_a_retry_reaches_only_its_own_queue_with_its_routing_and_priority(rabbit
     queues = [Queue(name, exchange, "order.*", queue_arguments=arguments) for name in ("celery", "audit")]
     rabbit_vhost.declare("owners")
     urls = {"broker_url": rabbit_vhost.url(), "state_backend": f"sqlite:///{tmp_path}/state.db"}
-    with make_app(str(tmp_path), **urls, task_queues=queues) as app:
+    with make_app(str(tmp_path), **urls, task_queues=queues, broker_connection_timeout=WAIT_S) as app:
         assert not app._celeriac.producer.broker().take(["celery", "audit"], 1, 0)
         app._celeriac.producer.broker().stop_consuming(["celery", "audit"])
         options = {"exchange": "shop", "routing_key": "order.paid", "priority": 7, "user_id": rabbit_vhost.server.user}
@@ -184,6 +186,7 @@ def test_a_retry_waits_for_the_result_of_a_task_that_has_just_failed(tmp_path, m
         assert app.AsyncResult("order-0").state == "PENDING"
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("store", ["sqlite", "redis", "postgres"])
 def test_brokers_that_share_a_state_store_see_only_their_own_failures(request, tmp_path, store):
     state = {"state_backend": url_of(request, store, tmp_path)}

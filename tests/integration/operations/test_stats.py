@@ -24,6 +24,8 @@ from support.servers.ports import free_port
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def worker_on(folder: Path, url: str, *options: str, **environment: str) -> Iterator[tuple[Celeriac, Worker]]:
@@ -123,6 +125,7 @@ def test_top_lists_tasks_and_values(shop, capsys):
     assert "No run of misspelt" in capsys.readouterr().err
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("server", ["redis", "postgres"])
 def test_statistics_are_on_by_default_and_threads_have_cpu_time_but_no_memory(request, tmp_path, server):
     url = request.getfixturevalue("redis_url") if server == "redis" else new_url(request, server, tmp_path)
@@ -136,6 +139,7 @@ def test_statistics_are_on_by_default_and_threads_have_cpu_time_but_no_memory(re
         assert [(each.name, each.runs) for each in app.operations.stats.get("report").values] == [("acme", 2)]
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("server", ["sqlite", "redis", "postgres"])
 def test_the_wait_of_a_step_a_retry_and_an_own_id_counts_from_when_it_was_queued(request, tmp_path, server):
     url = f"sqlite:///{tmp_path}/c.db" if server == "sqlite" else request.getfixturevalue(f"{server}_url")

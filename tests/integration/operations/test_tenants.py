@@ -20,6 +20,8 @@ from support.console import serving
 from support.deploy import url_of
 from support.memory_app import plain_environment
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["plain_environment"]
 
 LONG = list(range(1000))

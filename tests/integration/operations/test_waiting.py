@@ -30,6 +30,8 @@ from support.reruns import never_rerun
 from support.signers import make_signer
 from support.waiting import WAIT_S, eventually
 
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
+
 __all__ = ["drain", "plain_environment"]
 
 STORES = [

@@ -21,6 +21,8 @@ from support.console import serving, shop_on
 from support.receivers import smtp_server, webhook_server
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 AT_ONCE_S = 1e-6
 
 

@@ -18,7 +18,7 @@ from support.console import serving, shop_on
 from support.databases import new_url
 from support.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.usefixtures("_generous_wait")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("_generous_wait"), pytest.mark.one_store]
 
 
 @pytest.fixture

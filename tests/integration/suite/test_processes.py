@@ -10,6 +10,8 @@ from support.processes import run_python, start_python
 from support.waiting import eventually
 from support.workers import is_alive
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import atexit, os, sys, time
 atexit.register(print, "exit handler")

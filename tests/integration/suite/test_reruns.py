@@ -8,6 +8,8 @@ import pytest
 from support.paths import ROOT
 from support.processes import run_python
 
+pytestmark = pytest.mark.slow
+
 PLANTED = """
 import os
 from pathlib import Path
@@ -45,6 +47,7 @@ def process_count(root: Path) -> int:
     return len(set((root / "runs-0").read_text().split()))
 
 
+@pytest.mark.proof  # it starts pytest eleven times
 def test_three_chance_failures_are_green_and_reported_with_their_evidence(tmp_path):
     run = run_planted(tmp_path, "-p", "xdist.plugin", "-n1", count=3)
     assert run.returncode == 0, run.stdout
@@ -67,6 +70,7 @@ RED = {
 }
 
 
+@pytest.mark.proof_variants("rerun|four|simulation|clean-up")
 @pytest.mark.parametrize(("planted", "runs", "reason"), RED.values(), ids=RED)
 def test_other_failures_stay_red(tmp_path, planted, runs, reason):
     run = run_planted(tmp_path, **planted)

@@ -12,6 +12,8 @@ import pytest
 from support.paths import ROOT
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 
 def run_pytest(folder: Path, plugin: str = "celeriac.contrib.pytest") -> str:
     """Named, the plugin is there in an environment that was installed before it was; and no others cost time."""
@@ -114,6 +116,7 @@ def test_none(celery_app, celery_worker, celery_session_worker):
     assert "1 passed" in run_pytest(tmp_path)
 
 
+@pytest.mark.proof
 def test_five_hundred_tests_each_get_a_fresh_sandbox(tmp_path: Path):
     (tmp_path / "shop.py").write_text("""
 from celeriac import Celeriac, chain

@@ -14,6 +14,8 @@ from celeriac.exceptions import BrokerRejected
 from celeriac.testing import Sandbox
 from support.servers.sql import sql
 
+pytestmark = pytest.mark.slow
+
 INSERT = sa.text("INSERT INTO orders VALUES (:id)")
 TAKE = sa.text("DELETE FROM orders RETURNING id")
 SCRIPTS = {

@@ -5,7 +5,10 @@ import pytest
 from celeriac._core.system.processes import FORK_IS_SAFE
 from support.processes import run_python
 
-pytestmark = pytest.mark.skipif(not FORK_IS_SAFE, reason="a test worker forks only where that is safe")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not FORK_IS_SAFE, reason="a test worker forks only where that is safe"),
+]
 
 TESTS = """
 import os, sys, pytest

@@ -10,7 +10,7 @@ from celeriac.testing import start_worker
 from support.processes import run_python
 from support.waiting import WAIT_S, eventually
 
-pytestmark = pytest.mark.not_macos("a test worker is not forked there")
+pytestmark = [pytest.mark.slow, pytest.mark.not_macos("a test worker is not forked there")]
 
 
 @pytest.fixture

@@ -28,6 +28,8 @@ from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 HERE = Path(__file__).parent
 APP = HERE / "stored_shop.py"
 VERSIONS = sorted(app.parent.name for app in HERE.glob(f"*/{APP.name}"))

@@ -21,6 +21,8 @@ from integration.web.conftest import WAIT_S, probed_worker
 from support.paths import ROOT
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 TOKEN = "test-token"
 WAIT = {"wait": min(WAIT_S, 300)}
 NODE_CLIENT = ROOT / "examples" / "gateway" / "call.mjs"

@@ -26,6 +26,8 @@ from celeriac.web.gateway import gateway_app
 from celeriac.web.security import Access
 from support.waiting import eventually, limit_s
 
+pytestmark = pytest.mark.slow
+
 
 class Status(enum.Enum):  # the gateway has a schema of this name too
     OPEN = "open"

@@ -12,6 +12,8 @@ from support.deploy import url_of
 from support.waiting import eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 
 def metric(site, name, **labels):
     families = text_string_to_metric_families(site.probes.get("/metrics").text)
@@ -121,6 +123,7 @@ def test_metrics_on_other_brokers_and_pools(tmp_path, request, server, pool):
         assert codes(site) == (200, 200)
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("server", ["sqlite", "redis"])
 def test_a_rate_limited_backlog_is_not_reported_as_a_stall(request, tmp_path, server):
     with probed_worker(tmp_path, url=url_of(request, server, tmp_path)) as site:

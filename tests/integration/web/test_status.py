@@ -21,6 +21,8 @@ from celeriac.web.status import read_status
 from integration.web.conftest import WAIT_S
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 PACKING = {"done": 1, "total": 4, "percent": 25.0, "message": "packing"}
 DJANGO_SITE = """
 import json, sys

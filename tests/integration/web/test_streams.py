@@ -15,6 +15,8 @@ from celeriac.web.asgi import status_app
 from support.console import serving
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 END = ("end", "end", {"status": "SUCCESS"})
 
 

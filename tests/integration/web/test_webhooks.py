@@ -16,6 +16,8 @@ from celeriac.worker.control.snapshot import registered_lines
 from integration.web.conftest import WAIT_S
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def webhooks():

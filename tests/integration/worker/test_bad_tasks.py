@@ -18,6 +18,8 @@ from support.reruns import never_rerun
 from support.waiting import eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., Worker]
 
 
@@ -90,6 +92,7 @@ def test_a_soft_limit_that_expires_before_the_body_starts_still_fails_the_task(j
             result.get(timeout=10)
 
 
+@pytest.mark.proof
 def test_a_soft_limit_during_a_send_does_not_leave_the_store_locked(jobs: ModuleType, start: Start) -> None:
     start("-c", "2")
     results = [jobs.send_until_limited.delay() for _ in range(12)]

@@ -20,6 +20,8 @@ from support.untidy.world import IDLE_QUEUES
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, lines
 
+pytestmark = pytest.mark.slow
+
 ORDERS = Queue("orders", Exchange("shop"), "order.new")
 
 
@@ -156,6 +158,8 @@ def test_the_graph_of_workers_shows_the_running_one(site):
     assert drawn.stdout.count('label="Slot') == 2 + 100, "two processes, and the slots for coroutines"
 
 
+@pytest.mark.one_store
+@pytest.mark.proof_variants("sqlite")
 def test_a_message_consumer_acknowledges_buries_and_hands_back(tmp_path, broker_url):
     with started(tmp_path, "-c", "1", url=broker_url) as site:
         for body in ("bad", "kept", {"sku": 7}):

@@ -15,6 +15,8 @@ from support.paths import APPS
 from support.proof_size import sized
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 _CANDIDATES = 4
 _IN_CI = [("redis", 319, "terminate")]
 _IN_PROOF = [

@@ -16,6 +16,8 @@ from support.processes import with_sitecustomize
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 SKEW_S = 3600
 
 _JOBS = """
@@ -31,6 +33,7 @@ def retried(self, countdown):
 _SKEWED = "import time; real = time.time; time.time = lambda: real() + {}"
 
 
+@pytest.mark.proof_variants("postgres")
 @pytest.mark.parametrize(
     ("store", "ahead_s"),
     [

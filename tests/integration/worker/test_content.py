@@ -13,6 +13,8 @@ from celeriac.exceptions import ContentDisallowed
 from support.waiting import eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 from celeriac import Celeriac
 
@@ -68,6 +70,7 @@ def test_every_serializer_that_is_listed_works_from_call_to_result(site: Site) -
         app.send_task("t.fail").get(timeout=10)
 
 
+@pytest.mark.proof_variants("yaml|msgpack")
 @pytest.mark.parametrize("serializer", ["pickle", "yaml", "msgpack"])
 def test_results_are_read_by_the_list_of_results_which_need_not_be_that_of_messages(
     site: Site, serializer: str

@@ -11,6 +11,8 @@ from celeriac import Celeriac
 from support.waiting import SCALE
 from support.workers import running
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module", params=["prefork", "solo"])
 def app(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Celeriac]:

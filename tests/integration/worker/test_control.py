@@ -23,6 +23,8 @@ from support.reruns import never_rerun
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Site, Worker, children_of, is_alive, lines, name_of, stop_between_writes
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., Worker]
 Pair = tuple[Worker, Worker]
 
@@ -240,6 +242,7 @@ def test_the_steps_behind_a_revoked_step_of_unknown_name_are_revoked(jobs: Modul
     assert broker.admin.dead(None, 10) == []
 
 
+@pytest.mark.proof_variants("solo")
 @pytest.mark.parametrize("pool", ["--pool=prefork", "--pool=threads", "--pool=solo", "--single-process"])
 def test_a_terminated_or_expired_task_is_logged_as_revoked(jobs: ModuleType, start: Start, pool: str) -> None:
     worker = start("-c", "1", "-l", "info", pool)

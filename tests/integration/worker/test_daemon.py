@@ -24,6 +24,8 @@ from support.processes import run_python
 from support.waiting import WAIT_S, eventually
 from support.workers import is_alive, lines, running
 
+pytestmark = pytest.mark.slow
+
 # Root's access to files survives setuid and exec, so the interpreter and the app may be in private directories.
 KEEP_ACCESS = """
 if os.geteuid() == 0:

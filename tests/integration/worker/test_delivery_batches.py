@@ -14,6 +14,8 @@ from support.paths import APPS
 from support.waiting import eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 CALLS = 150
 TASKS = ("stored", "stored", "ignored", "ignored", "ignored", "hooked", "awaited")
 OUTCOMES = ("return",) * 12 + ("raise", "retry", "ignore", "reject", "unencodable")
@@ -72,6 +74,7 @@ def _trace_of(site, task_id, notes, log, listener):
     return repr([result.state, result.result, lines, events, [note for note in notes if note[0] == task_id]])
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.proof) for seed in range(1, 6))])
 @pytest.mark.parametrize(
     ("options", "has_receivers"),

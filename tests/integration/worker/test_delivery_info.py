@@ -8,6 +8,8 @@ from celeriac import Celeriac, Exchange, Queue
 from celeriac.testing import start_worker
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["sqlite", "redis_url", "rabbit_url"])
 def broker_url(request, tmp_path):

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from contextlib import closing
 
+import pytest
+
 from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, folder, jobs
+
+pytestmark = pytest.mark.slow
 
 __all__ = ["folder", "jobs"]
 

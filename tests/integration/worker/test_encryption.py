@@ -29,6 +29,8 @@ from support.servers.ports import free_port
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 SECRET = "4242-planted-9797"
 SCHEDULED = "5151-scheduled-8686"
 """An argument of a periodic task, which is visible only in the state store."""
@@ -156,6 +158,7 @@ def pages_of(app, ids):
     return {path: page.text for path, page in pages.items()}
 
 
+@pytest.mark.proof_variants("redis")
 @pytest.mark.parametrize(
     ("store", "of_worker"),
     [

@@ -340,6 +340,7 @@ def theirs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EndingSite]:
     server.kill()
 
 
+@pytest.mark.slow_variants("^(?!prefork-|threads-)")
 @pytest.mark.parametrize("cell", list(cells()))
 def test_a_task_ends_as_the_table_says(ours: EndingSite, cell: Cell) -> None:
     with ours.isolating_failure():

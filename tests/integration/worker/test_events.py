@@ -20,6 +20,8 @@ from support.paths import APPS
 from support.waiting import eventually
 from support.workers import Site, Worker
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., Worker]
 
 

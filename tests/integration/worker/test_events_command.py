@@ -22,6 +22,8 @@ from celeriac._core.control.messages import control_topic, decode_request
 from support.paths import APPS
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 Watch = Callable[..., "Watching"]
 
 

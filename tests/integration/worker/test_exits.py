@@ -15,6 +15,8 @@ from support.reruns import never_rerun
 from support.waiting import SCALE, eventually
 from support.workers import Worker, lines, running
 
+pytestmark = pytest.mark.slow
+
 KINDS = ["SystemExit", "MemoryError", "KeyboardInterrupt", "GeneratorExit", "CancelledError", "RecursionError"]
 
 

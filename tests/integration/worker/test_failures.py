@@ -21,6 +21,8 @@ from support.paths import APPS
 from support.waiting import eventually, limit_s
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 SOURCE = APPS / "failing_jobs.py"
 # How the task fails -> the exception, and the comment on the line that the summary names.
 WAYS = {

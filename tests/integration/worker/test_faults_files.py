@@ -7,6 +7,8 @@ import pytest
 from support.scenarios import faults
 from support.scenarios.stage import Stage, empty_stage, inspector
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["empty_stage", "inspector"]
 
 

@@ -8,6 +8,8 @@ from support.scenarios import faults
 from support.scenarios.stage import Stage, empty_stage, inspector
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["empty_stage", "inspector"]
 
 
@@ -35,6 +37,7 @@ def test_leases_are_renewed_across_jumps_of_the_wall_clock(stage: Stage) -> None
     faults.clock_jumps_do_no_harm(stage, jumps=[7200, -7200, 43200], lease_s=1, task_s=1.5 * SCALE)
 
 
+@pytest.mark.proof_variants("idle|all")
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("loaded", [False, True], ids=["idle", "loaded"])
 @pytest.mark.parametrize("victim", ["child", "node", "main", "all"])

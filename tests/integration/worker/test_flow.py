@@ -17,6 +17,8 @@ from support.reruns import never_rerun
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Worker, is_alive, lines
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., Worker]
 
 

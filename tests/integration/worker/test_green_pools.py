@@ -20,6 +20,8 @@ from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 POOLS = ["gevent", "eventlet"]
 
 
@@ -231,6 +233,7 @@ def note_patch(**_):
 """
 
 
+@pytest.mark.proof_variants("eventlet")
 @pytest.mark.parametrize("pool", POOLS)
 @pytest.mark.parametrize("pools", ["prefork,{}", pytest.param("{},prefork", marks=pytest.mark.proof)])
 def test_only_the_green_child_started_by_exec_is_patched_before_its_import(tmp_path, pool, pools):

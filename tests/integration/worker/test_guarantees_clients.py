@@ -9,7 +9,7 @@ import pytest
 from support.scenarios import clients
 from support.scenarios.stage import Stage, empty_stage, inspector, on_all_stores
 
-pytestmark = pytest.mark.never_rerun
+pytestmark = [pytest.mark.slow, pytest.mark.never_rerun]
 
 __all__ = ["empty_stage", "inspector"]
 

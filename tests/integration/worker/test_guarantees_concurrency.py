@@ -7,7 +7,7 @@ import pytest
 from support.scenarios import concurrency
 from support.scenarios.stage import Stage, empty_stage, inspector
 
-pytestmark = pytest.mark.never_rerun
+pytestmark = [pytest.mark.slow, pytest.mark.never_rerun]
 
 __all__ = ["empty_stage", "inspector"]
 

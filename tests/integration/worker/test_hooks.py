@@ -19,6 +19,8 @@ from support.processes import run_python
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 START = ["task_prerun", "before_start"]
 END = ["after_return", "task_postrun"]
 PUBLISH = ["before_task_publish", "after_task_publish", "task_sent"]
@@ -81,6 +83,7 @@ def site(tmp_path: Path, database_url: str, database: psycopg.Connection) -> Ite
         yield site
 
 
+@pytest.mark.proof_variants("^(solo|threads|eventlet)$")
 @pytest.mark.parametrize(
     "pool", ["prefork", "solo", "threads", "threads with one loop", "asyncio", "gevent", "eventlet"]
 )

@@ -16,6 +16,8 @@ from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, Worker, lines
 
+pytestmark = pytest.mark.slow
+
 proof = pytest.mark.proof
 STORES = ["sqlite", "redis", "postgres"]
 MAINLY_REDIS = ["redis", pytest.param("sqlite", marks=proof), pytest.param("postgres", marks=proof)]
@@ -141,6 +143,7 @@ def test_a_backlog_delays_no_other_tenant_and_a_deleted_one_leaves_no_delay(clus
     assert lines(tmp_path / "mail").count("flood") < 1000
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("cluster", STORES, indirect=True)
 def test_urgent_tasks_go_first_and_ordered_ones_by_age_among_the_others(default_priority, cluster, tmp_path):
     jobs, start = cluster

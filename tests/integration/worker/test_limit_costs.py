@@ -13,6 +13,8 @@ from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def jobs(redis_url, tmp_path, monkeypatch):

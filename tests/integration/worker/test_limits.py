@@ -17,6 +17,8 @@ from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, lines
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def cluster(broker_url, tmp_path, monkeypatch, request):
@@ -56,6 +58,7 @@ def most_at_once(notes):
     return max(accumulate(1 if note.startswith("+") else -1 for note in notes))
 
 
+@pytest.mark.one_store
 def test_an_override_prevails_over_a_rate_from_remote_control(cluster):
     jobs, start = cluster
     start(1)
@@ -65,6 +68,7 @@ def test_an_override_prevails_over_a_rate_from_remote_control(cluster):
         result.get(WAIT_S)
 
 
+@pytest.mark.proof_variants("rabbit")
 def test_limits_hold_and_other_tasks_pass(cluster, tmp_path):
     jobs, start = cluster
     hourly = [jobs.hourly.delay(n) for n in range(30)]

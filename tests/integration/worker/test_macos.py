@@ -22,6 +22,8 @@ from support.processes import run_python
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import os, sys, threading, time
 from celeriac import Celeriac, bootsteps
@@ -106,6 +108,7 @@ def result_of(mac: Site, task: str) -> Any:
     return ask(mac, f"app.send_task('mac.{task}').get(timeout={WAIT_S})")
 
 
+@pytest.mark.proof_variants("gevent")
 @pytest.mark.parametrize(
     "pool",
     ["solo", "gevent", *(pytest.param(pool, marks=proof) for pool in ("prefork", "threads", "asyncio", "eventlet"))],

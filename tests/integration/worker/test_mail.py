@@ -20,6 +20,8 @@ from support.servers.tls import Authority
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 TASKS = """
 import os
 from celeriac import Celeriac

@@ -23,6 +23,8 @@ from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, is_alive, lines, name_of
 
+pytestmark = pytest.mark.slow
+
 START = ["import", "worker_init", "worker_process_init", "worker_ready"]
 LIFE = [*START, "worker_shutting_down", "worker_shutdown"]
 
@@ -68,6 +70,7 @@ def life_of(pid: object) -> list[str]:
     return [line.split()[0] for line in lines(Path("life")) if line.endswith(f" {pid}")]
 
 
+@pytest.mark.proof_variants("(solo|gevent)-program|(threads|eventlet)-command")
 @both_starts
 @pools("solo", "threads", "gevent", "eventlet")
 @in_main
@@ -117,6 +120,7 @@ def test_a_segmentation_fault_is_survived_and_counted(app, start, pool):
     assert not Path("pid").exists()
 
 
+@pytest.mark.proof_variants("program")
 @both_starts
 @pools("solo")
 @in_main
@@ -147,6 +151,7 @@ def test_a_task_that_ignores_a_cold_shutdown_returns_to_the_queue(app, start, po
     assert waiting.crashes == 0
 
 
+@pytest.mark.proof_variants("program")
 @both_starts
 @pools("threads")
 @in_main
@@ -264,6 +269,7 @@ def test_no_process_outlives_a_worker_that_is_killed(app, start, victim, is_prog
     eventually(lambda: not any(map(is_alive, tree)))
 
 
+@pytest.mark.proof_variants("program")
 @both_starts
 @pools("threads")
 def test_tasks_do_not_outlive_the_node_that_held_their_leases(app, start, pool, is_program):
@@ -319,6 +325,7 @@ def test_a_detached_worker_has_a_launcher_too(app, tmp_path):
     assert not (tmp_path / "pid").exists()
 
 
+@pytest.mark.proof_variants("^(start|stop|worker_shutting_down)-prefork|^worker_(ready|shutdown)-threads")
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 @pytest.mark.parametrize("where", ["start", "worker_ready", "worker_shutting_down", "stop", "worker_shutdown"])
 def test_the_worker_exits_with_the_code_that_user_code_asks_for(start, pool, where):

@@ -17,6 +17,8 @@ from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, lines
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["sqlite", "redis", "postgres"])
 def cluster(tmp_path, monkeypatch, request):

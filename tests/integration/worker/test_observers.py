@@ -16,6 +16,8 @@ from celeriac.worker.node import build
 from celeriac.worker.observers.base import NodeObserver
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 class Recorder(NodeObserver):
     def __init__(self):

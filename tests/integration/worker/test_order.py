@@ -12,6 +12,8 @@ from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("kind", ["redis", "sqlite"])
 def test_a_backlog_keeps_its_order_while_a_coroutine_behind_it_is_found(

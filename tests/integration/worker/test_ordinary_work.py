@@ -18,6 +18,8 @@ from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, Worker
 
+pytestmark = pytest.mark.slow
+
 LEASE_S = 1.5 * SCALE
 SHORT_LEASE = ("--", f"worker_lease_s={LEASE_S}")
 
@@ -68,6 +70,7 @@ def test_a_task_that_kills_its_worker_at_once_becomes_a_dead_letter_and_its_neig
     assert all(f"(attempt {attempt})" in logs for attempt in attempts[1:])
 
 
+@pytest.mark.one_store
 def test_an_idle_worker_that_has_run_one_short_task_is_not_taken_for_dead(site: Site):
     worker = site.start_worker("-c", "1", *SHORT_LEASE)
     time.sleep(LEASE_S / 2)  # it has renewed its lease as an idle worker
@@ -83,6 +86,7 @@ def test_an_idle_worker_that_has_run_one_short_task_is_not_taken_for_dead(site: 
     assert "lease" not in worker.output()
 
 
+@pytest.mark.proof_variants("sqlite|postgres")
 def test_a_countdown_does_not_wait_for_the_last_task_of_a_stopping_worker(site: Site):
     old_worker = site.start_worker("-c", "2", "-n", "old@test")
     last_task = site.send("hold", "last")
@@ -99,7 +103,11 @@ def test_a_countdown_does_not_wait_for_the_last_task_of_a_stopping_worker(site: 
 @pytest.mark.alone
 @pytest.mark.clean_store("an unused pool on RabbitMQ and a long transaction on PostgreSQL are known to delay tasks")
 @pytest.mark.parametrize("countdown_s", [1, 2])
-def test_countdowns_start_on_time_although_workers_are_often_full(site: Site, countdown_s: int):
+def test_countdowns_start_on_time_although_workers_are_often_full(request, site: Site, countdown_s: int):
+    if site.url.startswith("amqp") and countdown_s == 1:
+        reason = "the task waits in a worker, which may be full when it is due (ADR 81)"
+        request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=False))
+
     for number in range(3):
         site.start_worker("-c", "1", "-n", f"w{number}@test")
     chance = random.Random(1)

@@ -15,6 +15,8 @@ from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("server", "pool"),

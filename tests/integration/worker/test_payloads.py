@@ -28,7 +28,7 @@ from support.mutations import examples, mutated_json
 from support.waiting import eventually
 from support.workers import Site
 
-pytestmark = [pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(180)]
 
 PROGRAM = """
 import time
@@ -142,6 +142,8 @@ def told(name: str, headers: dict[str, Any] | None = None, **changes: Any) -> Me
     return replace(sent, **changes)
 
 
+@pytest.mark.one_store
+@pytest.mark.proof_variants("sqlite")
 def test_hostile_messages_are_dead_letters_with_their_reason_and_others_are_run(
     make_site: Callable[..., Site], addresses: dict[str, str]
 ) -> None:
@@ -164,6 +166,8 @@ def test_hostile_messages_are_dead_letters_with_their_reason_and_others_are_run(
     assert "WorkerLostError" not in site.worker.output()
 
 
+@pytest.mark.one_store
+@pytest.mark.proof_variants("redis")
 def test_large_arguments_and_results_go_by_way_of_their_own_store(
     make_site: Callable[..., Site], addresses: dict[str, str], tmp_path: Path
 ) -> None:

@@ -12,7 +12,7 @@ from celeriac.exceptions import WorkerLostError
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, is_alive, lines
 
-pytestmark = pytest.mark.never_rerun
+pytestmark = [pytest.mark.slow, pytest.mark.never_rerun]
 
 
 def test_tasks_of_a_killed_asyncio_child_complete_in_another_child(site: Site) -> None:
@@ -29,6 +29,7 @@ def test_tasks_of_a_killed_asyncio_child_complete_in_another_child(site: Site) -
     assert first not in {value[1] for value in values}
 
 
+@pytest.mark.proof_variants("options1")
 @pytest.mark.parametrize("options", [("-c", "1"), ("-P", "threads,asyncio", "-c", "4")])
 def test_running_tasks_of_a_killed_node_complete(site: Site, options: tuple[str, ...]) -> None:
     worker = site.start_worker(*options)
@@ -57,6 +58,7 @@ def test_a_killed_worker_leaves_no_child_and_another_completes_its_tasks(site: S
     assert [result.get(timeout=WAIT_S)[0] for result in results] == list(range(50))
 
 
+@pytest.mark.proof_variants("options0")
 @pytest.mark.parametrize(("options", "kind"), [(("-P", "asyncio"), "async"), (("-P", "threads", "-c", "8"), "sync")])
 def test_a_poisonous_task_is_a_dead_letter_and_its_neighbours_complete(
     site: Site, options: tuple[str, ...], kind: str

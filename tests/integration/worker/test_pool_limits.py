@@ -21,6 +21,8 @@ from support.paths import APPS
 from support.waiting import SCALE, eventually, limit_s
 from support.workers import Site, lines
 
+pytestmark = pytest.mark.slow
+
 _ENFORCED_S = 15.0
 """A limit of a second, one more for a body that resists, five for its neighbours, and what a slow machine takes."""
 
@@ -149,6 +151,7 @@ def test_terminating_with_sigusr1_raises_the_error_of_the_soft_limit(played: Pla
     assert result.result == "cleaned up"
 
 
+@pytest.mark.proof_variants("threads of asyncio")
 def test_a_running_task_that_sleeps_is_terminated(played: Played) -> None:
     neighbours = played.neighbours()
     result = played.begin("sleeping")

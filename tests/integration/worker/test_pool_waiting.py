@@ -11,10 +11,13 @@ from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, TimeLim
 from support.waiting import SCALE, eventually
 from support.workers import Site, lines
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 40 * SCALE
 ONE_SLOT = [("-P", "prefork", "-c", "1"), ("-P", "threads", "-c", "1"), ("-P", "asyncio", "-c", "1")]
 
 
+@pytest.mark.proof_variants("^sync-options[12]|async-options[01]")
 @pytest.mark.parametrize("options", ONE_SLOT)
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_parents_three_levels_deep_complete_with_one_slot(site: Site, options: tuple[str, ...], kind: str) -> None:
@@ -25,6 +28,7 @@ def test_parents_three_levels_deep_complete_with_one_slot(site: Site, options: t
     assert site.send("add", 1, 1).get(timeout=WAIT_S) == 2
 
 
+@pytest.mark.proof_variants("options[12]")
 @pytest.mark.parametrize("options", ONE_SLOT)
 def test_many_parents_wait_at_once(site: Site, options: tuple[str, ...]) -> None:
     site.start_worker(*options)
@@ -46,6 +50,7 @@ def test_a_child_of_another_pool_is_waited_for(site: Site) -> None:
     assert site.send("many_children", 3).get(timeout=WAIT_S) == 6
 
 
+@pytest.mark.proof_variants("^sync-options[12]|async-options[01]")
 @pytest.mark.parametrize("options", ONE_SLOT)
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_a_parent_that_waits_for_ever_meets_its_limit(site: Site, options: tuple[str, ...], kind: str) -> None:
@@ -61,6 +66,7 @@ def test_a_parent_that_waits_for_ever_meets_its_limit(site: Site, options: tuple
     assert site.send("add", 1, 1).get(timeout=WAIT_S) == 2
 
 
+@pytest.mark.proof_variants("^sync-options[12]|async-options[01]")
 @pytest.mark.parametrize("options", ONE_SLOT)
 @pytest.mark.parametrize("kind", ["sync", "async"])
 def test_a_parent_that_waits_is_terminated(site: Site, options: tuple[str, ...], kind: str) -> None:
@@ -73,6 +79,7 @@ def test_a_parent_that_waits_is_terminated(site: Site, options: tuple[str, ...],
     assert site.send("add", 1, 1).get(timeout=WAIT_S) == 2
 
 
+@pytest.mark.proof_variants("^sync-options[12]|async-options[01]")
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("options", ONE_SLOT)
 @pytest.mark.parametrize("kind", ["sync", "async"])

@@ -11,6 +11,8 @@ from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, lines
 
+pytestmark = pytest.mark.slow
+
 
 def test_functions_and_coroutines_share_one_worker(site: Site) -> None:
     worker = site.start_worker("-c", "2")
@@ -61,6 +63,7 @@ def test_every_pool_runs_functions_and_coroutines(site: Site, options: tuple[str
     assert worker.stop() == 0
 
 
+@pytest.mark.proof_variants("^(prefork,asyncio|asyncio,prefork)")
 @pytest.mark.parametrize("words", ["prefork,asyncio", "threads,asyncio", "asyncio,prefork", "prefork,threads,asyncio"])
 def test_pools_that_were_chosen_are_started_and_the_first_is_the_default(site: Site, words: str) -> None:
     worker = site.start_worker("-P", words, "-c", "1")
@@ -110,6 +113,7 @@ def test_each_of_a_hundred_interleaved_coroutines_sees_its_own_request(site: Sit
     assert all(result.get(timeout=60 * SCALE) for result in results)
 
 
+@pytest.mark.proof_variants("options1")
 @pytest.mark.parametrize("options", [("-P", "threads", "-c", "20"), ("-P", "asyncio")])
 def test_each_of_many_threads_sees_its_own_request(site: Site, options: tuple[str, ...]) -> None:
     site.start_worker(*options)
@@ -118,6 +122,7 @@ def test_each_of_many_threads_sees_its_own_request(site: Site, options: tuple[st
     assert all(result.get(timeout=60 * SCALE) for result in results)
 
 
+@pytest.mark.proof_variants("options[01]")
 @pytest.mark.parametrize("options", [("-c", "1"), ("-P", "threads", "-c", "2"), ("-P", "asyncio")])
 def test_a_coroutine_retries_reports_and_sends(site: Site, options: tuple[str, ...]) -> None:
     site.start_worker(*options)
@@ -135,6 +140,7 @@ def test_a_coroutine_retries_reports_and_sends(site: Site, options: tuple[str, .
     assert site.app.AsyncResult(sent).get(timeout=WAIT_S) == 5
 
 
+@pytest.mark.proof_variants("options[12]")
 @pytest.mark.parametrize("options", [("-P", "asyncio", "-c", "3"), ("-P", "asyncio"), ("-c", "1")])
 def test_a_child_of_many_slots_is_replaced_after_its_number_of_tasks(site: Site, options: tuple[str, ...]) -> None:
     kind = "sync" if "3" in options else "async"
@@ -224,6 +230,7 @@ def test_a_second_signal_ends_a_worker_full_of_coroutines_at_once(site: Site) ->
     assert [result.get(timeout=WAIT_S) for result in long] == ["second"] * 20
 
 
+@pytest.mark.proof_variants("options[23]")
 @pytest.mark.parametrize(
     ("options", "kind"),
     [

@@ -18,6 +18,8 @@ from support.processes import with_sitecustomize
 from support.waiting import SCALE, eventually
 from support.workers import is_alive, lines, running
 
+pytestmark = pytest.mark.slow
+
 # CPython defines each of these only if the C headers that it was built against do.
 SITECUSTOMIZE = """
 import fcntl, os, pathlib, select, signal
@@ -58,6 +60,7 @@ def hiding(folder: Path, program: str) -> dict[str, str]:
     return with_sitecustomize(folder, program, keeps_system=False)
 
 
+@pytest.mark.proof_variants("redis|rabbit")
 @pytest.mark.never_rerun
 def test_without_linux_a_killed_worker_ends_and_its_task_runs_again(tmp_path: Path, broker_url: str) -> None:
     environment = hiding(tmp_path, SITECUSTOMIZE + NOT_LINUX)
@@ -77,6 +80,7 @@ def test_without_linux_a_killed_worker_ends_and_its_task_runs_again(tmp_path: Pa
             assert "Traceback" not in worker.output() + second.output()
 
 
+@pytest.mark.proof_variants("rabbit")
 @pytest.mark.parametrize(("broker_url", "pools"), CASES, indirect=["broker_url"])
 def test_a_worker_runs_without_optional_names(tmp_path: Path, broker_url: str, pools: str) -> None:
     environment = hiding(tmp_path, SITECUSTOMIZE)

@@ -15,6 +15,8 @@ from support.paths import APPS
 from support.waiting import eventually, limit_s
 from support.workers import Site, lines
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = limit_s(20)
 proof = pytest.mark.proof
 

@@ -4,6 +4,8 @@ import pytest
 
 from support.projects import SampleProject
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 import asyncio, sys, time
 from celeriac import Celeriac

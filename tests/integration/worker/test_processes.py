@@ -20,6 +20,8 @@ from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Worker, children_of, is_alive, lines, running
 
+pytestmark = pytest.mark.slow
+
 Running = tuple[Celeriac, Worker]
 adopts_orphans = pytest.mark.not_macos("a process cannot adopt orphans there")
 _REGIONAL = """

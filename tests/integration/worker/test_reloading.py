@@ -13,6 +13,8 @@ from celeriac import Celeriac
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import time
 from pathlib import Path

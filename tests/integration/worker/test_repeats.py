@@ -25,7 +25,7 @@ from support.servers.vhosts import vhosts_of
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, lines, stop_between_writes
 
-pytestmark = pytest.mark.never_rerun
+pytestmark = [pytest.mark.never_rerun, pytest.mark.slow_variants("classic|quorum")]
 
 
 class RepeatSite(Site):
@@ -127,6 +127,7 @@ def assert_worker_loss_is_logged(site: RepeatSite, task_id: str) -> None:
     assert logged in (sure, [f"Task hold[ID] may have run before (attempt 2): {reason}"])
 
 
+@pytest.mark.proof_variants("redis|quorum")
 def test_a_first_run_is_attempt_one_and_no_warning(site: RepeatSite):
     site.live_worker()
     result = site.send_noted("step")
@@ -134,12 +135,14 @@ def test_a_first_run_is_attempt_one_and_no_warning(site: RepeatSite):
     assert site.warnings(result.id) == []
 
 
+@pytest.mark.proof_variants("sqlite|quorum")
 def test_a_task_that_waited_for_a_limit_is_not_marked_as_redelivered(site: RepeatSite):
     site.live_worker()
     results = [site.send_noted("limited") for _ in range(30)]  # the worker holds only those of the next two seconds
     assert [result_of(result) for result in results] == [False] * 30
 
 
+@pytest.mark.proof_variants("quorum")
 def test_a_killed_child_is_logged_and_a_retry_counts_from_one_again(site: RepeatSite):
     site.live_worker()
     result = site.send_noted("die_then_retry")
@@ -181,6 +184,7 @@ def test_a_killed_worker_is_logged_and_its_at_most_once_task_is_not_repeated(sit
     assert (site.runs(once.id), once.state) == ([(1, 0)], "PENDING")
 
 
+@pytest.mark.proof_variants("sqlite|quorum")
 def test_a_lost_lease_is_logged_by_both_workers(site: RepeatSite):
     victim = site.live_worker()
     node = victim.node
@@ -201,6 +205,7 @@ def test_a_lost_lease_is_logged_by_both_workers(site: RepeatSite):
     assert any("(attempt 2): " in line for line in site.warnings(result.id))
 
 
+@pytest.mark.proof_variants("redis|quorum|classic")
 def test_a_shutdown_counts_the_running_task_and_not_the_reserved_one(site: RepeatSite):
     if any(each.process.poll() is None for each in site.workers):
         assert site.live_worker().stop() == 0
@@ -364,6 +369,7 @@ def test_with_a_state_store_follow_ups_that_were_published_twice_run_once(
         assert len(set(site.runs("retried"))) == len(site.runs("retried"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("rabbit_server")
 def test_with_a_state_store_a_workflow_that_is_sent_again_with_its_ids_runs_again(
     request: pytest.FixtureRequest, tmp_path: Path
@@ -396,6 +402,7 @@ def test_with_a_state_store_a_task_that_is_sent_again_with_its_id_survives_a_shu
         assert [attempt for attempt, _ in site.runs("report")] == [1, 2, 1, 2]
 
 
+@pytest.mark.slow
 def test_without_a_state_store_the_rest_of_a_chain_runs_twice_and_is_logged(
     request: pytest.FixtureRequest, tmp_path: Path, rabbit_server: Any
 ):
@@ -410,6 +417,7 @@ def test_without_a_state_store_the_rest_of_a_chain_runs_twice_and_is_logged(
             eventually(lambda result=result, warning=warning: warning in site.warnings(result.id), WAIT_S)
 
 
+@pytest.mark.slow
 def test_an_at_most_once_task_does_not_start_before_rabbitmq_has_its_acknowledgement(
     request: pytest.FixtureRequest, tmp_path: Path, rabbit_server: Any
 ):

@@ -17,7 +17,10 @@ from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import lines, running
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.proof_variants("solo")
 @pytest.mark.parametrize("pool", ["prefork", "solo"])
 def test_hup_lets_the_running_task_finish_and_loads_the_new_code(tmp_path: Path, pool: str) -> None:
     with running(tmp_path, "-P", pool, "-c", "1", "--purge", new_interpreter=True) as (app, worker):

@@ -21,7 +21,7 @@ from support.workers import Site
 DOWN = "Tasks go on under the pauses last read"
 proof = pytest.mark.proof
 
-pytestmark = pytest.mark.clean_store("cuts off the state store, and counts all failures")
+pytestmark = [pytest.mark.slow, pytest.mark.clean_store("cuts off the state store, and counts all failures")]
 
 
 @pytest.fixture

@@ -10,6 +10,8 @@ from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 
 def stores(*in_ci):
     names = ("sqlite", "redis", "postgres", "rabbit")
@@ -35,6 +37,7 @@ def did(site):
     return [line for line in site.lines("did") if line != "replayed"]
 
 
+@pytest.mark.one_store
 @stores("redis", "postgres")
 @pytest.mark.parametrize("terminate", [False, True])
 def test_a_chord_ends_as_revoked_whichever_member_ends_last(site, terminate):

@@ -19,6 +19,8 @@ from support.reruns import never_rerun
 from support.waiting import SCALE, eventually
 from support.workers import Worker, lines, running, sleeps, stands_still
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., Worker]
 
 
@@ -248,6 +250,7 @@ def test_solo_hands_back_what_outlasts_the_grace_period(jobs: ModuleType, start:
         assert lines(folder / "trace") == ["begin", "begin", "end"]
 
 
+@pytest.mark.proof
 def test_solo_may_be_stopped_at_any_moment_of_its_start(start: Start) -> None:
     for _ in range(3):
         assert start("-P", "solo").stop() == 0

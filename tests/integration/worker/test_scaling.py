@@ -16,6 +16,8 @@ from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 
 class Scaled:
     """A worker of `scaling_jobs` and its client."""

@@ -16,6 +16,8 @@ from support.untidy.world import LEFTOVER_QUEUE
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 BEFORE = 30
 TOTAL = 40
 

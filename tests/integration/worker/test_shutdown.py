@@ -40,6 +40,7 @@ def unwound(kind):
     return ["begin", *(["awaited"] if kind == "coroutine" else []), "finally"]
 
 
+@pytest.mark.slow_variants("^(?!prefork-)")
 @pytest.mark.parametrize(("pool", "kind"), POOLS)
 def test_a_cold_shutdown_runs_finally_but_no_error_handler_and_requeues_the_task(site, start, pool, kind):
     # With this lease, a permit that was not released would keep the second run from starting.

@@ -16,6 +16,8 @@ from support.paths import APPS
 from support.waiting import SCALE, WAIT_S
 from support.workers import Site, lines
 
+pytestmark = pytest.mark.slow
+
 PUBLISH = "before_task_publish after_task_publish task_sent"
 SUCCEEDED = "on_success task_success after_return"
 FAILED = "on_failure task_failure after_return"

@@ -14,6 +14,8 @@ from support.doctor import doctor, write
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 SITE = """
 SECRET_KEY = "x"
 INSTALLED_APPS = ["accounts"]

@@ -19,6 +19,8 @@ from support.servers.ports import free_port
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, lines, running
 
+pytestmark = pytest.mark.slow
+
 OPTION = "--single-process"
 LIFE = ("import", "worker_init", "worker_process_init", "worker_ready", "worker_shutting_down", "worker_shutdown")
 SHORT_LEASE = ("--", f"worker_lease_s={SCALE}")
@@ -30,6 +32,7 @@ def site(tmp_path: Path) -> Iterator[Site]:
         yield site
 
 
+@pytest.mark.one_store
 def test_one_process_runs_tasks_on_its_main_thread_and_answers_meanwhile(tmp_path: Path, broker_url: str) -> None:
     os.mkfifo(tmp_path / "release")
     beat = () if broker_url.startswith("amqp") else ("-B",)

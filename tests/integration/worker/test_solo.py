@@ -12,6 +12,8 @@ from celeriac._core.system.processes import FORK_IS_SAFE
 from support.waiting import SCALE, eventually
 from support.workers import lines, running
 
+pytestmark = pytest.mark.slow
+
 LEASE_S = 2.0 * SCALE
 HEARTBEAT_S = max(1, round(SCALE))
 
@@ -26,6 +28,7 @@ def release(folder: Path) -> None:
     (folder / "release").write_text("x")
 
 
+@pytest.mark.proof_variants("sqlite|rabbit")
 def test_the_lease_is_renewed_while_a_task_holds_the_gil(folder: Path, broker_url: str) -> None:
     options = ("-P", "solo", "--", f"worker_lease_s={LEASE_S}", f"broker_heartbeat={HEARTBEAT_S}")
     with running(folder, *options, url=broker_url) as (app, first):

@@ -15,6 +15,8 @@ from support.processes import run_python
 from support.waiting import SCALE, eventually
 from support.workers import Worker, lines, sleeps
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., Worker]
 
 

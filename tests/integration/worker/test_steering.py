@@ -5,6 +5,8 @@ import pytest
 from support.projects import SampleProject
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 import os, time
 from celeriac import Celeriac, signals

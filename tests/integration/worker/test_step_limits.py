@@ -13,6 +13,8 @@ from support.paths import APPS
 from support.waiting import WAIT_S
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 GREEN = ("gevent", "eventlet")
 ON_MAIN_THREAD = ("prefork", "solo")
 

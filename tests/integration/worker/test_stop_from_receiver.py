@@ -9,6 +9,8 @@ import pytest
 from support.waiting import SCALE, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import os, signal, threading, time
 from celeriac import Celeriac, signals

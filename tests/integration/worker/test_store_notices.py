@@ -4,6 +4,8 @@ import pytest
 
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 APP = """
 from celeriac import Celeriac
 

@@ -20,6 +20,8 @@ from celeriac._core.system.processes import FORK_IS_SAFE
 from support.waiting import SCALE, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[..., Worker]
 
 

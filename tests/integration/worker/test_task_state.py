@@ -15,6 +15,8 @@ from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, is_alive
 
+pytestmark = pytest.mark.slow
+
 LIMIT_S = 0.25 * SCALE
 GREEN = ("gevent", "eventlet")
 

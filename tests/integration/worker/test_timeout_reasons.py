@@ -20,6 +20,8 @@ from celeriac.result import diagnosis
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import pathlib
 import time
@@ -62,6 +64,7 @@ def timeout_of(result: Any) -> TimeoutError:
     return caught.value
 
 
+@pytest.mark.one_store
 def test_each_reason_is_named(settings, tmp_path, monkeypatch):
     monkeypatch.setattr(diagnosis, "LOOKUPS_BURST", 1000)
     is_rabbitmq = settings["broker"].startswith("amqp")

@@ -16,6 +16,8 @@ from support.signers import make_signer
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 NEW = {"RELEASE": "new"}
 FRENCH = {"language": "fr"}
 KINDS = [

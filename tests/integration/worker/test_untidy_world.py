@@ -6,6 +6,8 @@ from celeriac import Celeriac
 from support.untidy.world import IDLE_QUEUES, LEFTOVER_QUEUE, UNUSED_TASK
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_worker_starts_among_leftovers_and_beside_a_neighbour(site):
     site.start_worker("-c", "1", "-n", "w@h")

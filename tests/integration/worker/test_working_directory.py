@@ -16,6 +16,8 @@ from celeriac.cli import main
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import os
 

@@ -18,6 +18,8 @@ from support.deploy import deployed, url_of
 from support.waiting import WAIT_S
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 LIMITS = {
     "--time-limit": "task_time_limit",
     "--soft-time-limit": "task_soft_time_limit",
@@ -95,6 +97,7 @@ def test_zero_or_empty_time_limits_of_tasks_and_calls_are_not_set(client, nothin
     assert client.send_task("limited", **options).get(timeout=60) == [600, 500]
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("store", ["sqlite", "redis", "postgres", pytest.param("rabbit", marks=pytest.mark.proof)])
 def test_a_worker_runs_with_none_in_every_setting_that_allows_it(store, request, tmp_path):
     url = url_of(request, store, tmp_path)

@@ -9,6 +9,8 @@ import subprocess
 import tempfile
 import uuid
 from collections.abc import Sequence
+from contextlib import closing
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -135,6 +137,32 @@ class PostgresServer(SqlServer):
             [server, "-D", "data", "-h", "127.0.0.1", "-p", str(self.port), *(f"--{setting}" for setting in settings)],
             [initdb, "-D", "data", "-U", "test", "-E", "UTF8", "--no-locale", "--no-sync"],
         )
+
+    def new_database(self) -> str:
+        """Create an empty database and return its URL."""
+        return self._copy_database("template1")
+
+    def new_database_with_tables(self) -> str:
+        """Create a database with the broker's empty tables. Copying them costs a tenth of creating them."""
+        return self._copy_database(self._template_with_tables)
+
+    @cached_property
+    def _template_with_tables(self) -> str:
+        from celeriac.adapters.sql.broker import SqlBroker
+
+        url = self.new_database()
+        with closing(SqlBroker(url, {})) as broker:
+            broker.open()
+        return url.rpartition("/")[2]
+
+    def _copy_database(self, template: str) -> str:
+        # From version 15 on, the default writes each page to the log, which costs twice as much.
+        major_version = int((self.folder / "data" / "PG_VERSION").read_text())
+        strategy = "STRATEGY file_copy" if major_version >= 15 else ""
+
+        name = f"test_{uuid.uuid4().hex}"
+        sql(self.root, f"CREATE DATABASE {name} TEMPLATE {template} {strategy}")
+        return f"{self.root.rpartition('/')[0]}/{name}"
 
     def new_schema(self) -> str:
         """Create an empty schema and return its URL. This is much cheaper than a database."""

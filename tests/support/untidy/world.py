@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from celeriac import Celeriac
+from celeriac._core.limits.table import LimitTable
 from celeriac._core.model.message import Bury, ErrorSummary, Message, Settlement
 from celeriac._core.model.ports import Broker
 
@@ -72,12 +73,19 @@ def neighbour(state_url: str, app_name: str, tasks: Sequence[str], entries: Sequ
         "state_namespace": "neighbour",
     }
     with private_app(app_name, **settings) as app:
+        # `pause_task` would need each task declared, and would make a broadcast for each.
+        limits = LimitTable(app._celeriac.state_store.open("pausing a task"))
         for name in tasks:
-            app.task(name=name, shared=False)(_do_nothing)
-            app.operations.queues.pause_task(name)
+            limits.set_paused(name, is_paused=True)
+
+        if entries:
+            app.task(name=tasks[0], shared=False)(_do_nothing)
         for name in entries:
             app.schedules.add(name, tasks[0], _MONTH_S, enabled=False, replace=True)
+
         before = _state_of(app)
+        assert set(tasks) <= set(before["paused tasks"])
+
     yield
     with private_app(app_name, **settings) as app:
         after = _state_of(app)

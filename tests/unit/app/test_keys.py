@@ -63,6 +63,7 @@ def test_digests_are_keyed_and_outlast_a_rotation(options, tmp_path):
         assert stored_name(options, 7, broker=broker, encryption_keys=keys) == before
 
 
+@pytest.mark.slow
 def test_a_rotation_during_which_only_a_worker_starts_keeps_the_digests(tmp_path):
     broker = f"sqlite:///{tmp_path}/queue.db"
     before = stored_name(OPTIONS[0], 7, broker=broker, encryption_keys=[OLD])
@@ -142,6 +143,7 @@ LATER_STEPS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", LATER_STEPS)
 @pytest.mark.parametrize("options", OPTIONS)
 def test_a_later_step_with_an_unclear_key_is_refused_by_its_sender_and_not_halfway(options, way):
@@ -186,6 +188,7 @@ def task_by_field(app, options, cls, key="request.tenant_id"):
     return app.task(**{name: key if value == "tenant" else value for name, value in options.items()})(handle)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cls", [dict, AsDataclass, AsStruct, AsModel])
 @pytest.mark.parametrize("options", OPTIONS)
 def test_a_key_may_name_a_field(options, cls):

@@ -36,6 +36,7 @@ def echo(value=None):
     return value
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "variables", "cause"),
     [
@@ -75,6 +76,7 @@ def test_a_url_that_is_assigned_to_the_app_instead_of_its_settings_is_doubted():
         assert "assign app.conf.broker_url" in app._celeriac.doubt_default_store().text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_configured", [False, True])
 def test_django_settings_that_the_app_does_not_read_are_reported(is_configured):
     pytest.importorskip("django")

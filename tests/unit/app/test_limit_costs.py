@@ -116,6 +116,7 @@ def service(app):
         yield Service(app, sandbox)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     ("first", "starts"),
@@ -142,6 +143,7 @@ def test_a_call_moves_the_next_turn(service, kind, first, starts):
     assert all(result.successful() for result in results)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kinds", "count", "estimate"),
     [(["plain"], 200, 1), (["plain"], 30, 4), (["step"], 15, 0.5), (["step"], 15, 2), (["plain", "step"], 20, 1)],
@@ -237,6 +239,7 @@ def test_revoked_steps_give_up_their_positions(service, revoked, kind):
     assert service.run() == [0, 10]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [BUDGET, REQUESTS], ids=["cost", "starts"])
 @pytest.mark.parametrize("waiters_max", [4, 256])
 def test_the_fair_keys_of_steps_take_turns(app, service, monkeypatch, limit, waiters_max):

@@ -188,6 +188,7 @@ def test_calls_are_equal_if_and_only_if_their_arguments_have_the_same_values(app
     assert len(set().union(*ids)) == len(ids)
 
 
+@pytest.mark.slow
 def test_another_process_computes_the_same_keys():
     code = f"import {__name__} as tests; print(tests.digest_of(tests.groups_of_equal_values()))"
     root = str(Path(__file__).parents[__name__.count(".")])

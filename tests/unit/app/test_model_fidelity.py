@@ -189,6 +189,7 @@ def sends(app, task, value):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("annotation", "value"), EQUAL.values(), ids=EQUAL)
 def test_a_model_arrives_equal_however_it_is_sent(app, drain, annotation, value):
     task, received = receiver(app, annotation)
@@ -267,6 +268,7 @@ def test_a_result_that_would_change_fails_its_task(app, drain, annotation, value
             ended.get(timeout=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("annotation", "value"), [*CHANGED.values(), (Invoice, {"net": "x"}), (Invoice, {"net": 1})])
 def test_under_pickle_annotations_change_nothing(app, drain, annotation, value):
     app.conf.update(task_serializer="pickle", result_serializer="pickle", accept_content=["pickle"])

@@ -18,6 +18,7 @@ import pytest
 from celeriac import Celeriac, chain
 from celeriac._core.wire.protocol2 import decode_request
 from celeriac._core.wire.serialization.serializers import SERIALIZERS
+from celeriac.adapters.memory.store import discard_memory_store
 from celeriac.exceptions import EncodeError
 
 if TYPE_CHECKING:
@@ -82,6 +83,7 @@ HOME = Address(city="Wien", zip=1010)
 def app():
     with Celeriac("models", broker="memory://models", set_as_current=False) as made:
         yield made
+    discard_memory_store("models")
 
 
 def sent(app):
@@ -90,6 +92,7 @@ def sent(app):
     return [decode_request(one.message) for one in taken]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("note", "value"),
     [

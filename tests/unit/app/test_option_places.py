@@ -102,6 +102,7 @@ def test_every_task_option_has_a_row():
     assert {*VALUES, *" ".join(NOT_DERIVED.values()).split()} == TASK_OPTIONS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", VALUES)
 def test_an_option_has_the_same_effect_in_every_place(name):
     needed = OPTIONS[name].needs
@@ -120,6 +121,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(VALUES.keys() - {"atomic"}))  # tests/integration/features/atomic has a database
 def test_every_way_of_calling_gives_the_message_that_delay_gives(name):
     """The worker applies the other options to whatever has a message of its own."""
@@ -177,6 +179,7 @@ def reports_of(place, options, function=body):
     return [*map(str, reports), *(str(warning.message) for warning in caught)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(
     "options",

@@ -32,6 +32,7 @@ def define(app, **options):
     return index, runs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "options",
     [
@@ -88,6 +89,7 @@ def test_a_task_that_is_registered_after_a_pause_runs(app, sandbox):
     assert not runs
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "args", "expected"),
     [("map", ([1, 2],), "[1, 2]"), ("starmap", ([(1,), (2,)],), "[1, 2]"), ("chunks", ([(1,), (2,)], 1), "[[1], [2]]")],

@@ -75,6 +75,7 @@ def eager(app):
     preloads.unload()  # as the end of the process does
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_a_coroutine", [False, True])
 @pytest.mark.parametrize("mode", [eager, Sandbox, start_worker])
 @pytest.mark.parametrize("form", ["function", "coroutine", "client", "manager", "async_manager", "manager_class"])
@@ -210,6 +211,7 @@ def test_a_preload_may_run_its_own_task_to_warm_up(app):
     assert runs == ["warm", "real"]
 
 
+@pytest.mark.slow
 def test_an_eager_preload_is_left_when_the_program_ends():
     program = """
 import contextlib, celeriac
@@ -266,6 +268,7 @@ def test_a_preload_that_cannot_be_called_is_refused(app, value, advice):
         app.task(name="use", preload=value)(lambda: None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"bind": True}, {"pydantic": True}])
 @pytest.mark.parametrize("name", ["Depends", "Security"])
 def test_a_dependency_of_fastapi_is_refused_with_advice(app, name, options):

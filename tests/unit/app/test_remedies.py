@@ -338,6 +338,7 @@ def test_one_warning_names_the_remedy_at_the_line_of_the_mistake(run, name, tmp_
     assert (warning.filename, warning.lineno) == (str(tmp_path / "program.py"), line)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MISTAKES)
 def test_the_remedy_works(run, name):
     run(MISTAKES[name].program, MISTAKES[name].right)

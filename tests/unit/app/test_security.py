@@ -39,7 +39,13 @@ def secure():
         app.setup_security(**options)
         return app
 
-    yield make
+    return make
+
+
+@pytest.fixture(autouse=True)
+def _restore_serializers():
+    """Undo `setup_security`, which changes the serializers of the whole process even if it then fails."""
+    yield
     if "auth" in SERIALIZERS:
         unregister("auth")
     enable_insecure_serializers()
@@ -78,6 +84,7 @@ def test_a_signed_call_survives_a_round_trip(signers, secure):
     assert fields.headers == {"trace": ["a", 1]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("header", "value"),
     [
@@ -146,6 +153,7 @@ def test_a_signer_is_trusted_only_if_its_certificate_is_in_the_store(signers, se
     assert decode_request(message, {"auth"}).task == CALL.task
 
 
+@pytest.mark.slow
 def test_an_expired_certificate_is_reported_and_its_messages_are_refused(signers, secure, tmp_path, monkeypatch):
     old = make_signer(tmp_path, "old", days=-1)
     with pytest.raises(SecurityError, match=r"has expired; renew the certificate"):

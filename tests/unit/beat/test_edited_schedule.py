@@ -33,6 +33,7 @@ EDITS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_read_again", [False, True])
 @pytest.mark.parametrize("has_ticked", [False, True])
 @pytest.mark.parametrize(("edit", "runs"), EDITS.values(), ids=EDITS)

@@ -143,6 +143,7 @@ def test_other_calls_have_no_due_time(app):
     assert seen == [None, None, None, None, "its own header"]
 
 
+@pytest.mark.slow
 def test_the_due_time_of_a_signed_message_cannot_be_changed_removed_or_added(app, tmp_path, request):
     pytest.importorskip("cryptography")
     request.addfinalizer(enable_insecure_serializers)

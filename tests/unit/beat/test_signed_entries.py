@@ -68,6 +68,7 @@ def write(world, name, row):
     ScheduleStore(world.app).entries.update([name], lambda *_: row)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("outsider", "reason"), [(None, "it is not signed"), ("stranger", "not in security_cert_store")]
 )
@@ -85,6 +86,7 @@ def test_entries_added_or_edited_without_a_trusted_key_are_skipped_and_others_ar
     assert listed == [("added", None, True), ("coded", ["coded"], True), ("stored", ["stored"], False)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["fields", "since", "is_override", "name", "namespace", "resumed"])
 def test_a_signature_fits_only_its_own_entry(world, change):
     world.app.schedules.add("stored", "note", 1, args=["stored"], enabled=change != "resumed")
@@ -182,6 +184,7 @@ def test_a_process_that_should_sign_but_has_no_key_yet_trusts_nothing(world):
             schedules.resume("added")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("enabled", [True, False])
 @pytest.mark.parametrize("writer", ["friend", "stranger", None])
 def test_replacing_an_entry_keeps_its_pause_and_nothing_else_whoever_has_signed_it(world, signers, writer, enabled):

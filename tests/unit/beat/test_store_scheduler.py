@@ -139,6 +139,7 @@ def test_options_jitter_and_lazy_arguments_reach_the_message(world, of_entry, of
     assert {round(expires - eta) for eta, expires in times} == {30}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["the same", "a new one", "one that ran beside it"])
 def test_after_a_clock_that_was_ahead_a_scheduler_warns_and_continues(world, caplog, who):
     scheduler = world.start(often={"schedule": 10}, every={"schedule": 3600, "missed": "all"})

@@ -410,6 +410,7 @@ ODD = [[], ["chain"], {}, {"x": 1}, 0, -1, 1.5, True, "", "chain", "group", None
 """Values where others are expected, as JSON can carry them."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["callbacks", "errbacks", "chain"])
 @pytest.mark.parametrize("part", ["task", "args", "kwargs", "options", "subtask_type", "immutable", "tasks", "task_id"])
 @pytest.mark.parametrize("final_state", [None, FinalState("FAILURE", "WorkerLostError", ("gone",))])

@@ -88,6 +88,7 @@ GIVES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", GIVES)
 def test_a_chord_gives_the_expected_result_on_a_worker_and_eagerly(app, t, drain, name):
     build, expected = GIVES[name]

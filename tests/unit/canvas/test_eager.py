@@ -99,6 +99,7 @@ def test_a_task_without_code_here_is_refused(tasks, app):
         (tasks.add.s(1, 1) | signature("elsewhere")).apply()
 
 
+@pytest.mark.slow
 def test_a_long_chain_in_place_needs_no_deep_stack(tasks):
     work = chain(tasks.add.s(0, 0), *(tasks.add.s(1) for _ in range(300)))
     assert work.apply().get() == 300

@@ -56,6 +56,7 @@ def size(message):
     return len(message.headers) + len(message.body)
 
 
+@pytest.mark.slow
 def test_the_work_of_a_wide_chord_is_linear_in_its_width(tasks, same, work):
 
     def spent(width):
@@ -76,6 +77,7 @@ def test_the_work_of_a_wide_chord_is_linear_in_its_width(tasks, same, work):
     assert many_bytes < 11 * few_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("serializer", ["json", "msgpack", "pickle"])
 def test_results_parents_and_children_are_those_that_the_client_knows(tasks, work, serializer):
     tasks.app.conf.update(task_serializer=serializer, accept_content=[serializer])

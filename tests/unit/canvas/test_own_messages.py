@@ -150,6 +150,7 @@ LINKS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", LINKS)
 @pytest.mark.parametrize("option", OPTIONS)
 def test_a_callback_that_takes_the_error_is_refused_if_it_needs_a_message(app, peek, option, link):

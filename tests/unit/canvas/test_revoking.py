@@ -104,6 +104,7 @@ PLACES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize(("shape", "task_id"), [*((shape, None) for shape in SHAPES), ("nested", "import 7: 100% é!")])
 def test_the_id_of_a_call_stands_for_all_its_work(shop, shape, place, task_id):
@@ -173,6 +174,7 @@ def test_a_shielded_call_goes_on(shop):
     assert shop.did == ["late"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_interruptible", [False, True])
 @pytest.mark.parametrize("place", ["sent", "nested replacement", "replaced member"])
 def test_a_caller_cleans_up_after_its_durable_members(shop, place, is_interruptible):
@@ -219,6 +221,7 @@ def test_a_later_call_with_the_same_id_has_a_chord_of_its_own(shop):
     assert shop.did == ["part", "body"]
 
 
+@pytest.mark.slow
 def test_a_cancelled_call_spares_other_calls_with_the_ids_of_its_members(shop):
     other = shop.sleeps.apply_async(task_id="shared")
     sent = shop.calls.delay(group(shop.sleeps.si().set(task_id="shared"), shop.late().set(task_id="row")))

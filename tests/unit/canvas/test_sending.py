@@ -79,6 +79,7 @@ def test_a_fast_generator_has_its_first_header_tasks_published_before_it_goes_on
     app.close()
 
 
+@pytest.mark.slow
 def test_the_result_of_a_long_chain_needs_no_deep_stack(tasks, drain):
     work = chain(tasks.add.s(0, 0), *(tasks.add.s(1) for _ in range(400)))
     result = work.delay()
@@ -406,6 +407,7 @@ MAPS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("make", MAPS.values(), ids=MAPS)
 @pytest.mark.parametrize(
     ("routes", "own", "given", "queue"),

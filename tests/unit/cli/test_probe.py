@@ -32,6 +32,7 @@ except ChildProcessError:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("deaths", "said"),
     [
@@ -52,6 +53,7 @@ def test_when_the_process_that_asks_is_killed_another_one_asks_once(tmp_path: Pa
     assert done.stdout.splitlines() == [said, "no process left"], done.stderr
 
 
+@pytest.mark.slow
 def test_an_unexpected_error_of_a_driver_is_shown_as_it_is(tmp_path: Path) -> None:
     (tmp_path / "sqlalchemy.py").write_text("raise TypeError('this release is too old')")
     done = subprocess.run(

@@ -58,6 +58,7 @@ def test_help_lists_each_command_once_in_a_group(capsys: pytest.CaptureFixture[s
     assert re.search(r"Find and fix problems:\n  failures .*\n  retry ", listed)
 
 
+@pytest.mark.slow
 def test_a_module_in_the_package_of_commands_needs_no_registration(tmp_path: Path):
     (tmp_path / "greet.py").write_text('"""Say hello."""\nimport click\ngreet = click.command("greet")(lambda: 7)\n')
     code = (

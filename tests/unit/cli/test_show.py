@@ -26,6 +26,7 @@ def test_a_queue_with_a_very_long_name_takes_one_line():
     assert "yyy..." in lines[3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("task_id", ["0b9c6a52-6f0e-4f43-9d0b-1f6f0c1d2e3f", "order-" + "7" * 90])
 def test_an_id_and_the_end_of_a_task_name_are_whole_at_every_width(task_id):
     name = "company.shop.orders.background.tasks.export_catalog"

@@ -109,6 +109,7 @@ def test_concurrent_async_sends_share_one_publish(flaky, add):
     assert len(queued(flaky)) == 201
 
 
+@pytest.mark.slow
 def test_messages_of_a_loop_arrive_in_the_order_they_were_sent(flaky, add):
     async def main():
         return [result.id for result in await asyncio.gather(*(add.adelay(n, 1) for n in range(3000)))]
@@ -338,6 +339,7 @@ def test_close_flushes_a_message_queued_just_before_it(flaky, add):
     assert [len(batch) for batch in flaky.batches] == [1, 1]
 
 
+@pytest.mark.slow
 def test_a_loop_that_is_gone_is_not_kept(app, add):
     loops = []
 
@@ -434,6 +436,7 @@ def test_a_shared_task_and_one_in_a_batch_of_another_app_are_sent(app, add):
     other.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "call", "warned"),
     [

@@ -44,6 +44,7 @@ def call_with(options: dict[str, Any], defaults: SendDefaults = DEFAULTS, parent
     return prepare(defaults, (1,), {}, options, parent, NOW, lambda: "new")
 
 
+@pytest.mark.slow
 @given(st.sets(st.sampled_from(sorted(OPTIONS))), st.data())
 def test_an_option_has_the_same_effect_in_a_call_and_in_the_template(names: set[str], data: st.DataObject):
     chosen = {name: OPTIONS[name] for name in names}

@@ -30,6 +30,7 @@ anything = st.one_of(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::celeriac.exceptions.CeleriacWarning")
 @given(st.dictionaries(st.sampled_from(sorted(CALL_OPTIONS)) | st.text(max_size=12), anything, max_size=5))
 def test_arbitrary_options_give_a_valid_call_or_a_known_error(options):
@@ -45,6 +46,7 @@ def test_arbitrary_options_give_a_valid_call_or_a_known_error(options):
         assert call.priority is None or call.priority in (*range(10), "low", "normal", "high")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("known", [CALL_OPTIONS, TASK_OPTIONS, sorted(SETTINGS)[::8]])
 def test_swapped_adjacent_letters_in_a_long_name_are_always_detected(known):
     for name in known:
@@ -72,6 +74,7 @@ def only(a, *, k): ...
 def nothing(): ...
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from([positional, mixed, plain, only, nothing]),
     st.lists(st.integers(), max_size=5),

@@ -100,6 +100,7 @@ def test_a_non_numeric_clock_is_read_as_zero():
     assert event["clock"] == 0
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_arbitrary_data_is_decoded_or_raises_a_decode_error(data: bytes):
     try:

@@ -77,6 +77,7 @@ def test_a_retried_task_begins_anew():
 KINDS = ["sent", "received", "started", "succeeded"]
 
 
+@pytest.mark.slow
 @given(st.permutations(KINDS))
 def test_the_final_state_does_not_depend_on_the_order_of_events(order: list[str]):
     state = State()

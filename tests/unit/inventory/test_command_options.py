@@ -9,6 +9,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
@@ -16,13 +17,29 @@ import click
 import pytest
 
 from celeriac import Celeriac, Exchange, Queue, signals
+from celeriac._core.system.interpreter import freeze_objects
 from celeriac._settings.near_misses import find_in_environment
 from celeriac.cli import main
 from celeriac.cli.program import program
 from celeriac.events.snapshot import Polaroid
 from support.inventory import entries, source_of_test
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="each command runs in a forked process")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not hasattr(os, "fork"), reason="each command runs in a forked process"),
+]
+
+
+_LAZY_MODULES = (
+    "celeriac.app.worker",
+    "celeriac.cli.commands.worker",
+    "celeriac.operations",
+    "celeriac.worker.start",
+    "celeriac.adapters.sqlite.backend",
+    "celeriac.adapters.sqlite.broker",
+    "rich.console",
+)
+"""These are imported once, instead of in each forked process."""
 
 
 class Effect(NamedTuple):
@@ -196,11 +213,15 @@ def show_beat(sender: Any, **_: Any) -> NoReturn:
 
 def output_of(words: Sequence[str], folder: Path, **settings: Any) -> str:
     """Run a command in a forked process, because it may change signal handlers, the umask and the environment."""
+    for module in _LAZY_MODULES:
+        import_module(module)
+
     folder.mkdir(exist_ok=True)
     read_fd, write_fd = os.pipe()
     pid = os.fork()
     if pid == 0:
         try:
+            freeze_objects()  # a collection would copy the memory of all earlier tests
             os.chdir(folder)
             for fd in (1, 2):
                 os.dup2(write_fd, fd)

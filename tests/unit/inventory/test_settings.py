@@ -20,6 +20,8 @@ from celeriac.beat.service import Service
 from celeriac.signals import task_retry
 from support.inventory import differences, entries, named_by_source, source_of_test, state_of, warnings_of
 
+pytestmark = pytest.mark.slow
+
 VALUES: dict[str, Any] = {
     "accept_content": ["pickle"],
     "beat_schedule": {"often": {"task": "job", "schedule": 5}},

@@ -18,6 +18,8 @@ from celeriac.exceptions import ImproperlyConfigured
 from support.inventory import Entry, differences, entries, named_by_source, state_of, warnings_of
 from support.paths import ROOT
 
+pytestmark = pytest.mark.slow
+
 URLS = {
     "azureblockblob": "azureblockblob://DefaultEndpointsProtocol=https;AccountName=account;AccountKey=a2V5",
     "azurestoragequeues": "azurestoragequeues://a2V5@https://account.queue.core.windows.net",

@@ -40,6 +40,7 @@ def failing(app, kind="plain", **options):
     return app.task(name="job", bind=True, **RETRIES | options)(body), seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "options"),
     [

@@ -38,6 +38,7 @@ def test_a_percentile_is_within_six_percent(seed, share):
     assert summary.run_percentile_s(share) == pytest.approx(durations_s[round(1000 * share) - 1], rel=0.06)
 
 
+@pytest.mark.slow
 def test_a_rare_slow_value_stays_among_thousands_whose_single_runs_are_slower():
     choose = random.Random(1)
     kept = SummaryTable()

@@ -88,6 +88,7 @@ def test_an_awaited_failure_is_raised_with_the_workers_traceback(app, div, drain
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_an_awaited_result_times_out_with_the_state_it_is_in(app, div):
     async def main():
         result = div.delay(1, 1)
@@ -123,6 +124,7 @@ def test_a_cancelled_wait_removes_its_subscription(app, div, drain):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_thousands_of_async_waits_share_one_thread(app, drain):
     @app.task
     def same(x):
@@ -282,6 +284,7 @@ def test_then_calls_on_the_loop_it_was_called_on(app, div, drain):
     asyncio.run(main())
 
 
+@pytest.mark.slow
 def test_then_without_a_loop_calls_on_the_thread_that_waits(app, div, drain, caplog):
     done, names = threading.Event(), []
 
@@ -440,6 +443,7 @@ def test_iterdeps_collect_and_graph_walk_the_children_of_a_result(app, div, drai
     assert str(graph).splitlines()[-3:] == ["    0 -> 1;", "    0 -> 2;", "}"]
 
 
+@pytest.mark.slow
 def test_the_listener_thread_ends_when_idle_and_restarts_on_demand(app, div, drain, monkeypatch):
     monkeypatch.setattr(listener, "_WAIT_S", 0.001)
 

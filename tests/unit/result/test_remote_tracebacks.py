@@ -60,6 +60,7 @@ def test_a_stored_traceback_without_frames_does_not_hide_the_exception(app):
         app.AsyncResult("a").get(timeout=1)
 
 
+@pytest.mark.slow
 def test_without_tblib_the_log_names_the_extra():
     program = """
 import sys, celeriac

@@ -131,6 +131,7 @@ ZONES = [
 PATTERNS = ["30 2 * * *", "0 0 * * *", "15,45 1-3 * * sun", "45 * * * sat-sun", "0,30 23-2 1-7,25-31 3,4,9-11 *"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ZONES)
 def test_a_year_of_runs_equals_watching_the_clock(name):
     """The oracle reads the local clock every 15 minutes, and never converts a local time to an instant."""

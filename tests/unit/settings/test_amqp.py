@@ -101,15 +101,13 @@ def test_an_invalid_setting_is_refused_by_name(settings, named):
         make_broker(conf(**settings))
 
 
-def test_the_amqp_extra_has_no_dependencies():
-    if "amqp" not in (metadata("celeriac").get_all("Provides-Extra") or []):
-        pytest.skip("this environment was set up before the extra was there: make setup")
-
+def test_the_amqp_extra_requires_only_pika():
     wanted = [each for each in metadata("celeriac").get_all("Requires-Dist") or [] if "extra == 'amqp'" in each]
 
-    assert wanted == []
+    assert [each.partition(">=")[0] for each in wanted] == ["pika"]
 
 
+@pytest.mark.slow
 def test_an_app_that_does_not_speak_amqp_does_not_load_it():
     program = (
         "import sys; from celeriac import Celeriac\n"

@@ -1,6 +1,7 @@
 """A sandbox that is awaited runs coroutines on the test's own event loop."""
 
 import asyncio
+import gc
 from contextlib import asynccontextmanager, closing
 
 import pytest
@@ -14,6 +15,7 @@ from celeriac.testing import Sandbox
 def app():
     with Celeriac("shop", broker="memory://", set_as_current=False) as made:
         yield made
+    gc.collect()  # a killed run leaves asyncio tasks behind, which must not be finalized during the next test
 
 
 class Pool:
@@ -36,6 +38,7 @@ class Pool:
         return "used"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", ["aadvance", "result"])
 @pytest.mark.parametrize("name", ["plain", "nested", "from_function", "batch", "steps"])
 def test_every_kind_of_coroutine_runs_on_the_loop_of_the_test(app, name, wait):
@@ -186,6 +189,7 @@ async def in_task_group(*coroutines):
 TOGETHER = [in_gather, despite_errors, in_wait, *([in_task_group] if hasattr(asyncio, "TaskGroup") else [])]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_awaited", [True, False])
 @pytest.mark.parametrize("place", ["subtask", "thread", "step"])
 @pytest.mark.parametrize("together", TOGETHER)

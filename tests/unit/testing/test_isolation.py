@@ -49,6 +49,7 @@ def waiting(app):
     return sum(depth.ready + depth.delayed for depth in app._celeriac.producer.broker().admin.depth())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_connected", [False, True])
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
 def test_another_app_cannot_use_its_broker_on_any_thread(app, real, use, is_connected):
@@ -62,6 +63,7 @@ def test_another_app_cannot_use_its_broker_on_any_thread(app, real, use, is_conn
     use(real)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
 def test_the_sandboxed_app_leaves_its_real_broker_alone(real, use):
     real.send_task("one")

@@ -13,6 +13,7 @@ from celeriac.testing import start_worker
 from support.waiting import eventually
 
 
+@pytest.mark.proof
 @pytest.mark.posix("counts descriptors")
 @pytest.mark.skipif(not os.access("/dev/fd", os.R_OK), reason="needs /dev/fd")
 def test_a_worker_that_has_ended_leaves_no_file_open():

@@ -29,6 +29,7 @@ def app(tmp_path: Path):
     with_app.close()
 
 
+@pytest.mark.slow
 def test_a_send_interrupted_at_any_line_does_not_block_other_threads(app):
     noop = app.tasks["noop"]
     noop.delay()
@@ -39,6 +40,7 @@ def test_a_send_interrupted_at_any_line_does_not_block_other_threads(app):
     assert 20 < line < LINES_MAX
 
 
+@pytest.mark.proof
 def test_a_first_send_interrupted_at_any_line_does_not_block_other_threads(app):
     noop = app.tasks["noop"]
     line = 1
@@ -49,6 +51,7 @@ def test_a_first_send_interrupted_at_any_line_does_not_block_other_threads(app):
     assert 20 < line < LINES_MAX
 
 
+@pytest.mark.slow
 def test_a_shared_batch_send_interrupted_at_any_line_does_not_block_other_threads(app):
     noop = app.tasks["noop"]
     store = app._celeriac.producer.broker()._store
@@ -64,6 +67,7 @@ def test_a_shared_batch_send_interrupted_at_any_line_does_not_block_other_thread
     assert 20 < line < LINES_MAX
 
 
+@pytest.mark.slow
 def test_a_wait_interrupted_at_any_line_leaks_nothing(app):
     result = app.tasks["noop"].delay()
     result_listener = app._celeriac.result_consumer.backend()._store.result_listener
@@ -75,6 +79,7 @@ def test_a_wait_interrupted_at_any_line_leaks_nothing(app):
     assert 40 < line < LINES_MAX
 
 
+@pytest.mark.slow
 def test_a_result_set_wait_interrupted_at_any_line_leaks_nothing(app):
     results = [app.tasks["noop"].delay() for _ in range(2)]
     line = 1
@@ -84,6 +89,7 @@ def test_a_result_set_wait_interrupted_at_any_line_leaks_nothing(app):
     assert 40 < line < LINES_MAX
 
 
+@pytest.mark.slow
 def test_a_subscription_interrupted_at_any_line_does_not_affect_other_subscribers(app):
     backend, listener = app._celeriac.result_consumer.backend(), app._celeriac.result_consumer.listener
 

@@ -95,6 +95,7 @@ def test_after_an_outage_every_node_has_one_more_lease_to_keep_its_permits(nodes
         live.flush()
 
 
+@pytest.mark.slow
 def test_ten_nodes_together_start_at_the_global_rate_and_take_turns(nodes, clock):
     times = []
     counts = Counter()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -19,6 +20,7 @@ IN_FLIGHT = {1: InFlightJob(1, Arrival(DELIVERY), Head("id", "task"), TaskPolicy
 FRAME = DoneFrame(1, "SUCCESS", Ack(), 0.5, usage=Usage(runs=1, cpu_s=0.25))
 
 
+@pytest.mark.slow
 @settings(max_examples=30, deadline=None)
 @given(st.lists(st.integers(1, 300), max_size=8))
 def test_the_sample_of_waits_does_not_depend_on_the_batches(sizes):

@@ -11,7 +11,7 @@ from typing import ClassVar
 
 from celeriac._core.model.message import Record
 from celeriac_conformance.backend.base import BackendTestBase
-from celeriac_conformance.base import LONG_WAIT_S
+from celeriac_conformance.base import LONG_WAIT_S, depends_on_timing
 from celeriac_conformance.clients import BackgroundCall, scale
 from celeriac_conformance.costs import (
     PICKUPS,
@@ -90,6 +90,7 @@ class BackendCostTests(BackendTestBase, CostTestBase):
             probe, self.blocked_wait("a"), lambda: self.write("a", reply_to=waiter.address), _WAKE_TRIPS
         )
 
+    @depends_on_timing
     def test_the_median_wakeup_is_as_fast_as_a_push_and_needs_no_poll(self) -> None:
         self.needs(self.facts.pushes, "does not push")
         waiter = self.waiter

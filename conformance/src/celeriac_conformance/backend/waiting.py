@@ -10,7 +10,7 @@ from functools import partial
 from celeriac._core.model.errors import OperationalError
 from celeriac._core.model.message import Record
 from celeriac_conformance.backend.base import BackendTestBase
-from celeriac_conformance.base import LONG_WAIT_S, PROMPT_S, prompt_s
+from celeriac_conformance.base import LONG_WAIT_S, PROMPT_S, depends_on_timing, prompt_s
 from celeriac_conformance.clients import BackgroundCall, scale, sleep_for, wait_until
 
 _SHORT_WAIT_S = 0.25
@@ -141,6 +141,7 @@ class BackendWaitTests(BackendTestBase):
         self.write("b", reply_to=theirs)
         assert [each.id for each in client.answer(PROMPT_S)] == ["b"]
 
+    @depends_on_timing
     def test_a_backend_that_pushes_wakes_at_once(self) -> None:
         self.needs(self.facts.pushes, "does not push")
         assert self.backend.waits is not None, "a backend that pushes must have `waits`"

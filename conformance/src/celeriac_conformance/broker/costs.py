@@ -11,6 +11,7 @@ from functools import partial
 from typing import ClassVar
 
 from celeriac._core.model.message import Ack, Bury, Claim, Delivery, Release, Settlement, Verdict
+from celeriac_conformance.base import depends_on_timing
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, BrokerTestBase, ids_of, record
 from celeriac_conformance.broker.taking import is_pushed, ways_to_wait
 from celeriac_conformance.clients import BackgroundCall, ClientProcess, scale
@@ -138,6 +139,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
             self.publish("end")
             self.assert_woken(call, "end")
 
+    @depends_on_timing  # it also counts the consumer's first claim, if its thread is slow to start
     def test_a_consumer_is_woken_with_few_round_trips(self) -> None:
         probe = self.probe()
         for take in ways_to_wait(self.broker).values():
@@ -145,6 +147,7 @@ class BrokerCostTests(BrokerTestBase, CostTestBase):
             call.allow_to_block()
             self.assert_woken_cheaply(probe, call, lambda: self.publish("a"), _WAKE_TRIPS)
 
+    @depends_on_timing
     def test_the_median_pickup_is_as_fast_as_a_push_and_needs_no_poll(self) -> None:
         client = self.client().ready() if self.facts.shared else None
         for way in ways_to_wait(self.broker):

@@ -11,7 +11,7 @@ from celeriac._core.model.message import Ack, Delivery, Release, Settlement
 from celeriac._core.pools.slot_table import RECORD_BYTES
 from celeriac._core.system.processes import CAN_FORK
 from celeriac._core.system.signals import signal_number
-from celeriac_conformance.base import prompt_s
+from celeriac_conformance.base import depends_on_timing, prompt_s
 from celeriac_conformance.broker.base import LONG_LEASE_S, PROMPT_S, SHORT_LEASE_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import is_pushed
 from celeriac_conformance.clients import ClientProcess, growing_durations, scale, wait_until
@@ -213,6 +213,7 @@ class BrokerCrashTests(BrokerTestBase):
             got.extend(ids_of(more))
         return got
 
+    @depends_on_timing
     def test_deaths_of_busy_consumers_lose_nothing(self) -> None:
         self.needs(self.facts.shared, "is not shared")
         ids = {f"m{number}" for number in range(self.sized(200, least=40))}

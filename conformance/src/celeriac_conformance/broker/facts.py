@@ -12,7 +12,7 @@ import time
 import pytest
 
 from celeriac._core.model.errors import BrokerRejected
-from celeriac._core.model.message import Bury, Receipt, Release
+from celeriac._core.model.message import LANE_CHARS_MAX, Bury, Receipt, Release
 from celeriac_conformance.base import prompt_s
 from celeriac_conformance.broker.base import LONG_WAIT_S, NEVER_S, PROMPT_S, BrokerTestBase, ids_of
 from celeriac_conformance.broker.taking import take_as_worker
@@ -165,3 +165,14 @@ class BrokerFactTests(BrokerTestBase):
             for broker in (self.broker, *others):
                 got.extend(ids_of(take_as_worker(broker, ["q"], 3, 0.0)))
         assert len(got) == len(set(got)) == 40
+
+    def test_a_message_comes_back_with_its_lane_only_if_lanes_are_kept(self) -> None:
+        kept = self.facts.lanes == "ordered"
+        assert (self.broker.lanes is not None) == kept
+        name = "".join(map(chr, range(33, 127))).ljust(LANE_CHARS_MAX, "x")
+        sent = [self.message("a", lane=name), self.message("b", lane="b", ordered=True)]
+        self.broker.publish(sent)
+        got = sorted((each.message for each in self.take_all(2)), key=lambda message: message.id)
+        assert [(each.id, each.body) for each in got] == [("a", b"[]"), ("b", b"[]")]
+        expected = [(name, False), ("b", True)] if kept else [("", False)] * 2
+        assert [(each.lane, each.ordered) for each in got] == expected

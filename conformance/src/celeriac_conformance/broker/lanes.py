@@ -15,7 +15,6 @@ import pytest
 from msgspec.structs import replace
 
 from celeriac._core.model.message import (
-    LANE_CHARS_MAX,
     Ack,
     Bury,
     Claim,
@@ -119,17 +118,6 @@ class BrokerLaneTests(BrokerTestBase):
         assert (total, seen) == (9, [("c", 4, "c0"), ("b", 3, "b0"), ("a", 2, None)])
         total, lanes = self.lanes.count_lanes("q", 1)
         assert (total, [each.name for each in lanes]) == (9, ["c"])
-
-    def test_a_message_comes_back_with_its_lane_only_if_lanes_are_kept(self) -> None:
-        kept = self.facts.lanes == "ordered"
-        assert (self.broker.lanes is not None) == kept
-        name = "".join(map(chr, range(33, 127))).ljust(LANE_CHARS_MAX, "x")
-        sent = [self.message("a", lane=name), self.message("b", lane="b", ordered=True)]
-        self.broker.publish(sent)
-        got = sorted((each.message for each in self.take_all(2)), key=lambda message: message.id)
-        assert [(each.id, each.body) for each in got] == [("a", b"[]"), ("b", b"[]")]
-        expected = [(name, False), ("b", True)] if kept else [("", False)] * 2
-        assert [(each.lane, each.ordered) for each in got] == expected
 
     # ---------------------------------------------------------------- turns
 

@@ -8,7 +8,7 @@ import threading
 import time
 from typing import ClassVar
 
-from celeriac_conformance.base import LONG_WAIT_S
+from celeriac_conformance.base import LONG_WAIT_S, depends_on_timing
 from celeriac_conformance.bus.base import BusTestBase
 from celeriac_conformance.clients import growing_durations, scale, sleep_for
 from celeriac_conformance.costs import (
@@ -85,6 +85,7 @@ class BusCostTests(BusTestBase, CostTestBase):
             probe, self.blocked_receive(subscription), lambda: self.bus.publish_topic("t", b"1"), _WAKE_TRIPS
         )
 
+    @depends_on_timing
     def test_the_median_wakeup_is_as_fast_as_a_push_and_needs_no_poll(self) -> None:
         client = self.client().ready() if self.shared else None
         ping_s = measure_ping_s(client)

@@ -24,6 +24,8 @@ from support.servers.vhosts import declare_delays
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines, running
 
+pytestmark = pytest.mark.slow
+
 Open = Callable[..., AmqpBroker]
 LIMITED_JOBS = """
 from celeriac import Celeriac

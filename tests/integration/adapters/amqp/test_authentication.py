@@ -24,6 +24,8 @@ from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 from support.servers.tls import Authority
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 
 def opened(url: str, **options: Any) -> SharedAmqpConnection:
     link = SharedAmqpConnection(AmqpAddress.parse(url, {**PATIENT, **options}), "test of ways in", 0)

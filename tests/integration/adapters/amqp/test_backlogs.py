@@ -21,7 +21,7 @@ from celeriac.adapters.amqp.consumer.front_queues import FRONT_S
 from support.servers.rabbit import Vhost
 from support.waiting import SCALE, eventually
 
-pytestmark = pytest.mark.usefixtures("slow_holds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("slow_holds")]
 Opened = Callable[..., AmqpBroker]
 FRONT = "celeriac.front.q"
 BACKLOG = [f"m{number}" for number in range(300)]
@@ -121,6 +121,7 @@ def test_a_crashed_message_is_not_lost_when_the_front_queue_is_unconsumed_or_del
     assert {queued.properties["correlation_id"] for queued in rabbit_vhost.take("q")} == {"first", *BACKLOG}
 
 
+@pytest.mark.proof_variants("quorum")
 @pytest.mark.never_rerun
 def test_only_the_started_suspect_counts_a_crash_when_its_node_dies(opened: Opened) -> None:
     first, second = opened(), opened()

@@ -24,6 +24,8 @@ from celeriac_conformance.proxy import FaultyProxy
 from support.servers.rabbit import PATIENT, Vhost
 from support.waiting import SCALE, WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 EVENT = {"type": "worker-online", "hostname": "w@h", "timestamp": 1.5, "clock": 1, "pid": 1, "utcoffset": 0.0}
 
 

@@ -20,6 +20,8 @@ from celeriac.adapters.base.errors import StoreUnavailable
 from support.servers.rabbit import PATIENT, RabbitServer, Vhost
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.slow
+
 OPTIONS = {"amqp_hold_ttl_s": 1.0}
 SHORT_S = 2.0 * SCALE
 """A short command timeout that a healthy server still meets."""

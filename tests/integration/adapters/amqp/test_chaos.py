@@ -16,7 +16,7 @@ from support.paths import BROKEN_WORKER
 from support.servers.rabbit import Vhost
 from support.waiting import SCALE
 
-pytestmark = pytest.mark.never_rerun
+pytestmark = [pytest.mark.slow, pytest.mark.never_rerun]
 
 
 def prove(folder: Path, url: str, *words: str) -> tuple[int, dict[str, Any]]:

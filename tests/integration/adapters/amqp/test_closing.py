@@ -20,7 +20,7 @@ TTL_S = 1.0 * scale()
 """The hold queues' message TTL, after which an unconsumed message returns to its task queue."""
 QUEUES = ("p", "q")
 
-pytestmark = pytest.mark.usefixtures("slow_holds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("slow_holds")]
 
 
 @pytest.fixture(autouse=True)

@@ -13,6 +13,8 @@ from support.scenarios.stage import Stage, empty_stage, inspector
 from support.servers.rabbit_cluster import cluster
 from support.workers import folder, jobs
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 

@@ -38,6 +38,8 @@ from support.servers.ports import free_port
 from support.servers.rabbit import PATIENT, Rabbit, Vhost
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.slow
+
 HEARTBEAT_S = max(1, round(SCALE))
 """The shortest heartbeat interval that a busy machine can keep up with."""
 PROPERTIES = encode_properties(Properties(delivery_mode=1))

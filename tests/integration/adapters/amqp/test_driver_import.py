@@ -10,6 +10,8 @@ from celeriac import Celeriac
 from support.waiting import eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import os
 

@@ -24,7 +24,7 @@ from support.servers.vhosts import declare_delays, vhosts_of
 from support.waiting import SCALE, eventually
 from support.workers import Worker, lines
 
-pytestmark = pytest.mark.never_rerun
+pytestmark = [pytest.mark.slow, pytest.mark.never_rerun]
 Opener = Callable[..., AmqpBroker]
 
 IDS = [f"task-{number:02}" for number in range(40)]

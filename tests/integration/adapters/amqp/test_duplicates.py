@@ -16,7 +16,7 @@ from celeriac._core.model.message import Ack, Bury, Message, Release, Settlement
 from celeriac.adapters.sqlite.backend import SqliteBackend
 from support.waiting import WAIT_S, eventually
 
-pytestmark = [pytest.mark.never_rerun, pytest.mark.delays, pytest.mark.usefixtures("slow_holds")]
+pytestmark = [pytest.mark.slow, pytest.mark.never_rerun, pytest.mark.delays, pytest.mark.usefixtures("slow_holds")]
 
 MESSAGE = Message("a", "t", "q", b'{"task":"t","id":"a"}', b"[]")
 NEXT_STEP = Message("b", "t", "next", b'{"task":"t","id":"b"}', b"[]")

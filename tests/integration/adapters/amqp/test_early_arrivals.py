@@ -13,6 +13,8 @@ from support.servers.vhosts import declare_delays
 from support.waiting import eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 CALLS = 60
 JOBS = """
 from celeriac import Celeriac

@@ -23,6 +23,8 @@ from support.servers.rabbit import Rabbit, Vhost
 from support.servers.rabbit_relay import NodeRelay
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.slow
+
 Opener = Callable[..., AmqpBroker]
 SHORT_S = 0.5 * SCALE
 

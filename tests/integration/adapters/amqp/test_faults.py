@@ -26,6 +26,8 @@ from support.servers.rabbit import RabbitError, RabbitServer
 from support.waiting import SCALE, eventually
 from support.workers import folder, jobs
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 RESUME_S = 5.0

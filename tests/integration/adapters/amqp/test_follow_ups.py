@@ -18,6 +18,8 @@ from celeriac.worker.node import consumer
 from celeriac.worker.node.committer import Committer
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 PARENTS = 6
 CHILDREN = [f"child-{number}" for number in range(PARENTS)]
 

@@ -9,6 +9,8 @@ import pytest
 from celeriac._core.model.message import Ack, Message, Release, Settlement
 from celeriac_conformance.clients import scale, wait_until
 
+pytestmark = pytest.mark.slow
+
 BOUND_S = 15.0
 DUE_IN_S = 3.0 * scale()
 """The time until the early message is due. The suspect must be delivered before then."""
@@ -60,6 +62,7 @@ def is_late(came, due_at):
     return came["early"] >= due_at - 1.0 and came["suspect"] < came["early"]
 
 
+@pytest.mark.proof_variants("True")
 @pytest.mark.delays
 @pytest.mark.parametrize("listens", [True, False])
 def test_an_early_message_with_an_out_of_range_priority_is_delivered_when_due(

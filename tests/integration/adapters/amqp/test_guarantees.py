@@ -17,7 +17,7 @@ from support.scenarios.stage import (
 )
 from support.workers import folder, jobs
 
-pytestmark = pytest.mark.never_rerun
+pytestmark = [pytest.mark.slow, pytest.mark.never_rerun]
 
 __all__ = ["empty_stage", "folder", "inspector", "jobs", "proxy"]
 

@@ -17,7 +17,7 @@ from support.scenarios.stage import (
 )
 from support.workers import folder, jobs
 
-pytestmark = pytest.mark.never_rerun
+pytestmark = [pytest.mark.slow, pytest.mark.never_rerun]
 
 __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
@@ -35,6 +35,7 @@ def test_unstarted_tasks_of_a_dead_worker_start_elsewhere(stage: Stage, victim: 
     kills.unstarted_tasks_of_the_dead_start_elsewhere(stage, tasks=30, within_s=10, victim=victim)
 
 
+@pytest.mark.proof  # test_delayed_tasks_stay_in_the_store_and_survive_restarts kills at a chosen point
 @pytest.mark.proof
 @on_rabbitmq_with_redis
 def test_future_tasks_survive_rolling_kills_and_fire_once(stage: Stage):
@@ -58,6 +59,7 @@ def test_no_confirmed_message_is_lost_when_the_client_is_killed(stage: Stage):
     clients.confirmed_is_stored(stage, clients=5, chance=random.Random(27))
 
 
+@pytest.mark.proof  # others test this on another store or pool
 @on_rabbitmq_with_redis
 def test_dead_letters_are_found_and_revived_one_by_one_and_in_bulk(stage: Stage):
     dead_letters.dead_letters_are_found_and_revived(stage, letters=3)

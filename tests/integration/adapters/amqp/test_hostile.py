@@ -31,6 +31,8 @@ from support.mutations import examples, mutated
 from support.servers.rabbit import PATIENT, Vhost
 from support.waiting import limit_s
 
+pytestmark = pytest.mark.slow
+
 BOUND_S = 10.0
 EXPECTED_ERRORS = (OperationalError, ImproperlyConfigured)
 """The errors that a worker survives and that a client raises to its caller."""
@@ -289,6 +291,7 @@ MALFORMED: Mapping[str, Properties] = {
 }
 
 
+@pytest.mark.proof_variants("quorum")
 @pytest.mark.never_rerun
 @pytest.mark.usefixtures("slow_holds")
 @pytest.mark.parametrize("kind", ["classic", "quorum"])

@@ -32,6 +32,8 @@ from support.servers.rabbit_names import NamedNode
 from support.waiting import SCALE, eventually
 from support.workers import APPS, Site
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 30 * SCALE
 JOBS = APPS / "rights_jobs.py"
 CONFIGURE = {
@@ -166,6 +168,7 @@ def test_a_real_cluster_shares_state_also_without_the_node_that_added_the_marker
         assert_state_reaches_each_node(tmp_path, urls, redis_url, between=members[-1].kill)
 
 
+@pytest.mark.proof_variants("name")
 @pytest.mark.parametrize("in_common", ["url", "name", "nothing"])
 def test_users_with_any_rights_share_state(fleet: Fleet, in_common: str, tmp_path: Path) -> None:
     users = {rights: fleet.user(rights) for rights in CONFIGURE}

@@ -7,6 +7,8 @@ import pytest
 from support.scenarios import idle_workers
 from support.servers.rabbit import Vhost
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.proof
 def test_an_idle_worker_sends_at_most_one_request_every_two_seconds(rabbit_vhost: Vhost) -> None:

@@ -8,6 +8,8 @@ from support.scenarios import leaks
 from support.scenarios.stage import Stage, empty_stage, inspector
 from support.workers import folder, jobs
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 

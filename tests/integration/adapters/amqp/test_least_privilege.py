@@ -22,6 +22,8 @@ from support.servers.tls import Authority
 from support.waiting import SCALE, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 JOBS = Path(__file__).parents[3] / "support/apps/rights_jobs.py"
 WAIT_S = 30 * SCALE
 BROKEN = FailureFilter(task="rights_jobs.broken")

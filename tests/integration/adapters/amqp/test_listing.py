@@ -29,6 +29,8 @@ from support.reruns import never_rerun
 from support.servers.rabbit import Vhost
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 STORED = {"celery": "ready", "celery.dead": "dead", PARKED: "parked"}
 """The id of the one message in each queue."""
 

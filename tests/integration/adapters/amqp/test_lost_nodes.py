@@ -19,7 +19,7 @@ from support.servers.rabbit_cluster import cluster
 from support.servers.rabbit_relay import NodeRelay
 from support.waiting import eventually
 
-pytestmark = [pytest.mark.usefixtures("slow_holds"), pytest.mark.never_rerun]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("slow_holds"), pytest.mark.never_rerun]
 Opener = Callable[..., AmqpBroker]
 _FORWARDS_AFTER_LOSS = (3, 12)
 _RETRY_SOON = "application:set_env(rabbit, dead_letter_worker_publisher_confirm_timeout, 3000)."

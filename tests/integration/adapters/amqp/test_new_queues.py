@@ -13,7 +13,7 @@ from celeriac.adapters.amqp.broker import AmqpBroker
 from support.servers.rabbit import RabbitServer, Vhost
 from support.waiting import SCALE, eventually
 
-pytestmark = pytest.mark.usefixtures("slow_holds")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("slow_holds")]
 Opened = Callable[..., AmqpBroker]
 MESSAGE = Message("a", "t", "q", b"{}", b"[]")
 

@@ -20,7 +20,7 @@ from celeriac_conformance.proxy import FaultyProxy
 from support.servers.rabbit import PATIENT
 from support.waiting import limit_s
 
-pytestmark = [pytest.mark.delays, pytest.mark.usefixtures("slow_holds")]
+pytestmark = [pytest.mark.slow, pytest.mark.delays, pytest.mark.usefixtures("slow_holds")]
 
 BOUND_S = 10.0
 TTL_S = 1.0 * scale()

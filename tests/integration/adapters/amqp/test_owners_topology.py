@@ -16,6 +16,8 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from support.servers.ports import free_port
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 SHOP = Exchange("shop", "topic")
 PAID = Routing("shop", "order.paid")
 REJECT = Bury("rejected", by_task=True)

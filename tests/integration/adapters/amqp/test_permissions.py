@@ -11,6 +11,8 @@ from support.servers.rabbit import Vhost
 from support.waiting import eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 RIGHTS = r"^(celery|amq\.default|celeryev.*|.*\.pidbox)$"
 JOBS = """
 import time

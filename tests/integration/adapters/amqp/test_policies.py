@@ -25,6 +25,8 @@ from support.servers.vhosts import declare_delays
 from support.waiting import eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 import time
 from pathlib import Path

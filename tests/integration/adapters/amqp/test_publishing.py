@@ -33,6 +33,8 @@ from support.interrupts import interrupted_everywhere
 from support.servers.rabbit import PATIENT, Rabbit, RabbitServer, Vhost
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 BOUND_S = 2.0 * scale()
 """A short timeout that a healthy server still meets."""
 PERSISTENT = encode_properties(Properties(delivery_mode=2))

@@ -17,6 +17,8 @@ from support.servers.vhosts import vhosts_of
 from support.waiting import SCALE, eventually
 from support.workers import folder, jobs, lines
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["folder", "jobs"]
 
 _CONSUMER_TIMEOUT_MS = 6000
@@ -80,6 +82,7 @@ def is_relayed(stage: Stage) -> bool:
     return bool(held) and all(name.startswith("celeriac.hold.") for name in held)
 
 
+@pytest.mark.proof_variants("classic")
 @pytest.mark.never_rerun
 @on_both_kinds
 def test_a_task_that_outlasts_the_consumer_timeout_by_far_runs_once(stage: Stage) -> None:

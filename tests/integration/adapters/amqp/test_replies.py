@@ -32,6 +32,8 @@ from celeriac_conformance.proxy import FaultyProxy
 from support.servers.rabbit import PATIENT, Vhost
 from support.waiting import SCALE, eventually, limit_s
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 20.0 * SCALE
 SHORT_S = 2.0 * SCALE
 """A short timeout that a healthy server still meets."""

@@ -14,6 +14,8 @@ from support.scenarios.stage import Stage, empty_stage, inspector
 from support.waiting import SCALE, eventually
 from support.workers import Site, folder, jobs, lines
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["empty_stage", "folder", "inspector", "jobs"]
 
 on_rabbitmq_with_rpc = pytest.mark.parametrize("inspector", ["rabbitmq with rpc"], indirect=True)

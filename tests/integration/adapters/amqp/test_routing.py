@@ -23,6 +23,8 @@ from support.paths import VECTORS
 from support.servers.rabbit import Vhost
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 TASKS = Exchange("tasks", "topic")
 
 

@@ -14,6 +14,8 @@ from support.servers.rabbit import Rabbit, RabbitServer, Vhost, is_installed
 from support.servers.tls import Authority
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_test_virtual_host_starts_empty_and_can_be_inspected(rabbit_vhost: Vhost) -> None:
     assert rabbit_vhost.names() == set()

@@ -19,6 +19,8 @@ from support.servers.rabbit_tokens import Tokens
 from support.waiting import eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 import sys
 import time

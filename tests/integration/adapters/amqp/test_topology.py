@@ -26,6 +26,8 @@ from celeriac.exceptions import BrokerMisconfigured, BrokerRejected, CeleriacWar
 from support.servers.rabbit import PATIENT, Vhost
 from support.waiting import SCALE, WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 TASKS = Exchange("tasks", "topic")
 QUORUM = {"x-queue-type": "quorum"}
 

@@ -18,6 +18,8 @@ from support.servers.rabbit import PATIENT
 from support.waiting import eventually, limit_s
 from support.workers import Worker, folder, jobs
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["folder", "jobs"]
 
 

@@ -20,6 +20,8 @@ from support.servers.rabbit import PATIENT, Rabbit, Vhost
 from support.waiting import eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 from pathlib import Path
 

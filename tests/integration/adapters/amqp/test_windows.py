@@ -16,6 +16,8 @@ from support.servers.rabbit_relay import ACK, CANCEL, DELIVER, PUBLISH, NodeRela
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 QUEUES = ("celery", "other")
 proof = pytest.mark.proof
 

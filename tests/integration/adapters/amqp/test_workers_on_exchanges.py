@@ -14,6 +14,8 @@ from support.servers.rabbit import Vhost
 from support.waiting import eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 APP = """
 import os
 from pathlib import Path

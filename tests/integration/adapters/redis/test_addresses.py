@@ -19,6 +19,8 @@ from celeriac.exceptions import BackendMisconfigured, BrokerMisconfigured, Broke
 from support.servers.redis import Sentinel
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def app_at(url, **settings):
     app = Celeriac("addresses", broker=url, set_as_current=False)

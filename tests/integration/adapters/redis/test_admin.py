@@ -22,6 +22,8 @@ from celeriac.adapters.redis.keys import RedisKeys, claim_tag
 from celeriac.adapters.redis.sweep import RedisJanitor
 from support.mutations import unreadable_envelope
 
+pytestmark = pytest.mark.slow
+
 SEP = "\x06\x16"
 RESULTS_DB = 3
 

@@ -4,6 +4,8 @@ import pytest
 
 from celeriac import Celeriac
 
+pytestmark = pytest.mark.slow
+
 CALLS = 100
 
 

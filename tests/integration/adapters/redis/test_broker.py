@@ -35,6 +35,8 @@ from celeriac_conformance.clients import growing_durations, scale, wait_until
 from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually, limit_s
 
+pytestmark = pytest.mark.slow
+
 SOON_S = 5.0 * scale()
 QUIET_S = 0.3
 

@@ -28,6 +28,8 @@ from celeriac_conformance.proxy import FaultyProxy
 from support.servers.redis import RedisServer
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.slow
+
 Open = Callable[..., RedisBus]
 SEP = "\x06\x16"
 BINDINGS = "_kombu.binding.reply.celery.pidbox"

@@ -24,6 +24,8 @@ from celeriac.worker.child.execute import perform
 from support.memory_app import drain, plain_environment
 from support.vectors import load
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["drain", "plain_environment"]
 
 BASE = "celery-taskset-meta-"

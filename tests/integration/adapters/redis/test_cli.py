@@ -16,6 +16,8 @@ from support.servers.tls import Authority
 from support.waiting import SCALE
 from support.workers import Worker, folder
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["folder"]
 
 SECRET = "S3cr3t-of-nobody"
@@ -101,6 +103,7 @@ class Commands:
         return json.loads(self(*words, "--json"))
 
 
+@pytest.mark.proof  # the guide to the command line runs these commands too
 def test_every_command_works_there_and_shows_no_password(address: tuple[str, str], folder: Path):
     broker, backend = address
     commands = Commands(folder, broker, backend)

@@ -11,6 +11,8 @@ from celeriac.adapters.redis.backend import RedisBackend
 from celeriac.adapters.redis.broker import RedisBroker
 from support.brokers import opened
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.never_rerun
 def test_the_parts_of_a_broker_refuse_requests_until_it_is_opened_again(redis_url):

@@ -13,6 +13,8 @@ from celeriac.adapters.redis.client.connection import MIN_VERSION, RedisConnecti
 from celeriac.adapters.redis.client.scripts import script
 from celeriac.adapters.redis.client.url import RedisAddress
 
+pytestmark = pytest.mark.slow
+
 SOURCE = Path(celeriac.__file__).parent
 LUA = sorted((SOURCE / "adapters" / "redis" / "lua").glob("*.lua"))
 MODULES = sorted((SOURCE / "adapters" / "redis").rglob("*.py"))

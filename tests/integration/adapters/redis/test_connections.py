@@ -22,6 +22,8 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from support.forking import in_child
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 ECHO = register_script("echo", "return {KEYS[1], ARGV[1]}")
 COUNT = register_script("count", "return redis.call('INCRBY', KEYS[1], ARGV[1])")
 

@@ -17,6 +17,8 @@ from celeriac_conformance.client_program import AdapterSpec
 from celeriac_conformance.clients import ClientProcess, adapter_path, growing_durations, scale
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 LEASE_S = 0.8
 LONG_S = 30.0
 RETURN_S = 2.0

@@ -20,6 +20,8 @@ from celeriac.adapters.redis.client.url import RedisAddress
 from celeriac.exceptions import BackendUnavailable, BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 RECORD = Record("some-task", "SUCCESS", b'{"status": "SUCCESS", "result": 5, "task_id": "some-task"}', 60.0)
 
 

@@ -25,6 +25,8 @@ from support.servers.redis import RedisServer
 from support.waiting import eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 
 class Outsider:
     """Hears with a client that is not ours."""

@@ -22,6 +22,8 @@ from support.reruns import never_rerun
 from support.waiting import eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 SEP = "\x06\x16"
 TASKS = Exchange("tasks", "topic")
 

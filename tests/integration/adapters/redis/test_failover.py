@@ -18,6 +18,8 @@ from support.servers.redis import ClusterTrio, RedisServer, SentinelTrio
 from support.waiting import SCALE, eventually
 from support.workers import Site, folder, jobs, lines
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["folder", "jobs"]
 
 RESUME_S = 5.0

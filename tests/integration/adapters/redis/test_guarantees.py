@@ -15,7 +15,7 @@ from support.workers import folder, jobs
 
 __all__ = ["empty_stage", "folder", "inspector", "jobs", "proxy"]
 
-pytestmark = [on_redis, pytest.mark.never_rerun]
+pytestmark = [pytest.mark.slow, on_redis, pytest.mark.never_rerun]
 
 
 @pytest.mark.proof

@@ -17,6 +17,8 @@ from support.servers.ports import free_port
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, Worker, lines
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 import sys
 from pathlib import Path

@@ -19,6 +19,8 @@ from celeriac.adapters.redis.broker import RedisBroker
 from support.brokers import opened
 from support.mutations import unreadable_envelope
 
+pytestmark = pytest.mark.slow
+
 OURS = "celeriac:1:"
 QUEUES = ("q", "other")
 MARKS = [

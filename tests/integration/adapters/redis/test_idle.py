@@ -9,6 +9,8 @@ import pytest
 from support.scenarios.idle_workers import cost_of_idle_workers
 from support.servers.redis import RedisServer
 
+pytestmark = pytest.mark.slow
+
 _WORKERS = 20
 _ASKS_PER_WORKER_S = 0.6
 """Requests a second: each is a wake-up of the server. Five hundred such workers are 300 a second."""

@@ -11,6 +11,8 @@ import celeriac
 from celeriac import Celeriac
 from support.interrupts import LINES_MAX, broken_at, on_another_thread
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def app(redis_url):
@@ -29,6 +31,7 @@ def is_clean(mailbox):
     )
 
 
+@pytest.mark.proof_variants("True")
 @pytest.mark.parametrize("connected", [True, False])
 def test_a_wait_interrupted_at_any_line_leaks_nothing(app, redis_server, connected):
     backend = app._celeriac.result_consumer.backend()

@@ -19,6 +19,8 @@ from celeriac.adapters.redis.keys import RedisKeys, claim_tag
 from celeriac.adapters.redis.sweep import RedisJanitor, Restorer
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 SEP = "\x06\x16"
 AHEAD_S = 300
 

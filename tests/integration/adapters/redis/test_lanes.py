@@ -21,6 +21,8 @@ from celeriac.adapters.redis import consumer
 from celeriac.adapters.redis.broker import RedisBroker
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 OWN = "celeriac:1:"
 Q = ("q",)
 

@@ -12,6 +12,8 @@ from celeriac._core.wire.envelope import decode_envelope
 from celeriac.adapters.redis import consumer
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 LANE = limit_lane("t", "")
 Q = ("q",)
 

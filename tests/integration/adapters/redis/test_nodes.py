@@ -23,6 +23,8 @@ from support.servers.redis import HOST, RedisServer, Sentinel
 from support.waiting import SCALE, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 KEY = "{celeriac}:key"
 CHANNEL = "{celeriac}:celery-task-meta-t"
 PAYLOAD = json.dumps({"status": "SUCCESS", "result": 5, "traceback": None, "children": [], "task_id": "t"}).encode()

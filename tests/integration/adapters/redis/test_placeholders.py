@@ -12,6 +12,8 @@ from celeriac._core.model.message import Ack, Message, Settlement
 from celeriac.testing import start_worker
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 LATER_AT = time.time() + 86400
 ORDERED = {"lane": "a", "ordered": True}
 WORK = {

@@ -18,6 +18,8 @@ from celeriac.worker.control.revoked import SetQueues
 from celeriac.worker.control.snapshot import take_snapshot
 from celeriac.worker.node.startup import log_broker_notices
 
+pytestmark = pytest.mark.slow
+
 TAKEN = [
     "unacked",
     "unacked_index",

@@ -24,6 +24,8 @@ from celeriac.serialization import register, unregister
 from celeriac_conformance.proxy import FaultyProxy
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 KEY = "celery-task-meta-"
 
 

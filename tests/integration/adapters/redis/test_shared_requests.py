@@ -19,6 +19,8 @@ from support.interrupts import interrupted_everywhere
 from support.reruns import never_rerun
 from support.waiting import eventually, limit_s
 
+pytestmark = pytest.mark.slow
+
 
 def message(name, queue="q", body=b"[]", **fields):
     return Message(name, "t", queue, json.dumps({"id": name, "task": "t"}).encode(), body, **fields)

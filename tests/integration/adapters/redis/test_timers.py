@@ -15,8 +15,11 @@ from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.slow
+
 QUEUES = ("q",)
-SOON_S = 0.25 * SCALE
+SOON_S = 0.5 * SCALE
+"""A test has to start its nodes within this time, before its message is due."""
 TIMER = "celeriac:1:timer:q"
 
 

@@ -19,6 +19,8 @@ from support.brokers import opener
 from support.servers.redis import RedisServer
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 _QUEUE = ("celery",)
 _COMMAND = re.compile(rb"\*\d+\r\n\$\d+\r\n([A-Za-z]+)\r\n")
 

@@ -17,6 +17,8 @@ from support.servers.redis import HOST, RedisServer
 from support.waiting import eventually
 from support.workers import Site, Worker, folder, jobs, lines
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["folder", "jobs"]
 
 

@@ -24,6 +24,8 @@ from support.servers.ports import free_port
 from support.servers.redis import KVROCKS
 from support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 needs_cluster = pytest.mark.skipif(bool(KVROCKS), reason="a Kvrocks cluster is not supported")
 
 

@@ -19,6 +19,8 @@ from support.servers.sql import sql
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, lines
 
+pytestmark = pytest.mark.slow
+
 LEASE_S = 2 * SCALE
 TIMEOUT_S = 0.5 * SCALE
 WATCHED_S = 20
@@ -330,6 +332,7 @@ class TestOnRedis(faults.OnRedis, Outages, FullServer, Refusals):
             client.config_set("proto-max-bulk-len", "1mb")
 
 
+@pytest.mark.proof_methods("test_a_(client_keeps|refused_result)")  # CI tests these on Redis
 class TestOnPostgres(faults.OnPostgres, Outages, FullServer, Refusals):
     def refuse_queue(self):
         schema = self.url.partition("schema=")[2]

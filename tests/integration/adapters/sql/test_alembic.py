@@ -17,6 +17,8 @@ from support.databases import clean_url
 from support.doctor import doctor, write
 from support.servers.sql import sql
 
+pytestmark = pytest.mark.slow
+
 ENV = """
 import sqlalchemy as sa
 from alembic import context

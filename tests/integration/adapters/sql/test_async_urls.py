@@ -8,6 +8,8 @@ from support.databases import new_url, working
 from support.servers.sql import sql
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("kind", "driver", "query"),
@@ -31,6 +33,7 @@ def test_the_url_serves_as_broker_result_backend_and_state_store(request, tmp_pa
         assert sql(plain, f"SELECT task_id FROM {table}") == [(result.id,)]
 
 
+@pytest.mark.proof_variants("sqlite")
 @pytest.mark.parametrize(("kind", "driver"), [("postgres", "asyncpg"), ("sqlite", "aiosqlite")])
 def test_a_worker_runs_on_the_url(request, tmp_path, make_app, kind, driver):
     url = new_url(request, kind, tmp_path).replace(":", f"+{driver}:", 1)

@@ -8,6 +8,8 @@ from celeriac import Celeriac, group
 from celeriac.adapters.sql import cancellations
 from support.databases import new_url
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("database", ["postgres", "mariadb"])
 def test_an_expired_cancellation_stays_if_the_last_message_runs_in_its_name(request, tmp_path, monkeypatch, database):

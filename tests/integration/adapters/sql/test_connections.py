@@ -19,6 +19,8 @@ from support.databases import clean_url, variants, working
 from support.servers.sql import sql
 from support.waiting import SCALE, WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 _OTHERS = (
     "SELECT count(*) FROM pg_stat_activity "
     "WHERE datname = current_database() AND pid <> pg_backend_pid() AND backend_type = 'client backend'"

@@ -17,6 +17,8 @@ from support.processes import run_python
 from support.waiting import SCALE
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("django", reason="django:// needs Django")
 pytest.importorskip("django_tasks", reason="the task API needs django-tasks")
 
@@ -77,10 +79,12 @@ def run_with_worker(folder, environment, scenario, *options):
         worker.kill_all()
 
 
+@pytest.mark.proof_variants("sqlite")
 def test_a_task_runs_only_if_the_transaction_that_sent_it_commits(tmp_path, environment):
     run_with_worker(tmp_path, environment, "transactions")
 
 
+@pytest.mark.proof_variants("sqlite")
 def test_every_way_to_send_is_committed_and_rolled_back_with_its_atomic_block(tmp_path, environment):
     run(tmp_path, environment, "promises")
 
@@ -91,6 +95,7 @@ def test_an_open_transaction_with_the_first_unique_call_blocks_nobody(tmp_path, 
     run(tmp_path, environment, "first_unique_call")
 
 
+@pytest.mark.proof_variants("sqlite")
 def test_migrate_creates_missing_tables_although_its_migration_is_recorded(tmp_path, environment):
     run(tmp_path, environment, "dropped_tables")
 
@@ -143,6 +148,8 @@ RUNNERS = {
 }
 
 
+@pytest.mark.proof_variants("postgres-simple")
+@pytest.mark.proof_variants("sqlite-(django|simple|pytest)|postgres-(django|parallel)")
 @pytest.mark.parametrize("runner", RUNNERS)
 def test_a_projects_tests_leave_nothing_for_each_other_or_in_the_real_database(tmp_path, environment, runner):
     run(tmp_path, environment, "migrate")

@@ -7,6 +7,8 @@ import pytest
 from celeriac import Celeriac
 from celeriac.exceptions import BrokerUnavailable
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("psycopg", reason="PostgreSQL needs psycopg")
 
 

@@ -19,6 +19,8 @@ from support.servers.ports import free_port
 from support.servers.sql import PostgresServer, sql
 from support.waiting import SCALE, WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 TIMEOUT_S = 1.0 * SCALE
 
 

@@ -20,6 +20,8 @@ from support.servers.ports import free_port
 from support.servers.sql import sql
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 
 def message(name="a"):
     return Message(name, "add", "q", b"{}", b"[]")

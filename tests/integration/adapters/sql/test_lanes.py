@@ -18,6 +18,8 @@ from support.reruns import never_rerun
 from support.servers.sql import sql
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 
 def message(name, lane=None, ordered=True, **fields):
     """Return a message whose lane is the first letter of its id by default."""

@@ -15,6 +15,8 @@ from celeriac.adapters.sql.broker import SqlBroker
 from support.databases import clean_url, variants
 from support.servers.sql import sql
 
+pytestmark = pytest.mark.slow
+
 ROWS = 1000
 
 

@@ -17,6 +17,8 @@ from support.servers.sql import sql
 from support.untidy.open_send import UNCOMMITTED_ID
 from support.waiting import WAIT_S, eventually
 
+pytestmark = pytest.mark.slow
+
 SIZES = [30, *(pytest.param(size, marks=pytest.mark.proof) for size in (1, 3, 1001))]
 
 

@@ -20,6 +20,8 @@ from support.servers.sql import Pgpool, sql
 from support.sql_probe import SqlProbe
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 NEXT = Claim(("q",), 4)
 
 

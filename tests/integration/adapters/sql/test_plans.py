@@ -19,6 +19,8 @@ from integration.adapters.sql.test_pipelines import finished
 from support.servers.sql import Pgpool, sql
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 QUEUES = ("q", *(f"empty{number}" for number in range(20)))
 ROWS = 3000
 CHANGED_SETTINGS = """

@@ -18,6 +18,8 @@ from support.databases import clean_url, variants
 from support.servers.sql import sql
 from support.waiting import WAIT_S
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=variants("postgres", "mariadb", "mysql", first="sqlite"))
 def url(request, tmp_path):

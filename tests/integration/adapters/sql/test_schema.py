@@ -24,6 +24,8 @@ from support.servers.sql import sql
 from support.waiting import WAIT_S, eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 CELERYS_TABLES = {"celery_taskmeta", "celery_tasksetmeta"}
 ALL_TABLES = {*schema.METADATA.tables, *CELERYS_TABLES}
 

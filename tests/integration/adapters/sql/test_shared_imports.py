@@ -7,6 +7,8 @@ import pytest
 from support.waiting import WAIT_S
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 import logging.config
 import sys

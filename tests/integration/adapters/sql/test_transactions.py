@@ -21,6 +21,8 @@ from celeriac.exceptions import BrokerRejected
 from support.databases import new_url, variants
 from support.servers.sql import sql
 
+pytestmark = pytest.mark.slow
+
 
 def engine_of(url):
     return sa.create_engine(parse_database_url(url)[1], poolclass=sa.NullPool, connect_args=unprepared(url))

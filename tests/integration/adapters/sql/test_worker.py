@@ -19,6 +19,8 @@ from support.servers.sql import PostgresServer, sql
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import lines
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module", params=variants("mariadb", "mysql", "pgbouncer", "psycopg2"))
 def site(request, tmp_path_factory):

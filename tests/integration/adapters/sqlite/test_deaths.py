@@ -16,7 +16,7 @@ from celeriac._core.model.message import Ack, Delivery, Message, Release, Settle
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from support.waiting import SCALE, eventually
 
-pytestmark = pytest.mark.never_rerun
+pytestmark = [pytest.mark.slow, pytest.mark.never_rerun]
 
 Program = Callable[..., "subprocess.Popen[str]"]
 
@@ -221,6 +221,7 @@ TAKER = """
 """
 
 
+@pytest.mark.proof_variants("[12]")
 @pytest.mark.parametrize("round_number", range(3))
 def test_killing_all_producers_and_consumers_at_once_loses_nothing(
     round_number: int, tmp_path: Path, url: str, broker: SqliteBroker, program: Program

@@ -23,6 +23,8 @@ from celeriac.adapters.sqlite.backend import SqliteBackend
 from celeriac.adapters.sqlite.broker import SqliteBroker
 from support.waiting import SCALE, limit_s
 
+pytestmark = pytest.mark.slow
+
 Output = Callable[..., str]
 
 

@@ -4,6 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 Output = Callable[..., str]
 
 # Whatever of ours is open: by what the descriptor leads to.

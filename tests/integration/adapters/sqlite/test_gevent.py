@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 PATCHED = """
 from gevent import monkey
 monkey.patch_all()

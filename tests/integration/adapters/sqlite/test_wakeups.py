@@ -22,6 +22,8 @@ from celeriac.adapters.sqlite.group_commit import _Batch
 from support.interrupts import interrupted_everywhere
 from support.waiting import SCALE, eventually
 
+pytestmark = pytest.mark.slow
+
 Output = Callable[..., str]
 
 

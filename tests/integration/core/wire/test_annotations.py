@@ -17,6 +17,8 @@ from celeriac import Celeriac, chord, durable, group
 from celeriac.testing import Sandbox, start_worker
 from support.waiting import limit_s
 
+pytestmark = pytest.mark.slow
+
 
 class Color(enum.Enum):
     RED = "red"

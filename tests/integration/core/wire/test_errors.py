@@ -13,6 +13,8 @@ from support.raised_errors import ERRORS, assert_same_error
 from support.waiting import WAIT_S
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 JOBS = """
 from celeriac import Celeriac
 
@@ -26,6 +28,7 @@ def fail(name):
 """
 
 
+@pytest.mark.proof_variants("sql-pickle")
 @pytest.mark.parametrize(("store", "serializer"), [("redis", "json"), ("sql", "pickle")])
 def test_the_caller_and_the_command_get_the_error_that_the_task_has_raised(request, tmp_path, store, serializer):
     backend = request.getfixturevalue("redis_url") if store == "redis" else f"db+sqlite:///{tmp_path}/results.db"

@@ -24,6 +24,8 @@ from support.deploy import url_of
 from support.waiting import WAIT_S
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 FIELDS = {
     option.field: {"text": f"own-{option.name}", "count": number, "": True}[option.kind]
     for number, option in enumerate(HEADER_OPTIONS, 1)
@@ -48,6 +50,7 @@ async def coroutine(self, path):
 """
 
 
+@pytest.mark.one_store
 @pytest.mark.parametrize("store", ["sqlite", "redis", "rabbit"])
 def test_the_request_has_each_value(store, request, tmp_path):
     url = url_of(request, store, tmp_path)

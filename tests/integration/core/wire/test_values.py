@@ -21,6 +21,8 @@ from integration.core.wire.jobs import CUSTOM, EXAMPLES, SERIALIZERS, describe, 
 from support.waiting import SCALE, eventually
 from support.workers import Worker
 
+pytestmark = pytest.mark.slow
+
 WAIT_S = 60 * SCALE
 TESTS = Path(__file__).parents[3]
 
@@ -76,6 +78,7 @@ def check_roles(app: Celeriac, values: Mapping[Any, Any], expected: Mapping[Any,
         assert dict(zip(values, descriptions, strict=True)) == wanted, role
 
 
+@pytest.mark.one_store
 @on_each_store
 @with_each_serializer
 def test_a_value_arrives_as_documented_or_is_refused(request, store, serializer):
@@ -95,6 +98,8 @@ def test_a_value_arrives_as_documented_or_is_refused(request, store, serializer)
             assert isinstance(result.get(timeout=WAIT_S, propagate=False), EncodeError), name
 
 
+@pytest.mark.one_store
+@pytest.mark.proof_variants("rabbitmq")
 @on_each_store
 def test_a_registered_serializer_works_for_results_and_chords(request, store):
     register_custom()

@@ -16,6 +16,8 @@ from integration.features.atomic.bank import Bank, signal_all
 from support.proof_size import SIZE, sized
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("django", reason="django:// needs Django")
 
 TRANSFERS = sized(10_000, 500)

@@ -20,6 +20,8 @@ from support.servers.sql import sql
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Worker, lines
 
+pytestmark = pytest.mark.slow
+
 pytest.importorskip("django", reason="django:// needs Django")
 
 KINDS = ["django-postgres", *variants("mariadb", "django-mariadb", "mysql", "pgbouncer")]
@@ -174,6 +176,7 @@ def test_messages_with_one_id_commit_once_while_its_record_is_kept(bank):
     assert not sql(bank.url, "SELECT 1 FROM celeriac_completion")
 
 
+@pytest.mark.proof_variants("django")
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_successor_takes_over_from_a_frozen_worker_that_holds_row_locks(make_bank, kind):
     bank = make_bank(kind, worker_lease_s=2)

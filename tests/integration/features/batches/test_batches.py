@@ -16,6 +16,8 @@ from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site, is_alive, lines
 
+pytestmark = pytest.mark.slow
+
 proof = pytest.mark.proof
 STORES = ["redis", *(pytest.param(name, marks=proof) for name in ("sqlite", "postgres", "rabbit"))]
 

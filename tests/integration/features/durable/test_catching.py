@@ -4,10 +4,14 @@ import shutil
 import sys
 from contextlib import closing
 
+import pytest
+
 from support import catching
 from support.paths import APPS
 from support.waiting import WAIT_S
 from support.workers import Site
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_soft_limit_of_a_step_can_be_caught_but_not_its_retry(tmp_path):

@@ -7,6 +7,8 @@ import pytest
 
 from support.waiting import SCALE
 
+pytestmark = pytest.mark.slow
+
 SETUP = """
 import django
 from django.conf import settings

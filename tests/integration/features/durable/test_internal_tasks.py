@@ -11,6 +11,8 @@ from support.doctor import write
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 CODE = """
     import time
     from pathlib import Path

@@ -2,9 +2,13 @@
 
 from contextlib import closing
 
+import pytest
+
 from celeriac import Celeriac
 from support.waiting import WAIT_S
 from support.workers import Site
+
+pytestmark = pytest.mark.slow
 
 SOURCE = """
 from celeriac import Celeriac, durable

@@ -19,7 +19,7 @@ from support.reruns import never_rerun
 from support.waiting import WAIT_S, eventually
 from support.workers import Site, lines
 
-pytestmark = pytest.mark.delays
+pytestmark = [pytest.mark.slow, pytest.mark.delays]
 
 TASKS = ("plain", "coroutine")
 LONG_SLEEP_S = 0.95

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import os
-import runpy
-import shutil
 import signal
 import subprocess
 from contextlib import suppress
 from functools import partial
-from types import SimpleNamespace
 
 import pytest
 import sqlalchemy as sa
@@ -18,80 +15,24 @@ from sqlalchemy.orm import Session
 from celeriac import Celeriac, group
 from celeriac._features.durable.journals.views import read_journal
 from celeriac.exceptions import JournalMismatch, TaskRevokedError, TimeLimitExceeded
-from support.databases import new_url
 from support.events import Listener
-from support.paths import APPS, celery_python
+from support.paths import celery_python
 from support.reruns import never_rerun
 from support.waiting import SCALE, WAIT_S, eventually
-from support.workers import Site, Worker, lines
+from support.workers import Worker, lines
+
+from .cluster import cluster, waits_at
+
+__all__ = ["cluster"]
 
 PROOF = pytest.mark.proof
 
-pytestmark = pytest.mark.delays
+pytestmark = [pytest.mark.slow, pytest.mark.delays]
 
 
 @pytest.fixture
 def store():
     return "sqlite"
-
-
-@pytest.fixture
-def cluster(store, tmp_path, monkeypatch, request):
-    """The tasks of `durable_jobs`, and a function that starts a worker for them."""
-    if store in ("redis", "rabbit"):
-        broker, backend = request.getfixturevalue(f"{store}_url"), request.getfixturevalue("redis_url")
-        monkeypatch.setenv("STATE_BACKEND", backend)
-    else:
-        broker = backend = new_url(request, store, tmp_path)
-    monkeypatch.setenv("CELERY_BROKER_URL", broker)
-    monkeypatch.setenv("CELERY_RESULT_BACKEND", backend)
-    jobs = SimpleNamespace(**runpy.run_path(shutil.copy(APPS / "durable_jobs.py", tmp_path), run_name="durable_jobs"))
-    site = Site(tmp_path, "durable_jobs", client=jobs.app)
-
-    def start(*options):
-        return site.start_worker("-c", "2", "-n", f"w{len(site.workers)}", *options)
-
-    yield jobs, start
-    site.close()
-
-
-def waits_at(jobs, result, name):
-    def is_there():
-        journal = read_journal(jobs.app, result.id)
-        return journal and journal.wait and journal.wait.name == name
-
-    eventually(is_there, WAIT_S)
-
-
-@pytest.mark.never_rerun
-@pytest.mark.parametrize(
-    ("store", "pool"),
-    [
-        ("sqlite", "prefork"),
-        pytest.param("redis", "threads", marks=PROOF),
-        ("postgres", "asyncio"),
-        ("rabbit", "prefork"),
-        *(
-            pytest.param(*each, marks=PROOF)
-            for each in [("mariadb", "prefork"), ("sqlite", "solo"), ("redis", "gevent")]
-        ),
-    ],
-)
-def test_a_task_survives_a_kill_a_restart_and_a_failure_without_repeating_a_step(cluster, pool, tmp_path):
-    jobs, start = cluster
-    worker, results = start("-P", pool), {}
-    for task in (jobs.order, jobs.async_order):  # one by one, because a kill may hit the other's process
-        results[task.name] = (task.s(task.name) | jobs.write.s(task.name)).delay()
-        waits_at(jobs, results[task.name].parent, "approval")
-    assert worker.stop() == 0
-    assert all(result.parent.notify("approval", "approved") for result in results.values())
-    start("-P", pool)
-    for result in results.values():
-        assert isinstance(result.get(WAIT_S, propagate=False), KeyError)
-        eventually(lambda result=result: jobs.app.operations.failures.retry(result.parent.id).count, WAIT_S)
-    for name, result in results.items():
-        eventually(lambda result=result: jobs.app.AsyncResult(result.id).successful(), WAIT_S)
-        assert lines(tmp_path / name) == ["first", "dies", "dies", "label", "label", "fails", "fails", "approved 2"]
 
 
 @pytest.mark.never_rerun

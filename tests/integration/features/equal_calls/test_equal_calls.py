@@ -17,6 +17,8 @@ from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = [pytest.mark.slow, pytest.mark.one_store]
+
 
 @pytest.fixture
 def shop(broker_url, tmp_path, monkeypatch, request):
@@ -52,6 +54,7 @@ def test_racing_calls_share_the_run_of_an_owner_whose_process_is_killed(shop):
         assert started(shop, name) == [winner] * 2
 
 
+@pytest.mark.proof_variants("sqlite|rabbit")
 def test_the_other_calls_choose_another_to_run_when_their_owner_is_terminated(shop):
     shop.start_worker("-c", "3")
     results = {name: send_chains(shop, name, range(3)) for name in ("unique", "debounced")}

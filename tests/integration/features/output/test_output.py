@@ -13,6 +13,8 @@ from support.paths import APPS
 from support.waiting import WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 NUMBERS = [*range(500)]
 JOBS = APPS / "output_jobs.py"
 

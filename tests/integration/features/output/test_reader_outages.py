@@ -22,6 +22,8 @@ from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site
 
+pytestmark = pytest.mark.slow
+
 OUTAGE_S = 0.2 * SCALE
 """Long enough for several polls."""
 NOWHERE = "redis://127.0.0.1:1"

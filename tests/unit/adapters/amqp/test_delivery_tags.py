@@ -1,3 +1,4 @@
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -40,6 +41,7 @@ def test_individually_acknowledged_tags_are_skipped_when_the_gap_closes():
     assert line._low == 4
 
 
+@pytest.mark.slow
 @given(st.data(), st.integers(1, 40))
 def test_exactly_the_unfinished_tags_stay_unacknowledged(data, count):
     order = data.draw(st.permutations(range(1, count + 1)))

@@ -67,6 +67,7 @@ def test_there_are_more_than_twenty_captured_replies() -> None:
     assert len(CASES) > 20
 
 
+@pytest.mark.slow
 @given(
     st.text(min_size=1, max_size=60),
     st.text(min_size=1, max_size=20),

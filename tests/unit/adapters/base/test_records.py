@@ -93,11 +93,13 @@ def test_records_of_other_writers_are_read_whatever_their_order_and_spacing():
     assert record_of("x", text).state == "SUCCESS"
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_any_stored_value_is_read_as_a_record_with_a_state(value):
     assert record_of("x", value).state
 
 
+@pytest.mark.slow
 @given(
     st.builds(
         Record,

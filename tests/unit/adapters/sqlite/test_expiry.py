@@ -147,6 +147,7 @@ def test_an_unreadable_walk_position_does_not_stop_expiry(store: Store):
     assert store.ids() == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_random_writes_and_sweeps_delete_all_expired_results_and_no_live_one(store: Store, seed: int):
     chance = random.Random(seed)

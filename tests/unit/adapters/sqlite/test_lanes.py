@@ -32,6 +32,7 @@ def steps(broker: SqliteBroker, call: Callable[[], object]) -> int:
     return len(counted)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("backlog", [30_000, pytest.param(1_000_000, marks=pytest.mark.proof)])
 def test_a_long_lane_costs_no_more_than_a_short_one(broker: SqliteBroker, backlog: int, ordered: bool) -> None:
@@ -58,6 +59,7 @@ def test_a_long_lane_costs_no_more_than_a_short_one(broker: SqliteBroker, backlo
     assert (largest.name, largest.is_estimate) == ("long", True)
 
 
+@pytest.mark.slow
 def test_blocked_lanes_cost_a_claim_nothing(broker: SqliteBroker) -> None:
     def take() -> None:
         broker.publish([in_lane("free")])
@@ -71,6 +73,7 @@ def test_blocked_lanes_cost_a_claim_nothing(broker: SqliteBroker) -> None:
     assert steps(broker, take) < 1.1 * alone
 
 
+@pytest.mark.slow
 def test_a_waiting_consumer_does_not_pass_over_the_skipped_lanes_again_and_again(broker: SqliteBroker) -> None:
     names = [f"l{number}" for number in range(10_000)]
     broker.publish([in_lane(name) for name in names])
@@ -81,6 +84,7 @@ def test_a_waiting_consumer_does_not_pass_over_the_skipped_lanes_again_and_again
     assert len(broker.take(["q"], 8, 0.0)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 def test_skipped_lanes_cost_a_claim_nothing_and_hide_no_lane_that_becomes_ready(
     broker: SqliteBroker, tmp_path: Path, ordered: bool

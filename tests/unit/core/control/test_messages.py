@@ -47,6 +47,7 @@ requests = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(requests, st.none() | texts, st.none() | keys, texts)
 def test_a_request_survives_a_round_trip(request: Request, pattern: str | None, key: str | None, ticket: str):
     if pattern is not None:
@@ -79,6 +80,7 @@ def test_a_pattern_that_matches_too_slowly_is_refused(monkeypatch):
         asked.concerns("celery@some.host.example.com")
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_arbitrary_bytes_raise_only_malformed_message(data: bytes):
     for decode in (decode_request, decode_reply):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -58,6 +59,7 @@ def places(state):
     return held
 
 
+@pytest.mark.slow
 @settings(max_examples=300, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(st.lists(happenings, max_size=60), st.sampled_from([None, 0, 2]), st.booleans())
 def test_every_claim_is_in_one_place_and_settled_once(driver, history, multiplier, has_lanes):

@@ -107,6 +107,7 @@ class Queue:
             self.collect()
 
 
+@pytest.mark.slow
 def test_a_backlog_starts_in_order_at_the_rate_and_stays_in_the_broker(make):
     queue = Queue(make(), ["2/s"] * 200)
     queue.run(101)

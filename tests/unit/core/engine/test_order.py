@@ -65,6 +65,7 @@ class Surroundings:
         self.node.t += 0.06
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prefetch_multiplier", [None, 4])
 @pytest.mark.parametrize("pools", [(PREFORK,), (PREFORK, ASYNCIO)], ids=["one pool", "two pools"])
 def test_no_job_overtakes_one_that_is_recalled_or_released(driver, pools, prefetch_multiplier):

@@ -47,6 +47,7 @@ def test_a_background_task_continues_during_the_next_coroutine(runner):
     assert seen[1] == "background"
 
 
+@pytest.mark.slow
 @pytest.mark.posix("needs fork")
 def test_a_forked_copy_makes_a_loop_of_its_own(runner):
     loop = runner(loop_of_coroutine())

@@ -237,6 +237,7 @@ def test_a_receiver_of_setup_logging_replaces_the_whole_setup(logs):
     assert calls[0] == (logging.DEBUG, "w.log", False)
 
 
+@pytest.mark.slow
 def test_app_log_sets_logging_up_once_for_any_program(tmp_path):
     program = """
 import celeriac
@@ -346,6 +347,7 @@ def test_original_stream_returns_the_stream_behind_a_redirection(redirected):
     assert original_stream(behind) is behind
 
 
+@pytest.mark.slow
 @pytest.mark.posix("counts descriptors")
 @pytest.mark.skipif(not os.access("/dev/fd", os.R_OK), reason="needs /dev/fd")
 def test_setting_up_again_and_again_leaves_no_descriptor_open():
@@ -368,11 +370,13 @@ setup_logs(LogOptions(level="info", format="%(message)s"))
 """
 
 
+@pytest.mark.slow
 def test_printed_output_is_logged_to_standard_error():
     done = run_python(SET_UP + "print('printed'); logging.getLogger('any').info('said')", capture_output=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "printed\nsaid\n")
 
 
+@pytest.mark.slow
 def test_a_task_that_closes_its_output_neither_fails_nor_silences_the_log():
     code = SET_UP + (
         "sys.stdout.close(); sys.stderr.close(); sys.__stderr__.close(); os.close(1)\n"
@@ -382,6 +386,7 @@ def test_a_task_that_closes_its_output_neither_fails_nor_silences_the_log():
     assert (done.returncode, done.stderr) == (0, "printed\nsaid\n")
 
 
+@pytest.mark.slow
 def test_logging_to_a_broken_pipe_does_not_end_the_process():
     reading, writing = os.pipe()
     os.close(reading)
@@ -393,6 +398,7 @@ def test_logging_to_a_broken_pipe_does_not_end_the_process():
     assert done.returncode == 7
 
 
+@pytest.mark.slow
 def test_wrong_arguments_of_a_log_call_are_reported_and_logging_continues():
     code = SET_UP + "logging.getLogger('any').info('%d', 'x'); logging.getLogger('any').info('said')"
     done = run_python(code, capture_output=True)

@@ -53,6 +53,7 @@ def test_without_an_installation_the_advice_is_to_install_from_a_clone(monkeypat
     assert install_command("web").endswith(' ".[web]"  # in your clone of Celeriac')
 
 
+@pytest.mark.slow
 @pytest.mark.posix("expects a POSIX shell and POSIX paths")
 @pytest.mark.parametrize(("scheme", "extra"), [("postgresql", "postgresql"), ("sqla+mariadb+pymysql", "mysql")])
 def test_a_sql_broker_names_the_extra_that_has_its_driver(scheme, extra, tmp_path):
@@ -63,6 +64,7 @@ def test_a_sql_broker_names_the_extra_that_has_its_driver(scheme, extra, tmp_pat
     assert last.endswith(f'[{extra}]"')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "arguments", "extra", "exit_code"),
     [

@@ -20,7 +20,7 @@ from celeriac._core.pools.spawner import Exited, Spawned
 from celeriac._core.wire import ipc
 from celeriac._core.wire.ipc import DoneFrame, FrameReader, InterruptFrame, JobFrame, RecallFrame, SuccessesFrame, pack
 
-pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
+pytestmark = [pytest.mark.slow, pytest.mark.posix("the test forks its children; tests/portable runs the pools")]
 
 POOLS = (
     PoolPolicy("prefork"),

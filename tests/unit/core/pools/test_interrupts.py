@@ -12,7 +12,7 @@ from celeriac._core.wire.ipc import DoneFrame
 from unit.core.pools.bodies import CAUGHT, INNER, WRITES, WRITTEN, board
 from unit.core.pools.conftest import CHILD, LIMIT_S, MODES, Mode
 
-pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
+pytestmark = [pytest.mark.slow, pytest.mark.posix("the test forks its children; tests/portable runs the pools")]
 
 ERRORS = {"soft": SoftTimeLimitExceeded, "hard": TimeLimitExceeded, "terminate": Terminated}
 

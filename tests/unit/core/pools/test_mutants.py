@@ -297,6 +297,7 @@ def test_a_slow_interrupt_hits_no_other_job(many: Mode):
         hosting.close()
 
 
+@pytest.mark.proof
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name.replace(" ", "-"))
 def test_a_planted_fault_is_caught(fault: Fault, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]):
     monkeypatch.setattr(conftest, "BOUND_S", _BOUND_S)

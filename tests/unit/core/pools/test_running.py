@@ -15,7 +15,7 @@ from celeriac._core.wire.ipc import DoneFrame, FrameReader, JobFrame, RecordFram
 from unit.core.pools.bodies import CLEANED, GO, HOOKS, LEFT, app, board
 from unit.core.pools.conftest import CHILD, MODES, Mode
 
-pytestmark = pytest.mark.posix("the test forks its children; tests/portable runs the pools")
+pytestmark = [pytest.mark.slow, pytest.mark.posix("the test forks its children; tests/portable runs the pools")]
 
 
 def test_every_job_runs_once_and_every_outcome_is_reported_once(host, mode):

@@ -44,6 +44,7 @@ def test_a_dispatch_uid_stands_for_the_receiver():
     assert signal.disconnect(dispatch_uid="a")
 
 
+@pytest.mark.slow
 def test_a_method_is_connected_for_each_instance_while_that_lives():
     class Listener:
         def receive(self, **_):

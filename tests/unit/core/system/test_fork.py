@@ -37,6 +37,7 @@ def calls_in_child(setup: str) -> list[str]:
     return subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout.split()
 
 
+@pytest.mark.slow
 def test_hooks_run_in_the_order_of_registration_even_if_one_fails():
     setup = """
 after_fork(lambda: calls.append("first"))
@@ -48,6 +49,7 @@ thing = Thing("second")
     assert calls_in_child(setup) == ["first", "second", "last"]
 
 
+@pytest.mark.slow
 def test_only_live_instances_are_reset():
     setup = """
 things = after_fork_each(Thing.reset)
@@ -58,6 +60,7 @@ import gc; gc.collect()
     assert sorted(calls_in_child(setup)) == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_a_reset_may_create_instances():
     setup = """
 things = after_fork_each(lambda thing: (thing.reset(), kept.append(Thing("new"))))

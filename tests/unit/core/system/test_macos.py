@@ -79,11 +79,13 @@ def run_as_macos(program: str, *arguments: str) -> None:
     subprocess.run([sys.executable, "-c", program, *arguments], env=environment, timeout=WAIT_S, check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fate", ["read", "discarded"])
 def test_only_its_sender_keeps_a_passed_socket_and_only_while_it_is_in_transit(fate: str) -> None:
     run_as_macos(PASSING, fate)
 
 
+@pytest.mark.slow
 def test_the_limit_on_open_files_is_raised_although_the_hard_limit_is_refused() -> None:
     run_as_macos(LIMITS)
 

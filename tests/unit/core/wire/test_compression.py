@@ -46,6 +46,7 @@ def test_each_method_writes_the_format_that_celery_reads(name, content_type, ref
     assert decompress(packed, told) == decompress(packed, name) == DATA
 
 
+@pytest.mark.slow
 @every_method
 def test_a_compression_bomb_is_refused_at_the_size_limit(method):
     bomb, _ = compress(bytes(10_000_000), method)
@@ -54,6 +55,7 @@ def test_a_compression_bomb_is_refused_at_the_size_limit(method):
     assert len(decompress(bomb, method)) == 10_000_000
 
 
+@pytest.mark.slow
 @every_method
 def test_nested_compression_is_decompressed_only_once(method):
     inner, _ = compress(bytes(10_000_000), method)

@@ -171,6 +171,7 @@ WORKFLOWS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", WORKFLOWS)
 def test_a_workflow_with_one_encrypted_task_is_encrypted_as_a_whole(name, tmp_path):
     url = f"sqlite:///{tmp_path}/q.db"

@@ -250,6 +250,7 @@ def test_an_invalid_broadcast_envelope_raises_a_decode_error(raw):
         decode_broadcast_envelope(raw)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("compression", ["zlib", "bzip2"])
 def test_the_node_does_not_decompress_a_body_beyond_its_limit(compression):
     body = {"task": "t", "id": "i", "args": ["x" * NODE_DECOMPRESSED_MAX], "kwargs": {}}

@@ -18,6 +18,7 @@ ALL = frozenset({"json", "msgpack", "yaml"})
 DEEP = 200_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "content_type", "why"),
     [

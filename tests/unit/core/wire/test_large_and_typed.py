@@ -44,6 +44,7 @@ _TYPED = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(_TYPED, max_size=5))
 def test_typed_values_are_written_in_order_and_as_their_mappings_would_be(typed):
     mappings = [{"__type__": marker, "__value__": inner} for _, marker, inner in typed]

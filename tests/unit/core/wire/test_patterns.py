@@ -29,7 +29,9 @@ NODE = "celery@ip-10-0-0-1.eu-central-1.compute.internal"
         r"[a-z]+@\S+",
         "(?:celery)?@?",
         r"(web|celery)@\w{8}-\w{4}-\w{4}-\w{4}-\w{12}",
+        r"celery@(\w{8})-(\w{4})-(\w{4})-(\w{4})-(\w{12})",
         r"\{name\}",
+        r"celery@[^{]+",
     ],
 )
 def test_ordinary_patterns_match_as_with_the_re_module(pattern):
@@ -61,6 +63,7 @@ def test_an_invalid_regular_expression_is_refused(pattern):
         matches(pattern, NODE)
 
 
+@pytest.mark.slow
 @given(st.text("ab.*+?|(){}23,!^$", max_size=40))
 def test_any_pattern_is_matched_or_refused_quickly(pattern):
     began = time.process_time()

@@ -221,6 +221,7 @@ def test_a_body_of_another_shape_is_refused_with_what_is_wrong(body, reason):
 FULL = protocol2.encode_call(call(time_limit_s=10, soft_time_limit_s=5, eta=datetime(2030, 1, 1), group="g"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["eta", "expires", "retries", "timelimit", "group", "group_index", "root_id"])
 @given(st.data())
 def test_a_mutated_header_is_read_or_refused_by_name(name, data):
@@ -232,6 +233,7 @@ def test_a_mutated_header_is_read_or_refused_by_name(name, data):
             assert f"'{name}'" in str(exc)  # noqa: PT017 - either outcome is right
 
 
+@pytest.mark.slow
 @given(mutated_json(FULL.body))
 def test_a_mutated_body_is_read_as_a_call_or_refused(body):
     with suppress(DecodeError):

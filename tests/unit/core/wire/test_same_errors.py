@@ -27,6 +27,7 @@ def read(error, serializer="json"):
     return decode_record(stored(error, serializer), {serializer}).result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("serializer", ["json", "msgpack", "yaml", "pickle"])
 @pytest.mark.parametrize("name", ERRORS)
 def test_an_error_stays_the_same_however_often_it_is_stored(name, serializer):

@@ -118,6 +118,7 @@ def test_an_unserializable_part_is_named_by_its_place(value, message):
         JSON.dumps(value)
 
 
+@pytest.mark.slow
 def test_the_advice_for_a_database_row_is_to_pass_its_key():
     django = pytest.importorskip("django.db.models", reason="needs Django")
     sqlalchemy = pytest.importorskip("sqlalchemy", reason="needs SQLAlchemy")

@@ -83,6 +83,7 @@ def test_a_batch_runs_when_it_is_full_or_its_first_item_has_waited(sandbox, defi
     assert store.delay(5).get() == 10
 
 
+@pytest.mark.slow
 def test_a_large_batch_fills_and_other_tasks_keep_their_order(app, sandbox):
     threads, order = [], []
     store = app.batch_task(name="store", size=2000, wait=1)(lambda _: threads.append(threading.current_thread()))
@@ -275,5 +276,6 @@ with Sandbox(Celeriac(broker="memory://")):
 """
 
 
+@pytest.mark.slow
 def test_a_shared_batch_task_belongs_to_the_current_app():
     subprocess.run([sys.executable, "-c", SHARED], check=True)  # here it would join the apps of all later tests

@@ -298,6 +298,7 @@ def test_a_thread_that_is_slower_than_the_others_of_its_pool_is_cancelled_too(ap
     assert did == [["Cancelled", "Cancelled"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait", WAITS)
 @pytest.mark.parametrize("place", ["timeout", "error", "timeout in an error", "shielded"])
 def test_what_a_revocation_interrupts_in_a_handler(app, sandbox, did, caplog, wait, place):

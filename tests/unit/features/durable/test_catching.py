@@ -41,6 +41,7 @@ def throw(error):
     raise error
 
 
+@pytest.mark.slow
 @EVERYWHERE
 @pytest.mark.parametrize(
     ("first_attempt", "states", "effects"),

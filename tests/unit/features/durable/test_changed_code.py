@@ -63,6 +63,7 @@ def subscription(app, sandbox, did, release):
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("edit", "text"),
     [
@@ -262,6 +263,7 @@ SHAPES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_caller_of_a_stopped_task_stops_too_and_resumes_with_it(app, sandbox, did, release, retry, shape):
     other = app.task(name="other")(lambda: None)
@@ -502,6 +504,7 @@ WAYS_TO_MAIL = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS_TO_MAIL)
 @pytest.mark.parametrize(
     "edited", ["boss ann bob eve", "ann boss bob eve", "bob eve zoe", "ann eve zoe", "eve ann bob"]

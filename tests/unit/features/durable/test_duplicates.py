@@ -19,6 +19,7 @@ def pay(app, did):
     return task
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wait_s", [0, 100])
 @pytest.mark.parametrize("apart_s", [None, 0, 50, 200])
 @pytest.mark.parametrize("sender", ["knows the task", "knows only its name"])
@@ -77,6 +78,7 @@ def test_a_second_chain_fails_unless_its_steps_have_the_same_ids(app, sandbox, d
         results[2].get(follow_parents=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("apart_s", [0, 200])
 @pytest.mark.parametrize("shape", ["task", "chain", "group"])
 def test_every_caller_of_one_id_gets_its_value(app, sandbox, did, pay, apart_s, shape):

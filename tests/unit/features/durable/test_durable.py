@@ -110,6 +110,7 @@ def test_results_and_names_of_steps_are_there_at_the_end(app, sandbox):
     assert sandbox.steps(result) == ["until", "past", "later"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("point", "step", "expected"),
     [
@@ -390,11 +391,13 @@ def test_a_lost_wakeup_is_recovered_by_the_timer(app, sandbox):
     assert result.state == "SUCCESS"
 
 
+@pytest.mark.slow
 def test_waiting_for_an_event_that_is_never_sent_raises(app, sandbox):
     with pytest.raises(RuntimeError, match="would never end"):
         app.task(durable=True, name="task")(lambda: durable.wait_for("go")).delay().get()
 
 
+@pytest.mark.slow
 def test_a_long_sleep_outlasts_limits_expiry_and_the_lifetimes_of_journal_and_pages(app, sandbox, did):
     @app.task(durable=True, time_limit=5, soft_time_limit=4, expires=10)
     def task():
@@ -519,6 +522,7 @@ def test_a_caught_error_takes_the_same_branch_in_a_replay(app, sandbox, did):
     assert (task.delay().get(), did) == ([[402], 402, "402: no funds"], ["charge", "refund", "local"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("workflow", "expected"),
     [
@@ -568,6 +572,7 @@ def test_the_retry_of_a_failed_call_repeats_it_unless_the_child_was_retried(app,
     assert (result.get(), len(did)) == (5, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["outermost", "all", "inside out"])
 def test_a_retry_resumes_the_failed_tasks_of_a_call_and_repeats_no_other(app, did, way):
     broken = [True]
@@ -779,6 +784,7 @@ async def _wait_in_another_task():
     await asyncio.gather(durable.asleep("a", 1))
 
 
+@pytest.mark.slow_variants("use durable.loop")  # 10,000 steps
 @pytest.mark.parametrize(
     ("body", "error", "text"),
     [
@@ -828,6 +834,7 @@ def test_options_that_cannot_be_durable_are_refused_at_the_definition(app, optio
         app.task(name="job", durable=True, lazy=False, **option)(lambda key: key)
 
 
+@pytest.mark.slow
 def test_bad_events_are_refused_and_the_awaited_one_always_fits(app, sandbox):
     result = app.task(durable=True, name="task")(lambda: durable.wait_for("go")).delay()
     sandbox.drain()

@@ -13,6 +13,7 @@ from support.raised_errors import ERRORS, assert_same_error, new_s3_exceptions, 
 DECLINED = "class CardRefused(ValueError): pass\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "serializer"), [("step", "json"), ("step", "pickle"), ("call", "json")])
 @pytest.mark.parametrize("name", ERRORS)
 def test_an_error_is_the_same_in_the_first_run_and_in_the_replay(app, sandbox, name, kind, serializer):

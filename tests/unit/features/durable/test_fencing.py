@@ -45,6 +45,7 @@ def make_order(app, did):
     return order.s().set(task_id="id") | after.s()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("turns", range(0, 30, 2))
 @pytest.mark.parametrize("message", [0, -1])
 def test_a_run_that_was_frozen_before_its_start_loses_nothing_whenever_it_wakes(app, turns, message):
@@ -103,6 +104,7 @@ def test_a_run_that_is_taken_over_starts_no_further_step_and_releases_its_messag
     assert did == ["slow", "slow", "next"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("write", range(1, 12))
 @pytest.mark.parametrize("fault", ["lost reply", "event first", "event first and lost reply"])
 def test_each_write_survives_an_event_before_it_and_the_loss_of_its_reply(app, monkeypatch, write, fault):

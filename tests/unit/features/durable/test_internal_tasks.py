@@ -26,6 +26,7 @@ def test_each_built_in_task_is_known_to_serve_a_task_or_not(app):
     assert built_in == INTERNAL_TASKS | sent_only_by_celery | {"celery.backend_cleanup"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("body", BODIES)
 @pytest.mark.parametrize(
     ("task_options", "call_options"),

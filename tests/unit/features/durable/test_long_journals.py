@@ -96,6 +96,7 @@ def test_with_one_slot_only_the_first_call_stays_and_none_with_a_deadline(caller
     assert (len(offer_ids(sandbox)), child_count(sandbox)) == (relay_count, 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill before", "kill after", "lost reply", "revocation"])
 @pytest.mark.parametrize("fault_write", [1, 2])
 @pytest.mark.parametrize("relay_write", [1, 2, 3])

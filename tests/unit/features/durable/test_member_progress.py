@@ -49,6 +49,7 @@ SHAPES = {
 either_way = pytest.mark.parametrize("way", ["replace", "call"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["replace", "coroutine", "durable", "call"])
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_progress_is_the_number_of_members_that_have_ended(app, sandbox, part, way, shape):

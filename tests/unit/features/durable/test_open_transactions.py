@@ -63,6 +63,7 @@ def test_without_a_framework_no_transaction_is_open():
     assert TransactionCheck(app._celeriac.integration).opened_since() is None
 
 
+@pytest.mark.slow
 def test_only_the_django_transactions_that_were_opened_since_count():
     pytest.importorskip("django")
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=False)

@@ -124,6 +124,7 @@ def test_a_loop_keeps_the_values_of_its_finished_items(app, mode, did):
     assert shown(agent.delay().stream()) == ([0, 1, 2, 3], [2])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shape", "repeated"),
     [
@@ -193,6 +194,7 @@ def test_an_applied_task_is_repeated_with_the_code_around_it(app, mode, did, pla
     assert shown(agent.delay().stream())[0] == ["start", "tool", "end"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_called", [False, True])
 @pytest.mark.parametrize("preface", [[], ["preface"]])
 def test_a_replacement_follows_only_the_last_attempt(app, mode, did, preface, is_called):
@@ -347,6 +349,7 @@ def test_a_stream_goes_with_its_result(app, sandbox, say):
     assert not stream_keys(app)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_revoked", [False, True])
 @pytest.mark.parametrize("is_called", [False, True])
 def test_the_output_of_a_durable_task_outlasts_its_wait_but_not_its_result(app, is_called, is_revoked):
@@ -513,6 +516,7 @@ def task_with_failure(app, did, place, **options):
 PLACES = ["task", "body", "before a step", "step", "loop", "call", "member", "durable member"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 def test_a_retry_that_emits_nothing_discards_the_failed_attempt(app, mode, did, place):
     result = task_with_failure(app, did, place, **RETRIED).delay()

@@ -326,6 +326,7 @@ def test_a_call_that_times_out_revokes_the_members_that_have_not_ended(app, sand
     assert did == ["quick"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("with_body", "days", "expected"), [(False, 45, 45), (False, 100, 90), (True, 45, 30)])
 def test_a_long_call_of_a_group_ends_with_its_members_or_at_the_limit(
     app: Celeriac, sandbox, with_body, days, expected

@@ -89,6 +89,7 @@ def test_a_timeout_that_a_suspension_would_disable_is_logged(app, sandbox, caplo
     assert ("'approved' inside an asyncio timeout" in caplog.text) == (scope != "none")
 
 
+@pytest.mark.slow
 @pytest.mark.cpython("only the collector closes a generator there")
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_generator_that_a_suspension_leaves_open_makes_no_durable_call(app, sandbox, did, caplog, is_async):

@@ -106,6 +106,7 @@ SENDERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sender", "options"),
     [
@@ -161,6 +162,7 @@ def test_a_call_just_before_debounce_max_is_the_last_of_its_burst(app, sandbox):
     assert runs == [(8.9, 2)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
 @pytest.mark.parametrize(
     ("later_call", "retried_doc", "expected"),
@@ -308,6 +310,7 @@ def test_each_burst_of_a_backlog_runs_once_although_a_key_remembers_fewer(app, s
     assert [revision for _, revision in runs] == [*range(20)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"max_concurrency": 1}, {"rate_limit": "1/h"}, {"acks_late": False}], ids=str)
 @pytest.mark.parametrize(("sender", "messages"), [("delay", 1), ("batch", 2), ("transaction", 2)])
 def test_a_due_call_runs_without_returning_to_its_queue(app, sandbox, sender, messages, options):
@@ -446,6 +449,7 @@ def test_a_sender_that_fails_at_any_step_loses_no_call(app, sandbox, monkeypatch
     assert runs[-1][1] >= last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", range(4))
 @pytest.mark.parametrize("stall_s", [0, 4, 6])
 def test_a_run_follows_a_call_that_is_made_while_another_sender_stalls(app, sandbox, monkeypatch, stall_s, number):

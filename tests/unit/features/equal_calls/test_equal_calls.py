@@ -55,6 +55,7 @@ def define(app, options, body=lambda _task, revision: revision, **more):
     return work, runs
 
 
+@pytest.mark.slow
 @both_options
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("plain_revision", [None, 1, 2])
@@ -114,6 +115,7 @@ ENDINGS = {  # the body, further options, the number of starts, and the error
 }
 
 
+@pytest.mark.slow
 @both_options
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_workflow_goes_on_as_the_shared_run_ends(app, sandbox, options, winner, ending):
@@ -356,6 +358,7 @@ def test_a_key_is_free_before_a_worker_discards_its_call_unless_that_has_started
     assert runs == [1 if has_started else 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ended_count", [1, 3])
 @pytest.mark.parametrize(("end", "within_s"), [("revoked", 20), ("lost", 600)])
 def test_only_the_newest_remaining_call_of_a_burst_runs(app, sandbox, end, within_s, ended_count):
@@ -437,6 +440,7 @@ def test_why_names_the_wait_for_an_equal_call(app, sandbox):
     assert "an equal call" in app.operations.tasks.why(waiting.id).text
 
 
+@pytest.mark.slow
 def test_no_call_waits_for_more_than_a_week(app, sandbox):
     work, _ = define(app, UNIQUE, lambda task, n: retry_once(task, n, countdown=30 * 86400))
     work.delay(1)
@@ -564,6 +568,7 @@ FINAL_STATES = {
 plain_or_not = pytest.mark.parametrize("send", [lambda task, n: task.delay(n), in_batch], ids=["plain", "batch"])
 
 
+@pytest.mark.slow
 @plain_or_not
 @pytest.mark.parametrize("ending", FINAL_STATES)
 def test_a_final_state_frees_the_key_and_is_shared_with_the_calls_before_it(app, sandbox, ending, send):
@@ -585,6 +590,7 @@ def test_a_final_state_frees_the_key_and_is_shared_with_the_calls_before_it(app,
     assert waiting.result == 1 if error is None else type(waiting.result) is error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 def test_a_caller_who_has_seen_the_result_can_call_again_at_once(app, sandbox, way):
     work, runs = define(app, UNTIL_FINISHED)
@@ -625,6 +631,7 @@ def pause_in(phase):
     return body
 
 
+@pytest.mark.slow
 @plain_or_not
 @pytest.mark.parametrize("phase", ["retrying", "replaced", "suspended"])
 def test_an_unfinished_run_holds_its_key_for_at_most_unique_for(app, sandbox, phase, send):
@@ -644,6 +651,7 @@ def test_an_earlier_result_under_the_same_id_does_not_free_the_key(app, sandbox)
     assert work.delay(2).get() == 1
 
 
+@pytest.mark.slow
 @plain_or_not
 @pytest.mark.parametrize(
     ("phase", "end"),
@@ -699,6 +707,7 @@ def test_the_step_after_a_finished_run_runs_too(app, sandbox):
     assert runs == [1, 2, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("send", [Task.delay, in_batch, in_chain])
 @pytest.mark.parametrize(
     ("hook", "ending", "later_runs"),

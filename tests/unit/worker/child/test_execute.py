@@ -626,11 +626,11 @@ def test_a_run_leaves_nothing_for_the_garbage_collector(body, seat):
         setattr(task, hook, lambda *_: None)
     tasks, message = {"sample": task}, message_of()
     perform(tasks, message, seat)
-    gc.collect()
+    gc.collect(1)  # with the collector off, all new objects stay in the young generations
     gc.disable()
     try:
         for _ in range(10):
             perform(tasks, message, seat)
-        assert gc.collect() == 0
+        assert gc.collect(1) == 0
     finally:
         gc.enable()

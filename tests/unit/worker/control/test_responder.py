@@ -411,6 +411,7 @@ def vectors() -> list[str]:
     return sorted(path.name for path in VECTORS.glob("control-*.redis.json"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", vectors())
 def test_every_request_that_celery_sends_is_understood(control_node: ControlNode, case: str):
     for decoded in json.loads((VECTORS / case).read_text())["decoded"]["requests"]:

@@ -126,6 +126,7 @@ def test_events_buffered_during_an_outage_are_sent_in_order_afterwards(air: Air,
     assert emitter.dropped == 0
 
 
+@pytest.mark.slow
 def test_the_oldest_events_beyond_the_buffer_are_dropped_and_counted(
     air: Air, make: Callable[..., EventEmitter], caplog: pytest.LogCaptureFixture
 ):

@@ -39,7 +39,8 @@ def prepare_streams() -> None:
 
 def is_output_closed(error: OSError) -> bool:
     """Return whether an error of a command means that the reader of its output, such as `more`, has exited."""
-    if error.errno == errno.EINVAL and error.filename is None and error.winerror is None:
+    is_from_c_runtime = not error.winerror
+    if error.errno == errno.EINVAL and error.filename is None and is_from_c_runtime:
         return stat.S_ISFIFO(os.fstat(1).st_mode)  # the C runtime has no better number for it
     return isinstance(error, BrokenPipeError)
 

@@ -37,6 +37,7 @@ def test_names_and_the_precedence_of_settings_are_those_of_celery():
     assert (config.admin()["client.id"], config.producer(1)["client.id"]) == ("all", "sender")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("count", "is_complete"), [(0, True), (300, True), (20_000, False)])
 def test_a_commit_fits_kafkas_limit_and_never_describes_an_unfinished_record_as_finished(count, is_complete):
     draw = random.Random(count)

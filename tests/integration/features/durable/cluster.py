@@ -1,0 +1,43 @@
+"""Real workers for the tasks of `durable_jobs`."""
+
+from __future__ import annotations
+
+import runpy
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+from celeriac._features.durable.journals.views import read_journal
+from support.databases import new_url
+from support.paths import APPS
+from support.waiting import WAIT_S, eventually
+from support.workers import Site
+
+
+@pytest.fixture
+def cluster(store, tmp_path, monkeypatch, request):
+    """The tasks of `durable_jobs`, and a function that starts a worker for them."""
+    if store in ("redis", "rabbit"):
+        broker, backend = request.getfixturevalue(f"{store}_url"), request.getfixturevalue("redis_url")
+        monkeypatch.setenv("STATE_BACKEND", backend)
+    else:
+        broker = backend = new_url(request, store, tmp_path)
+    monkeypatch.setenv("CELERY_BROKER_URL", broker)
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", backend)
+    jobs = SimpleNamespace(**runpy.run_path(shutil.copy(APPS / "durable_jobs.py", tmp_path), run_name="durable_jobs"))
+    site = Site(tmp_path, "durable_jobs", client=jobs.app)
+
+    def start(*options):
+        return site.start_worker("-c", "2", "-n", f"w{len(site.workers)}", *options)
+
+    yield jobs, start
+    site.close()
+
+
+def waits_at(jobs, result, name):
+    def is_there():
+        journal = read_journal(jobs.app, result.id)
+        return journal and journal.wait and journal.wait.name == name
+
+    eventually(is_there, WAIT_S)
