@@ -42,7 +42,7 @@ def ignore_event(event: ChannelEvent) -> None:
 def log_unexpected(peer: str, channel: int, method: MethodReply) -> None:
     """Warn of a method from the server that answers no request."""
     if isinstance(method, GetOk):
-        ids = divmod(spec.Basic.GetOk.INDEX, 1 << 16)
+        ids = (60, 71)  # basic.get-ok
     else:
         ids = (method.class_id, method.method_id)
 

@@ -92,7 +92,9 @@ def perform_handshake(
     # RabbitMQ adds its own headers and sends them even beyond the negotiated frame size. Refusing them would close the
     # connection of one worker after another, forever.
     parser.header_bytes_max = parser.body_bytes_max
-    return HandshakeResult(start.server_properties or {}, frame_max, channels_max, heartbeat_s, io.rest, endpoint)
+
+    properties = {replies.as_text(name): value for name, value in (start.server_properties or {}).items()}
+    return HandshakeResult(properties, frame_max, channels_max, heartbeat_s, io.rest, endpoint)
 
 
 class _HandshakeIO:
