@@ -215,21 +215,21 @@ class SandboxNode:
             events += [*self._started_events(), ev.Tick()]
         if not events and self._permits.is_watching and (changed := self._permits.read_changes()):
             events = [changed]
-        if not events and self._demand:
+        if not events and self._wants_messages():
             events = self._claim()
         if events:
             self._apply_effects(step(self._state, events, self._now()))
             return True
         return any(map(self._run_batch, tuple(self._children.values())))
 
+    def _wants_messages(self) -> bool:
+        # With several pools, a node asks for more than it can run, which would show in the order of the runs.
+        is_full = self._state.mixed and self._state.default_pool.backlog
+        return self._demand > 0 and not is_full
+
     def _claim(self) -> list[ev.Event]:
         """Take the messages that the engine has asked for, and return the event of their delivery, if there are any."""
-        limit = self._demand
-        if self._state.mixed:
-            # With several pools, a node asks for more than it can run, which would show in the order of the runs.
-            if self._state.default_pool.backlog:
-                return []
-            limit = 1
+        limit = 1 if self._state.mixed else self._demand
         deliveries = self._broker.take(self._resources.queues(), limit, 0.0)
         if not deliveries:
             return []
@@ -244,7 +244,8 @@ class SandboxNode:
     def next_at(self) -> float | None:
         """Return the monotonic time of the next timer or due message, or None if there is none."""
         at = self._state.wake_at
-        due_at = self._broker.wakeups.next_due_at(self._resources.queues())
+        # A message that cannot be claimed stays due, so the clock would creep on by milliseconds.
+        due_at = self._broker.wakeups.next_due_at(self._resources.queues()) if self._wants_messages() else None
         if due_at is not None:
             due_at = self._clock.monotonic() + max(0.0, due_at - self._clock.wall())
         batches = [child.batch_due_at() for child in self._children.values()]

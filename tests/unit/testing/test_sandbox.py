@@ -561,3 +561,15 @@ def test_a_terminated_call_leaves_the_batch_that_it_waits_for(app, sandbox):
     terminated.revoke(terminate=True)
     assert other.get() == [2]
     assert terminated.state == "REVOKED"
+
+
+def test_a_task_can_take_days_while_a_due_message_waits_for_its_slot(app, sandbox):
+    @app.task(shared=False)
+    def work(duration):
+        sandbox.advance(duration)
+        return sandbox.clock.monotonic()
+
+    work.delay("3 days")
+    delayed = work.apply_async([0], countdown=1)
+
+    assert delayed.get() == 3 * 86400
