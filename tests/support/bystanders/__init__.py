@@ -9,5 +9,6 @@ target's name nor depend on its value are *bystanders*.
 - `checks.py` compares the two traces.
 
 The tasks are in `support/apps/bystander_jobs.py`. The tests are `property/test_bystanders.py` and
-`integration/worker/test_bystanders.py`.
+`integration/worker/test_bystanders.py`. What needs a backlog or several incidents, and whether the runs of one key
+overlap, is checked by `support.shop`.
 """

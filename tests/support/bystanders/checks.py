@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import groupby
 
 from msgspec.structs import replace
 
@@ -204,13 +203,6 @@ class Comparison:
         if not owners and not (may_be_dropped and equal_calls & self._affected):
             yield f"neither {call.label} nor an equal call has run"
         duplicates = owners - self._affected
-        if TASKS[call.kind].frees_key:
-            turns = [
-                label for label, _ in groupby(note.label for note in self._trace.notes if note.label in duplicates)
-            ]
-            # A sender that is repeated makes another call.
-            single_turns = [label for label in turns if self._sender_of(self._calls[label]) is None]
-            if len(single_turns) > len(set(single_turns)):
-                yield f"the runs of the equal calls {turns} overlap"
-        elif call.kind != "debounced" and len(duplicates) > 1:
+        may_run_in_turn = call.kind == "debounced" or TASKS[call.kind].frees_key
+        if len(duplicates) > 1 and not may_run_in_turn:
             yield f"the equal calls {sorted(duplicates)} have all run"

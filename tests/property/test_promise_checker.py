@@ -1,0 +1,107 @@
+"""The checker of `support.shop` finds each kind of breach in a written history, and allows the listed limits.
+
+A history is written as operations, one each second. ``a charge`` is work of the job ``a``, which may be followed by
+``refused``, ``marked``, ``begins`` or ``ends``. ``a SUCCESS`` is what a client sees. Other words are the actions in `history.py`.
+"""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from msgspec.structs import replace
+
+from support.apps.promise_jobs import Entry, Job
+from support.paths import ROOT
+from support.shop.checker import find_breaches, report
+from support.shop.history import History
+
+ORDER = Job("a", "order", parts=("charge",), timeout_s=3, on_error="undo")
+FALLBACK = replace(ORDER, on_error="fallback")
+APPROVAL = Job("a", "approval", parts=("ship",), timeout_s=3)
+EXPORT = Job("a", "export", parts=("one", "two"))
+UNIQUE = replace(EXPORT, kind="unique_sync")
+PERIODIC = replace(EXPORT, kind="sync", period_s=3)
+DEPOSIT = Job("a", "deposit", parts=("read", "write"))
+SAVE = Job("a", "save", parts=("index",))
+
+# The promise, the job, a history that breaks the promise, and a similar one that is allowed.
+CASES = [
+    (1, ORDER, "a wait, a charge, a timeout", "a wait, deploy, deploy, a charge, a timeout"),
+    (1, ORDER, "a wait, a charge refused, a timeout", "a wait, a charge, kill, a timeout"),
+    (1, APPROVAL, "a wait, a approve, a timeout", "a wait, deploy, deploy, a approve, a timeout"),
+    (2, ORDER, "a charge begins, a cancel, a undo, a charge ends", "a charge begins, a cancel, a charge ends, a undo"),
+    (2, ORDER, "a wait, a timeout, a undo, a charge", "a wait, a charge begins, a timeout, a undo"),
+    (2, FALLBACK, "delete, a fallback, a charge", "a wait, a timeout, a fallback, a charge"),
+    (2, EXPORT, "a cancel, a one begins, a REVOKED, a one ends", "a terminate, a one begins, a REVOKED, a one ends"),
+    (2, UNIQUE, "a one, b one, a two", "a one, a two, b one"),
+    (2, UNIQUE, "a one refused, b one, a one", "a one refused, b one, retry, a one"),
+    (2, PERIODIC, "a/1 one, a/2 one, a/1 two", "a/1 one, a/1 two, a/2 one"),
+    (3, EXPORT, "a cancel, a REVOKED, a FAILURE", "a cancel, a PENDING, a FAILURE"),
+    (3, EXPORT, "a one refused, retry, a FAILURE, a PENDING", "a one refused, a FAILURE, retry, a PENDING"),
+    (3, ORDER, "a charge, a SUCCESS, retry, a PENDING", "a charge, a SUCCESS, retry"),
+    (4, DEPOSIT, "a read, deploy, b read, a write", "a read, kill, b read, a write"),
+    (4, DEPOSIT, "a read begins, b read, a read ends", "a read refused, b read, a read"),
+    (4, DEPOSIT, "a read begins, kill, a read marked, b read, a write", "a announce, b read, a read"),
+    (5, ORDER, "a charge refused, a charge, retry, a charge", "a charge refused, retry, a charge"),
+    (5, ORDER, "a charge refused, a undo, retry, a charge", "a charge refused, a undo refused, retry, a undo"),
+    (5, FALLBACK, "a charge refused, a fallback, retry, a charge", "a charge refused, a fallback, retry"),
+    (6, EXPORT, "a PENDING, rest", "a PENDING, a one, a two, a SUCCESS, rest"),
+    (6, EXPORT, "a one, a SUCCESS", "a one, a two, a SUCCESS"),
+    (6, EXPORT, "a one, a FAILURE", "a one refused, a FAILURE"),
+    (6, PERIODIC, "a/1 one, calm", "a/1 one, calm, a/2 one"),
+    (7, ORDER, "a charge, kill, a charge", "a charge, kill, a charge marked"),
+    (7, ORDER, "a charge, deploy, kill, a charge marked", "a charge begins, deploy, kill, a charge marked"),
+    (8, EXPORT, "a one, a two refused, a FAILURE, retry, a two, rest", "a one, a two refused, a FAILURE, rest"),
+    (8, EXPORT, "a one refused, a FAILURE, repair", "a one refused, a FAILURE, discard, repair"),
+    (9, EXPORT, "a cancel, deploy, a one", "a cancel, a one"),
+    (9, EXPORT, "b cancel, a REVOKED", "a cancel, a REVOKED"),
+    (10, ORDER, "a charge, a cancel, a REVOKED", "a charge, a terminate, a REVOKED"),
+    (11, SAVE, "b cancel", "b index"),
+]
+
+
+def history_of(job, text):
+    names = ["a", "b"] if re.search(r"\bb ", text) else ["a"]
+    entries = [Entry(name, 0, "send", name, outcome="done", request=replace(job, name=name)) for name in names]
+
+    for second, line in enumerate(text.split(", "), start=1):
+        entry = Entry(str(second), second, "work", outcome="done", processes=(1,))
+        match line.split():
+            case [action]:
+                entry = replace(entry, action=action)
+            case [name, "wait" | "timeout" | "approve" | "cancel" | "terminate" as action]:
+                entry = replace(entry, action=action, job=name)
+            case [name, state] if state.isupper():
+                entry = replace(entry, action="see", job=name, subject=state)
+            case [name, part, "begins" | "ends" as phase]:
+                outcome = "done" if phase == "ends" else None
+                entry = replace(entry, operation_id=name + part, job=name, subject=part, outcome=outcome)
+            case [name, part, *words]:
+                outcome = "refused" if "refused" in words else "done"
+                entry = replace(entry, job=name, subject=part, outcome=outcome, is_marked="marked" in words)
+        entries.append(entry)
+
+    return History(entries, lag_s=1.5)
+
+
+@pytest.mark.parametrize(("promise", "job", "broken", "allowed"), CASES)
+def test_a_breach_is_told_from_what_is_allowed(promise, job, broken, allowed):
+    assert {breach.promise for breach in find_breaches(history_of(job, broken))} == {promise}
+    assert find_breaches(history_of(job, allowed)) == []
+
+
+def test_every_promise_of_the_reference_is_checked():
+    page = (ROOT / "docs/reference/behaviour/reliability.md").read_text("utf-8")
+    section = page.partition("## The promises\n")[2].partition("\n#")[0]
+    numbers = re.findall(r"^(\d+)\. ", section, re.MULTILINE)
+
+    assert set(map(int, numbers)) == {promise for promise, *_ in CASES}
+
+
+def test_a_report_has_the_seed_and_only_the_jobs_concerned():
+    text = report(7, history_of(ORDER, "a charge, b charge, retry, a charge"))
+
+    assert text.startswith("seed 7 breaks promise 5: a repeats charge after a retry\n")
+    assert text.count("a work charge") == 2
+    assert "b work" not in text

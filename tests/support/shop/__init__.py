@@ -1,0 +1,16 @@
+"""A small shop that checks the promises at the top of `docs/reference/behaviour/reliability.md`.
+
+A *job* is a call that may become many messages, such as an order with a charge and a refund. An *incident* is something
+that happens to jobs, such as a deploy or a retry by an operator. A *plan* has the jobs and the incidents of one seed.
+While it is played, the tasks, the clients and the operator write what they do and see into a *history*. The checker reads
+only that. It knows nothing of journals or messages, so it cannot share a mistake with the code that it checks.
+
+- `support/apps/promise_jobs.py` has the tasks.
+- `plans.py` draws a plan from a seed.
+- `worlds.py` plays a plan, in a sandbox or with real workers.
+- `history.py` lists what a history contains, and answers questions about it.
+- `checker.py` finds the *breaches* of each promise. It allows only the limits that are listed below the promises.
+
+`tests/README.md` says how to run it. `support.bystanders` has more kinds of task and nests them deeper, but applies one
+incident at a time to an empty queue.
+"""

@@ -1,0 +1,227 @@
+"""Drawing the jobs of a play, and what happens to them."""
+
+from __future__ import annotations
+
+import os
+from random import Random
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from support.apps.promise_jobs import Job, part_task_of
+
+KINDS = (
+    "order",
+    "import",
+    "approval",
+    "deposit",
+    "sync",
+    "unique_sync",
+    "unstored_sync",
+    "statement",
+    "reminder",
+    "export",
+    "save",
+)
+INCIDENTS = ("cancel", "terminate", "retry", "delete", "discard", "deploy", "downtime", "kill child", "kill worker")
+"""``delete`` removes waiting tasks, and ``discard`` removes failures."""
+
+_KIND_WEIGHTS = (6, 5, 2, 4, 1, 1, 1, 1, 1, 3, 1)
+_INCIDENT_WEIGHTS = (5, 1, 5, 3, 1, 3, 1, 2, 2)
+_FAN_OUTS = ("group", "chord", "chain", "chain to group", "steps", "replaced by chord", "replaced by group")
+_TENANTS = ("acme", "globex", "initech", "hooli")
+_KILLS_MAX = 2
+"""A third crash would make a task a dead letter."""
+
+
+class Size(NamedTuple):
+    """How much a plan contains."""
+
+    draw_count: int
+    """How often jobs are drawn. Those that compete for a key come several at a time."""
+    incident_count: int
+    backlog_count: int
+    tenant_count: int
+    duration_s: float
+    """The time within which the jobs are sent."""
+
+
+SMALL = Size(draw_count=3, incident_count=3, backlog_count=1, tenant_count=2, duration_s=6.0)
+LARGE = Size(draw_count=16, incident_count=14, backlog_count=3, tenant_count=4, duration_s=25.0)
+
+
+class Event(NamedTuple):
+    """What is to happen: ``send``, ``approve``, or one of `INCIDENTS`."""
+
+    at_s: float
+    action: str
+    job: Job
+    """The job that it aims at. A filter selects that job's tenant, and a kill prefers its process."""
+    awaited_entries: int = 0
+    """It is put off for a while, until the job's work has begun or ended so often. Few incidents would hit otherwise."""
+    task: str = ""
+    """The task that a filter selects, or nothing for all."""
+    moment: str = "during"
+    """When a kill in the sandbox comes: ``during`` a piece of work, or ``before`` or ``after`` its outcome is stored."""
+
+
+class Plan(NamedTuple):
+    """All that a seed decides."""
+
+    seed: int
+    slot_count: int
+    """The slots of each worker."""
+    events: tuple[Event, ...]
+
+
+def chosen_seeds(default: range) -> range:
+    """Return the seeds in `CELERIAC_SHOP_SEEDS`, such as ``7`` or ``100-199``."""
+    text = os.environ.get("CELERIAC_SHOP_SEEDS")
+    if not text:
+        return default
+
+    first, _, last = text.partition("-")
+    return range(int(first), int(last or first) + 1)
+
+
+def draw_plan(seed: int, size: Size) -> Plan:
+    """Return the plan of a seed."""
+    random = Random(seed)
+    drawing = _Drawing(random, size)
+    slot_count = random.choice([1, 1, 2])
+
+    for kind in random.choices(KINDS, _KIND_WEIGHTS, k=size.draw_count):
+        drawing.add_jobs(kind)
+    sends = [event for event in drawing.events if event.action == "send"]
+
+    for action in random.choices(INCIDENTS, _INCIDENT_WEIGHTS, k=size.incident_count):
+        drawing.add_incident(action, random.choice(sends))
+    for _ in range(size.backlog_count):
+        drawing.add_backlog(random.choice(sends))
+
+    return Plan(seed, slot_count, tuple(sorted(drawing.events, key=lambda event: event.at_s)))
+
+
+class _Drawing:
+    """Collects the events of one plan."""
+
+    def __init__(self, random: Random, size: Size) -> None:
+        self._random = random
+        self._size = size
+        self.events: list[Event] = []
+
+    def add_jobs(self, kind: str) -> None:
+        random = self._random
+        at_s = random.uniform(0, self._size.duration_s)
+        tenant = random.choice(_TENANTS[: self._size.tenant_count])
+
+        if kind in {"sync", "unstored_sync"} or (kind == "unique_sync" and random.random() < 0.5):
+            is_scheduled = any(event.job.kind == kind and event.job.period_s for event in self.events)
+            if not is_scheduled:
+                self._add(at_s, "send", replace(self._job(kind, tenant), period_s=random.choice([3.0, 5.0])))
+            return
+
+        competes_for_key = kind in {"deposit", "unique_sync", "statement", "reminder", "save"}
+        for _ in range(random.randint(2, 3) if competes_for_key else 1):
+            job = self._job(kind, tenant)
+            self._add(at_s, "send", job)
+            if kind == "approval":
+                self._add(at_s + random.uniform(0, 1.5 * job.timeout_s), "approve", job)
+            if kind == "export" and "index" in job.parts:
+                self._add(at_s + random.uniform(-1, 2), "send", self._job("save", tenant))
+            at_s += random.uniform(0, 2)
+
+    def add_backlog(self, near: Event) -> None:
+        at_s = near.at_s + self._random.uniform(0, 3)
+        for _ in range(self._random.choice([0, 4, 6])):
+            self._add(at_s, "send", Job(f"mail-{len(self.events)}", "mail", "newsletter", ("mail",), work_s=2.0))
+
+    def add_incident(self, action: str, send: Event) -> None:
+        random = self._random
+        job = send.job
+
+        # No client has the id of a periodic run, and cancelling the last save of a burst cancels the burst.
+        if action in {"cancel", "terminate"} and (job.period_s or job.kind == "save"):
+            return
+        kill_count = sum(event.action.startswith("kill") for event in self.events)
+        if action.startswith("kill") and kill_count == _KILLS_MAX:
+            return
+
+        needs_failure = action in {"retry", "discard"}
+        self._add(
+            send.at_s + random.uniform(0, 12 if needs_failure else 2),
+            action,
+            job,
+            awaited_entries=random.choice([0, 1, 1, 2, 3, 4]),
+            task=random.choice(["", part_task_of(job), part_task_of(job)]),
+            moment=random.choice(["during", "during", "before", "after"]),
+        )
+
+    def _add(self, at_s: float, action: str, job: Job, **fields: object) -> None:
+        self.events.append(Event(round(at_s, 2), action, job, **fields))
+
+    def _job(self, kind: str, tenant: str) -> Job:
+        random = self._random
+        shape, parts = self._work_of(kind)
+        job = Job(
+            name=f"{kind}-{len(self.events)}",
+            kind=kind,
+            tenant=tenant,
+            parts=parts,
+            shape=shape,
+            work_s=random.choice([0.1, 0.3] if kind.endswith("sync") else [0.1, 0.4, 0.8, 1.5]),
+            retried_by=random.choice(["operator", "task"]),
+        )
+
+        refused_part = random.choice(parts)
+        if refused_part != "index":  # its outcome is shared with other jobs
+            job = replace(job, refusals=(refused_part,) * random.choice([0, 0, 0, 1, 2, 3]))
+
+        if kind == "approval":
+            return replace(job, timeout_s=random.choice([2.0, 6.0]))
+        if kind in {"order", "import"}:
+            return self._with_error_handling(job)
+        return job
+
+    def _work_of(self, kind: str) -> tuple[str, tuple[str, ...]]:
+        """Return a shape and its parts."""
+        random = self._random
+        pages = ("page 1", "page 2", "page 3")
+        match kind:
+            case "order":
+                return random.choice(["task", "task", "steps", "coroutines", "replaced by task"]), ("charge",)
+            case "import":
+                return random.choice([*_FAN_OUTS, "group", "coroutines"]), ("chunk 1", "chunk 2", "chunk 3")
+            case "approval":
+                return "steps", ("ship",)
+            case "deposit" | "statement":
+                before_sleep = random.choice([(), (), ("announce",)])
+                return "steps", (*before_sleep, "read", "check", "write")
+            case "reminder":
+                return "task", ("remind",)
+            case "save":
+                return "task", ("index",)
+            case "export" if random.random() < 0.4:
+                return "chain", ("render", "index", "publish")
+            case "export":
+                return random.choice(["chain", "chord", "replaced by chord", "replaced by group"]), pages
+            case _:
+                return random.choice(_FAN_OUTS), pages
+
+    def _with_error_handling(self, job: Job) -> Job:
+        random = self._random
+
+        # A caller sends a workflow again from its first task, so it would ask for repeats.
+        has_single_members = job.shape in {"task", "group", "steps", "coroutines"}
+        if has_single_members and random.random() < 0.5:
+            job = replace(job, retried_by="caller")
+
+        on_error = random.choice(["fail", "undo", "undo", "fallback"])
+        if on_error == "fail":
+            return job
+        return replace(
+            job,
+            on_error=on_error,
+            timeout_s=random.choice([None, None, 1.0, 3.0, 6.0, 9.0]),
+            refusals=job.refusals + random.choice([(), (), (), (on_error,)]),
+        )

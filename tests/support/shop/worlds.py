@@ -1,0 +1,401 @@
+"""Playing a plan, in a sandbox or with real workers."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import Context
+
+import msgspec
+
+from celeriac import Celeriac, current_task
+from celeriac.operations import FailureFilter, WaitingFilter
+from celeriac.testing import Sandbox
+from support.apps.promise_jobs import PAUSE_S, Entry, Job, Recorder, make_app, part_task_of, signature_of
+from support.shop.history import FINAL_STATES, History
+from support.shop.plans import Event, Plan
+from support.waiting import SCALE
+from support.workers import Site, Worker
+
+QUEUE = "celery"
+_DOWNTIME_S = 5.0
+_PUT_OFF_S_MAX = 10.0
+_QUIET_S = 2.5 * PAUSE_S
+"""Longer than any delay in the shop for which no client waits."""
+
+
+class World(ABC):
+    """The clients and the operator of one play. A subclass provides the workers and the time."""
+
+    lag_s: float
+    """See `History`."""
+    stall_s: float
+    """After so long without progress, the play goes on. The checker then says what is missing."""
+
+    def __init__(self, app: Celeriac, recorder: Recorder, plan: Plan) -> None:
+        self.app = app
+        self.recorder = recorder
+        self.plan = plan
+        self._agenda = list(plan.events)
+        self._began_at_s = 0.0
+        self._task_ids: dict[str, str] = {}
+        self._states: dict[str, str] = {}
+
+    @abstractmethod
+    def pass_time(self, idle_s: float) -> None:
+        """Let the workers go on for a moment. Nothing has happened for `idle_s`."""
+
+    @abstractmethod
+    def start_workers(self) -> None:
+        """Start those that are missing."""
+
+    @abstractmethod
+    def stop_workers(self) -> None:
+        """Let the workers finish their running tasks, and start no others."""
+
+    @abstractmethod
+    def deploy(self, event: Event) -> None:
+        """Replace a worker in an orderly way."""
+
+    @abstractmethod
+    def kill(self, event: Event) -> None:
+        """Kill a child or a worker, and record that."""
+
+    def play(self) -> History:
+        """Play the plan. Then repair the provider and retry what has failed, as an operator would."""
+        self._began_at_s = self.recorder.now_s()
+        self._wait_until(lambda: not self._agenda)
+        self._end_schedules()
+        self._come_to_rest()
+
+        self.recorder.note("repair")
+        part_tasks = sorted({part_task_of(event.job) for event in self.plan.events if event.job.refusals})
+        # The failed parts are retried either before their jobs or together with them.
+        for tasks in [part_tasks, [""]] if self.plan.seed % 2 else [[""]]:
+            if sum(self._apply_filter("retry", tenant="", task=task) for task in tasks):
+                self._come_to_rest()
+
+        return History(self.recorder.entries(), self.lag_s)
+
+    # Waiting.
+
+    def _wait_until(self, condition: Callable[[], bool]) -> None:
+        began_at_s = self.recorder.now_s()
+        while True:
+            self.apply_due_events()
+            self.read_states()
+
+            idle_s = min(self._idle_s(), self.recorder.now_s() - began_at_s)
+            if condition() or idle_s > self.stall_s:
+                return
+            self.pass_time(idle_s)
+
+    def _idle_s(self) -> float:
+        entries = self.recorder.entries()
+        return self.recorder.now_s() - (entries[-1].at_s if entries else self._began_at_s)
+
+    def _end_schedules(self) -> None:
+        """Remove each schedule once it has shown that the incidents have not stopped it."""
+        self.recorder.note("calm")
+        entries = self.recorder.entries()
+        calm = max(position for position, entry in enumerate(entries) if entry.action == "calm")
+        earlier_runs = {entry.job for entry in entries[:calm]}
+        remaining = {event.job.name for event in self.plan.events if event.job.period_s}
+
+        def remove_those_that_have_run() -> bool:
+            new_runs = {entry.job for entry in self.recorder.entries()} - earlier_runs
+            for name in remaining & {run.partition("/")[0] for run in new_runs}:
+                self.app.schedules.remove(name)
+                remaining.remove(name)
+            return not remaining
+
+        self._wait_until(remove_those_that_have_run)
+        for name in remaining:
+            self.app.schedules.remove(name)
+
+    def _come_to_rest(self) -> None:
+        self._wait_until(self._is_at_rest)
+        self.read_states()
+        self.recorder.note("rest")
+
+    def _is_at_rest(self) -> bool:
+        if self._idle_s() < _QUIET_S or not all(state in FINAL_STATES for state in self._states.values()):
+            return False
+
+        (counts,) = self.app.operations.queues.list(QUEUE, exact=True)
+        return not (counts.ready or counts.running)
+
+    def until_next_event_s(self) -> float:
+        """Return the time until the next event is due, not counting those that are put off."""
+        now_s = self.recorder.now_s() - self._began_at_s
+        return min((event.at_s - now_s for event in self._agenda if event.at_s > now_s), default=float("inf"))
+
+    # Clients and the operator.
+
+    def read_states(self) -> None:
+        """Record the states that have changed. A new result object has no cached state."""
+        for name, task_id in self._task_ids.items():
+            state = self.app.AsyncResult(task_id).state
+            if state != self._states.get(name):
+                self._states[name] = state
+                self.recorder.note("see", job=name, subject=state)
+
+    def apply_due_events(self) -> None:
+        while event := next(filter(self._is_due, self._agenda), None):
+            self._agenda.remove(event)
+            self._apply(event)
+
+    def work_entries(self, job: Job) -> list[Entry]:
+        entries = self.recorder.entries()
+        return [entry for entry in entries if entry.action == "work" and entry.job.partition("/")[0] == job.name]
+
+    def _is_due(self, event: Event) -> bool:
+        late_s = self.recorder.now_s() - self._began_at_s - event.at_s
+        if late_s < 0:
+            return False
+        return late_s > _PUT_OFF_S_MAX or len(self.work_entries(event.job)) >= event.awaited_entries
+
+    def _apply(self, event: Event) -> None:
+        job = event.job
+        match event.action:
+            case "send":
+                self._send(job)
+            case "approve":
+                begun = self.recorder.begin("approve", job=job.name)
+                self.app.AsyncResult(self._task_ids[job.name]).notify("approved", "ann")
+                self.recorder.end(begun)
+            case "cancel" | "terminate":
+                self._revoke(event.action, self._task_ids[job.name])
+            case "retry" | "delete" | "discard":
+                self._apply_filter(event.action, job.tenant, event.task)
+            case "deploy":
+                self.recorder.note("deploy")
+                self.deploy(event)
+            case "downtime":
+                self.recorder.note("downtime")
+                self.stop_workers()
+                self.start_workers_in(_DOWNTIME_S, job)
+            case "start workers":
+                self.start_workers()
+            case _:
+                self.kill(event)
+
+    def start_workers_in(self, delay_s: float, job: Job) -> None:
+        self._agenda.append(Event(self.recorder.now_s() - self._began_at_s + delay_s, "start workers", job))
+
+    def _send(self, job: Job) -> None:
+        begun = self.recorder.begin("send", job=job.name, request=job)
+        if job.period_s is None:
+            task_id = signature_of(self.app, job).delay().id
+            self._task_ids[job.name] = task_id
+            self.recorder.end(begun, task_id)
+        else:
+            overlap = "skip" if job.kind == "sync" else "allow"  # the others are unique tasks
+            args = [job.tenant, msgspec.to_builtins(job)]
+            self.app.schedules.add(job.name, job.kind, job.period_s, args=args, overlap=overlap)
+            self.recorder.end(begun)
+
+    def _revoke(self, action: str, task_id: str) -> None:
+        # Equal calls of a unique task can have the same id.
+        names = [name for name, other_id in self._task_ids.items() if other_id == task_id]
+        entries = [self.recorder.begin(action, job=name) for name in names]
+        self.app.AsyncResult(task_id).revoke(terminate=action == "terminate")
+        for begun in entries:
+            self.recorder.end(begun)
+        self.read_states()
+
+    def _apply_filter(self, action: str, tenant: str, task: str) -> int:
+        """Retry or delete what a filter selects, and return the number of tasks."""
+        operations = self.app.operations
+        selection = {"task": task or None, "search": f"tenant={tenant}" if tenant else None}
+        if action == "retry":
+            bulk_action = operations.failures.retrying(FailureFilter(**selection))
+        elif action == "discard":
+            bulk_action = operations.failures.deleting(FailureFilter(**selection))
+        else:
+            bulk_action = operations.queues.deleting(QUEUE, WaitingFilter(**selection))
+
+        self.read_states()
+        begun = self.recorder.begin(action, tenant=tenant, subject=task)
+        count = bulk_action.run().count
+        self.read_states()
+        self.recorder.end(begun, "done" if count else "missed")
+        return count
+
+
+class SandboxWorld(World):
+    """A task takes time by advancing the clock. Clients act meanwhile, and a free slot runs other tasks inside it.
+
+    A sandbox cannot be told to stop, so a deploy and a downtime only pause its queue.
+    """
+
+    lag_s = 0.01
+    stall_s = 900.0
+
+    def __init__(self, sandbox: Sandbox, recorder: Recorder, plan: Plan) -> None:
+        super().__init__(sandbox.app, recorder, plan)
+        self.sandbox = sandbox
+        self.running_count = 0
+        """The pieces of work in progress. A piece's place among them serves as the id of its process."""
+        self._kills: list[Event] = []
+
+    def pass_time(self, idle_s: float) -> None:
+        self._advance(max(idle_s, 1.0))
+
+    def _advance(self, duration_s: float) -> None:
+        self.sandbox.advance(max(min(duration_s, self.until_next_event_s()), 0.001))
+
+    def spend(self, duration_s: float) -> None:
+        """Let the calling task take time, and kill it if that is due."""
+        ends_at_s = self.recorder.now_s() + duration_s
+        self.running_count += 1
+        try:
+            while (left_s := ends_at_s - self.recorder.now_s()) > 1e-6:
+                Context().run(self.apply_due_events)  # the clients are no part of the task
+                self._advance(left_s)
+            Context().run(self.read_states)
+        finally:
+            self.running_count -= 1
+
+        if self._kills:
+            self._kill_caller(self._kills.pop(0))
+
+    def _kill_caller(self, event: Event) -> None:
+        is_step = current_task.durable
+        kills_worker = event.action == "kill worker" and event.moment != "during" and not is_step
+        processes = range(self.running_count + 2) if kills_worker else [self.running_count]
+        self.recorder.note("kill", subject=event.moment, processes=tuple(processes))
+
+        if kills_worker:
+            self.sandbox.crash_at(f"{event.moment}_commit")
+        elif event.moment == "during" or (is_step and self._may_be_refused()):
+            self.sandbox.kill()
+        else:
+            self.sandbox.crash_at(f"{event.moment}_record" if is_step else "after_body")
+
+    def _may_be_refused(self) -> bool:
+        """A step that is refused is not recorded, so a crash at its record would hit another task."""
+        _tenant, job = current_task.request.args
+        return bool(msgspec.to_builtins(job).get("refusals"))
+
+    def start_workers(self) -> None:
+        self.app.operations.queues.resume(QUEUE)
+
+    def stop_workers(self) -> None:
+        self.app.operations.queues.pause(QUEUE)
+
+    def deploy(self, event: Event) -> None:
+        self.stop_workers()
+        self.start_workers_in(1.0, event.job)
+
+    def kill(self, event: Event) -> None:
+        self._kills.append(event)
+
+
+class SandboxPlayer(Recorder):
+    """Plays any number of plans with one app, each in a sandbox of its own."""
+
+    _world: SandboxWorld
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.app = make_app(self, "memory://shop")
+
+    def play(self, plan: Plan) -> History:
+        jobs = [event.job for event in plan.events]
+        options = {"concurrency": plan.slot_count, "schedules": any(job.period_s for job in jobs)}
+
+        # Durable tasks pause at half of a default limit. A task inside which others run could reach all of it.
+        if plan.slot_count == 1 and not any(job.shape == "coroutines" for job in jobs):
+            options["soft_time_limit"] = 3.1
+
+        self._entries = []
+        with Sandbox(self.app, **options) as sandbox:
+            self._world = SandboxWorld(sandbox, self, plan)
+            return self._world.play()
+
+    def now_s(self) -> float:
+        return self._world.sandbox.clock.monotonic()
+
+    def process(self) -> int:
+        return self._world.running_count
+
+    def spend(self, duration_s: float) -> None:
+        self._world.spend(duration_s)
+
+    async def aspend(self, duration_s: float) -> None:
+        self._world.spend(duration_s)
+
+    def add(self, entry: Entry) -> None:
+        self._entries.append(entry)
+
+    def entries(self) -> list[Entry]:
+        return self._entries
+
+
+class RealWorld(World):
+    """Two prefork workers, which all jobs share, and a scheduler if the plan needs one."""
+
+    stall_s = 45.0 * SCALE
+
+    def __init__(self, site: Site, plan: Plan, *, lag_s: float, lease_s: float) -> None:
+        if site.url.startswith("amqp"):  # RabbitMQ cannot delete single messages
+            plan = plan._replace(events=tuple(event for event in plan.events if event.action != "delete"))
+
+        super().__init__(site.app, Recorder(site.folder), plan)
+        self.lag_s = lag_s
+        self._lease_s = lease_s
+        self._site = site
+        self._workers: list[Worker] = []
+
+        if any(event.job.period_s for event in plan.events):
+            site.start_command("beat")
+        self.start_workers()
+        for worker in self._workers:
+            worker.ready()
+
+    def pass_time(self, idle_s: float) -> None:
+        for _ in range(8):  # reading all states costs too much to do it as often
+            time.sleep(0.07)
+            self.apply_due_events()
+
+    def start_workers(self) -> None:
+        while len(self._workers) < 2:
+            name = f"worker-{len(self._site.workers)}"
+            options = ("-c", str(self.plan.slot_count + len(self._site.workers) % 2), "-n", f"{name}@shop")
+            settings = ("--", f"worker_lease_s={self._lease_s}")
+            self._workers.append(self._site.start_worker(*options, *settings, is_awaited=False, log_name=name))
+
+    def stop_workers(self) -> None:
+        while self._workers:
+            self._workers.pop().process.send_signal(signal.SIGTERM)
+
+    def deploy(self, event: Event) -> None:
+        if self._workers:
+            self.stop_workers()
+            self.start_workers()
+
+    def kill(self, event: Event) -> None:
+        owners = {child: worker for worker in self._workers for child in worker.children}
+        entries = [*self.recorder.entries(), *self.work_entries(event.job)]
+        children = [pid for entry in entries for pid in entry.processes if pid in owners]
+        if not children:
+            return
+
+        child = children[-1]
+        if event.action == "kill child":
+            begun = self.recorder.begin("kill", processes=(child,))
+            with suppress(ProcessLookupError):  # it has just been terminated
+                os.kill(child, signal.SIGKILL)
+        else:
+            worker = owners[child]
+            begun = self.recorder.begin("kill", processes=tuple(worker.tree()))
+            worker.kill_all()
+            self._workers.remove(worker)
+
+        self.recorder.end(begun)
+        self.start_workers()
