@@ -281,9 +281,10 @@ class SandboxNode:
         return [job.message for child in self._children.values() if (job := child.slot.job) is not None]
 
     def close(self) -> None:
-        """Close the children's event loops."""
+        """Close the children's event loops. One that is still running a task is closed when that has ended."""
         for child in self._children.values():
-            child.slot.close()
+            if not (self.is_dead and child.running):
+                child.slot.close()
 
     # ------------------------------------------------------------ events
 
@@ -350,6 +351,7 @@ class SandboxNode:
         results = self._perform_or_crash(child, frames, perform)
         child.running = 0
         if self.is_dead:
+            child.slot.close()
             return  # the child died with its node
         if results is None:
             waiting = [job for _, job in child.members]

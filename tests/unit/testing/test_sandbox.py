@@ -573,3 +573,20 @@ def test_a_task_can_take_days_while_a_due_message_waits_for_its_slot(app, sandbo
     delayed = work.apply_async([0], countdown=1)
 
     assert delayed.get() == 3 * 86400
+
+
+def test_a_coroutine_runs_again_if_its_worker_crashes_while_it_takes_time(app):
+    @app.task(shared=False)
+    def other():
+        return "done"
+
+    @app.task(bind=True, shared=False)
+    async def slow(self):
+        sandbox.advance(1)
+        return self.request.attempt
+
+    with Sandbox(app, concurrency=2) as sandbox:
+        sandbox.crash_at("before_commit", other)
+        results = [slow.delay(), other.apply_async(countdown=0.5)]
+
+        assert [result.get(timeout=60) for result in results] == [2, "done"]
