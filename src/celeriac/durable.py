@@ -235,7 +235,8 @@ def call(name: str | Step, signature: Signature[Any], /, *, timeout: When | None
     Args:
         name: The name of the call, or a `Step` with retry options.
         signature: The task or the workflow.
-        timeout: Seconds, a timedelta or a datetime, for all attempts together. The tasks are then revoked.
+        timeout: Seconds, a timedelta or a datetime, for all attempts together. The tasks are then revoked. Those that
+            are running go on, unless the `Step` is ``interruptible``: then the call stops them before it raises.
         propagate: If False, an error is returned instead of raised: for a group, in the place of its member's value.
 
     Raises:

@@ -7,7 +7,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from celeriac._core.engine import arrivals, lost_workers
+from celeriac._core.engine import arrivals
 from celeriac._core.model.policy import EnginePolicy, PoolPolicy
 from simulation.simulator.cluster import Cluster, Report, simulate
 from simulation.simulator.plan import MIXED_FROM, Fault, Plan, TaskPlan, plan_of
@@ -40,40 +40,43 @@ def tasks_of(report: Report, what: str) -> list[str]:
 
 @pytest.mark.parametrize("crash_limit", [2, 3, 5])
 @pytest.mark.parametrize("pool", POOLS)
-def test_a_task_that_kills_nodes_at_once_is_the_only_dead_letter(pool, crash_limit):
+def test_a_task_that_kills_nodes_at_once_becomes_a_dead_letter(pool, crash_limit):
     for seed in range(6):
         report = simulate_killer(seed, pool, crash_limit)
         assert not report.violations, report.text()
-        assert tasks_of(report, "buried") == ["killer"]
+        assert "killer" in tasks_of(report, "buried")
         assert tasks_of(report, "began").count("killer") == crash_limit + 1
 
 
 def test_without_start_records_such_a_task_kills_node_after_node(monkeypatch):
-    monkeypatch.setattr(arrivals, "is_from_lost_worker", lambda _delivery: False)
+    monkeypatch.setattr(arrivals, "is_from_lost_worker", lambda _history: False)
     assert tasks_of(simulate_killer(0), "began").count("killer") > 7
 
 
-def test_keeping_only_last_attempts_apart_would_bury_the_older_neighbour(monkeypatch):
-    monkeypatch.setattr(lost_workers, "_UNCOUNTED_CRASHES_MAX", 0)
-    assert "old" in tasks_of(simulate_killer(0), "buried")
+def test_tasks_that_had_not_started_do_not_become_dead_letters_with_it():
+    policy = EnginePolicy((PoolPolicy("prefork", 1),), reports_runs=True, prefetch_multiplier=4)
+    waiting = [TaskPlan(f"waiting{number}", "late", 0.6, 1.5) for number in range(3)]
+    tasks = [TaskPlan("killer", "late", 0.5, 0.3, course="kill_node"), *waiting]
 
+    report = simulate(1, make_plan(1, policy, tasks))
 
-def simulate_two_kills(tasks: list[TaskPlan]) -> Report:
-    """Kill the only node at 3 s and at 9 s."""
-    kills = (Fault(3.0, "kill_all", 0, 0.0), Fault(9.0, "kill_all", 0, 0.0))
-    policy = EnginePolicy((POOLS["prefork"],), reports_runs=True)
-    report = simulate(1, make_plan(1, policy, tasks, faults=kills))
     assert not report.violations, report.text()
-    return report
+    assert tasks_of(report, "buried") == ["killer"]
 
 
-@pytest.mark.parametrize(("sent_at", "waits"), [(0.5, True), (4.0, False)], ids=["lost twice", "lost once"])
-def test_only_a_task_that_was_lost_twice_waits_for_a_last_attempt_and_the_log_says_so(sent_at, waits):
-    report = simulate_two_kills([TaskPlan("first", "late", 0.5, 8.0), TaskPlan("second", "late", sent_at, 8.0)])
-    first_end, second_end = (fact.at for fact in report.history if fact.what == "ended")
-    assert (second_end - first_end > 8.0) == waits
-    assert second_end - first_end < 8.6, "the node was idle although a task waited"
-    assert any(fact.state == "last_attempt_waits" for fact in report.history) == waits
+@pytest.mark.parametrize("pool", POOLS)
+def test_tasks_that_two_deploys_have_killed_run_together_again(pool):
+    kills = (Fault(3.0, "kill_all", 0, 0.0), Fault(9.0, "kill_all", 0, 0.0))
+    policy = EnginePolicy((POOLS[pool],), reports_runs=True)
+    tasks = [TaskPlan(f"long{number}", "late", 0.5, 8.0) for number in range(4)]
+
+    report = simulate(1, make_plan(1, policy, tasks, faults=kills))
+
+    assert not report.violations, report.text()
+    assert len(tasks_of(report, "began")) == 3 * len(tasks)
+    ends = [fact.at for fact in report.history if fact.what == "ended"]
+    assert len(ends) == len(tasks)
+    assert max(ends) - min(ends) < 1.0
 
 
 def simulate_timers(seed: int, lost_wakeups: float) -> tuple[Report, float]:

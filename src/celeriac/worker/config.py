@@ -241,7 +241,7 @@ class WorkerAppInternals(Protocol):
             terminate: Whether they must not clean up.
 
         Returns:
-            Those of `task_ids` that have begun and not ended.
+            Those of `task_ids` that have begun and not ended, or in whose name such a task runs.
         """
         ...
 

@@ -44,30 +44,38 @@ def start_victim(site: Site) -> Worker:
     return worker
 
 
-def test_a_task_that_kills_its_worker_at_once_becomes_a_dead_letter_and_its_neighbour_does_not(site: Site):
+def test_a_task_that_kills_its_worker_at_once_becomes_a_dead_letter(site: Site):
     start_victim(site)
-    neighbour = site.send("hold", "neighbour")
-    eventually(lambda: site.lines("neighbour"))
-    time.sleep(LEASE_S * 0.6)  # so that its first crash is counted, unlike that of the killer
     killer = site.send("kill_worker")
     while not killer.ready():
         assert len(site.lines("killer")) <= 3, "only the first crash may go uncounted"
         if site.worker.process.poll() is not None:
-            starts = len(site.lines("neighbour"))
-            worker = start_victim(site)
-            eventually(lambda: worker.process.poll() or killer.ready() or site.lines("neighbour")[starts:], WAIT_S)  # noqa: B023
-            time.sleep(0.5 * SCALE)  # time for the killer to start beside the neighbour, if it may
-            if worker.process.poll() is None:
-                site.release("neighbour")
+            start_victim(site)
         eventually(lambda: site.worker.process.poll() or killer.ready(), WAIT_S)
-    site.release("neighbour")
+
     assert isinstance(killer.result, WorkerLostError)
-    assert neighbour.get(WAIT_S) >= len(site.lines("neighbour")) > 1
     attempts = [int(attempt) for attempt in site.lines("killer")]
     assert attempts == sorted(set(attempts))
     logs = "".join(worker.output() for worker in site.workers)
     assert logs.count("becomes a dead letter") == 1
     assert all(f"(attempt {attempt})" in logs for attempt in attempts[1:])
+
+
+@pytest.mark.one_store
+def test_tasks_at_their_last_attempt_start_together_after_a_hard_deploy(site: Site):
+    names = ("first", "second")
+    victim = start_victim(site)
+    results = [site.send("hold", name) for name in names]
+    eventually(lambda: all(map(site.lines, names)), WAIT_S)
+    time.sleep(LEASE_S * 0.6)  # so that their crashes are counted
+
+    victim.kill_all()
+    start_victim(site)
+
+    eventually(lambda: all(len(site.lines(name)) == 2 for name in names), WAIT_S)
+    for name in names:
+        site.release(name)
+    assert [result.get(WAIT_S) for result in results] == [2, 2]
 
 
 @pytest.mark.one_store

@@ -1,13 +1,19 @@
 """Revoking a call whose work is running in a real worker."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
 
 from celeriac import chord, group
+from celeriac._client import control
+from celeriac._core.monitoring.worker_registry import WorkerRegistry
+from celeriac.durable import WaitTimeout
+from celeriac.exceptions import TaskRevokedError
+from celeriac.operations import WaitingFilter
 from support.databases import new_url
 from support.paths import APPS
-from support.waiting import WAIT_S, eventually
+from support.waiting import SCALE, WAIT_S, eventually
 from support.workers import Site
 
 pytestmark = pytest.mark.slow
@@ -119,3 +125,85 @@ def test_a_periodic_entry_outlives_the_revocation_of_its_id_but_a_new_call_is_di
     site.send("note", "new call", task_id="sync")
     eventually(lambda: warning in worker.output(), WAIT_S)
     assert "new call" not in did(site)
+
+
+@stores("sqlite", "redis", "postgres")
+def test_a_revoked_workflow_gets_its_final_state_when_its_running_step_has_ended(site):
+    site.start_worker("-c", "1")
+    site.app.task(name="imported", acks_late=False, shared=False)(lambda: None)
+    states = {"failing_part": "FAILURE", "part": "REVOKED", "retrying_part": "REVOKED", "once_part": "REVOKED"}
+
+    for task, state in states.items():
+        sent = (sig(site, task, task) | sig(site, "note", "never", countdown=3600)).delay()
+        eventually(lambda task=task: f"{task} started" in did(site), WAIT_S)
+        site.app.control.revoke(sent.id, reply=True, limit=1, timeout=WAIT_S)
+        assert sent.state == "PENDING", task
+
+        site.release(task)
+        eventually(sent.ready, WAIT_S)
+        assert sent.state == state
+    assert "never" not in did(site)
+
+
+@pytest.mark.delays
+@stores("redis")
+@pytest.mark.parametrize("is_shielded", [False, True])
+def test_an_interruptible_call_stops_its_members_before_it_times_out(site, is_shielded):
+    site.start_worker("-c", "2")
+    site.send("async_note", "warm").get(WAIT_S)
+    members = group(sig(site, "replaces", sig(site, "part", "a")), sig(site, "answers"))
+
+    with pytest.raises(WaitTimeout, match="were stopped"):
+        site.send("undoes", members, 2 * SCALE, True, is_shielded).get(WAIT_S)
+
+    assert sorted(did(site)[3:-1]) == ["a stopped", "answer stopped", "answer undone"]
+    assert did(site)[-1] == "undone"
+
+
+@pytest.mark.delays
+@stores("redis")
+def test_a_plain_timeout_does_not_wait_for_a_member_that_hangs(site):
+    site.start_worker("-c", "2")
+
+    with pytest.raises(WaitTimeout, match="may still be running"):
+        site.send("undoes", sig(site, "part", "a"), SCALE).get(WAIT_S)
+
+    assert did(site) == ["a started", "undone"]
+    site.release("a")
+
+
+@pytest.mark.parametrize(("store", "is_replacement"), [("redis", False), ("sqlite", True)])
+def test_after_the_deletion_of_a_member_the_undo_follows_all_other_work(site, is_replacement):
+    site.start_worker("-c", "2")
+    waiting = [sig(site, "note", queue, queue=queue) for queue in ("deleted", "later")]
+    workflow = chord([*waiting, sig(site, "part", "a")], sig(site, "note", "body"))
+    sent = site.send("undoes", sig(site, "replaces", workflow) if is_replacement else workflow)
+    eventually(lambda: did(site), WAIT_S)
+
+    assert site.app.operations.queues.deleting("deleted", WaitingFilter()).run().count == 1
+    eventually(lambda: site.lines("did").count("replayed") > 2 or sent.ready(), WAIT_S)  # it has looked, and waited
+    site.release("a")
+    with pytest.raises(TaskRevokedError, match="deleted"):
+        sent.get(WAIT_S)
+
+    site.app.control.add_consumer("later")
+    site.send("note", "last", queue="later").get(WAIT_S)
+    assert did(site) == ["a started", "a stopped", "undone", "last"]
+
+
+@pytest.mark.parametrize("store", ["rabbit"])
+def test_asking_the_workers_ends_with_the_last_answer_even_if_they_share_a_name(site, monkeypatch):
+    ids = set()
+    for queue in ("a", "b"):
+        site.start_worker("-c", "1", "-n", "twin@test", "-Q", queue)
+        ids.add(site.send("part", queue, queue=queue).id)
+    registry = WorkerRegistry(site.app._celeriac.state_store.open("a test"))
+    eventually(lambda: len(did(site)) == 2 and [len(record.listeners) for record in registry.read()] == [2], WAIT_S)
+    monkeypatch.setattr(control, "_REPLY_WAIT_S", 2 * WAIT_S)
+
+    with ThreadPoolExecutor() as pool:
+        answer = pool.submit(control.ask_for_held_ids, site.app, site.app._celeriac.producer.broker())
+        assert answer.result(WAIT_S) == ids
+
+    site.release("a")
+    site.release("b")

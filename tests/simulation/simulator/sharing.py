@@ -115,8 +115,6 @@ class AsideWithinBudget:
             policy = world.plan.policy
             if self._crashes.get(fact.task, 0) >= max(1, policy.crash_limit - 1):
                 return  # waits for a process to itself
-            if policy.reports_runs and self._crashes.get(fact.task, 0) + 2 >= policy.crash_limit:
-                return  # waits for the last attempt of another task
             if fact.number:
                 world.violation(f"{fact.task} was set aside for {fact.number:.2f} s, where no other node finds it")
             lately = self._lately[fact.node]

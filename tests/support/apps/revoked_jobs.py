@@ -3,6 +3,7 @@
 import asyncio
 import os
 import time
+from contextlib import nullcontext
 from pathlib import Path
 
 from celeriac import Celeriac, durable
@@ -17,6 +18,11 @@ if os.environ.get("IS_PERIODIC"):
 def note(text):
     with Path("did").open("a") as file:
         file.write(f"{text}\n")
+
+
+@app.task
+async def async_note(text):
+    note(text)
 
 
 @app.task
@@ -63,5 +69,34 @@ def calls(workflow, is_interruptible=False):
     try:
         durable.call(durable.Step("parts", interruptible=is_interruptible), app.signature(workflow))
     except durable.Cancelled:
+        durable.step("undo", note.run, "undone")
+        raise
+
+
+@app.task
+def failing_part(name):
+    part(name)
+    raise FileNotFoundError(name)
+
+
+@app.task(bind=True)
+def retrying_part(self, name):
+    part(name)
+    raise self.retry(countdown=3600)
+
+
+@app.task(bind=True)
+def replaces(self, workflow):
+    return self.replace(app.signature(workflow))
+
+
+@app.task(durable=True)
+def undoes(workflow, timeout=None, is_interruptible=False, is_shielded=False):
+    note("replayed")
+    step = durable.Step("parts", interruptible=is_interruptible)
+    try:
+        with durable.shielded() if is_shielded else nullcontext():
+            durable.call(step, app.signature(workflow), timeout=timeout)
+    except Exception:
         durable.step("undo", note.run, "undone")
         raise

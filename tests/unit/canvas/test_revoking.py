@@ -252,3 +252,15 @@ def test_the_waiting_steps_of_many_workflows_are_found_among_those_of_others(sho
     shop.app.revoke([workflow.id for workflow in workflows[::2]])
     shop.sandbox.advance(61)
     assert [workflow.ready() for workflow in workflows] == [True, False] * 3
+
+
+def test_a_revoked_workflow_is_not_final_while_its_durable_step_cleans_up(shop):
+    sent = (shop.sleeps.si() | shop.note.si("next")).delay()
+    shop.sandbox.advance(1)
+
+    sent.revoke()
+    shop.sandbox.advance(59)
+    assert (sent.state, shop.did) == ("PENDING", [])
+
+    shop.sandbox.advance(2)
+    assert (sent.state, shop.did) == ("REVOKED", ["sleeper undone"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 import uuid
+from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
 
@@ -86,12 +87,14 @@ def request_replies(
     life_s: float = 0.0,
     *,
     is_listening: bool = False,
+    list_listeners: Callable[[], Collection[str]] = tuple,
 ) -> ControlReplies:
     """Send a request and collect up to `limit` replies, waiting at most `timeout_s` seconds.
 
     Returns early when every listening node, or every node in `destination`, has replied. The request is valid for
     `timeout_s` or `life_s`, whichever is longer. Raises the same errors as `send_request`.
-    `is_listening` means that the caller is one of the listening nodes, and will not reply.
+    `is_listening` means that the caller is one of the listening nodes, and will not reply. If the broker cannot count
+    the listening nodes, `list_listeners` may return their names, with one entry for each node.
     """
     bus = channel.bus
     ticket = str(uuid.uuid4())
@@ -109,10 +112,13 @@ def request_replies(
         if request.destination is not None:
             enough.append(len(set(request.destination)))
         wanted = min(enough, default=None)
+        expected_nodes = Counter(list_listeners() if listeners is None else ())
+
         replies: list[Reply] = []
         while wanted is None or len(replies) < wanted:
             left_s = deadline - time.monotonic()
-            if left_s <= 0:
+            have_all_replied = bool(expected_nodes) and expected_nodes <= Counter(reply.node for reply in replies)
+            if left_s <= 0 or have_all_replied:
                 break
             for _, data in subscription.receive(min(left_s, _RECEIVE_S)):
                 # A malformed reply did not come from a node.

@@ -151,7 +151,7 @@ _DECLARED = (
         "working_for",
         "inspect",
         "List the ids of the work that is running or reserved in the name of a call.",
-        (Argument("task_id", "text", "Id of the call.", is_required=True),),
+        (Argument("task_id", "text", "Id of the call. Without it, all work is listed."),),
         is_visible=False,
     ),
     Command("shutdown", "control", "Shut down workers after their running tasks finish."),

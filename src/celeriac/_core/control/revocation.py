@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cache
 from typing import Literal
 
@@ -73,14 +73,26 @@ def _holds_up_others(message: Message) -> bool:
         return True
 
 
-def unclaimed_unfinished_ids(admin: BrokerAdmin, backend: Backend, ids: Sequence[str]) -> list[str]:
-    """Return those of the already cancelled `ids` that no node holds and that have no final result.
+def unclaimed_unfinished_ids(
+    admin: BrokerAdmin, backend: Backend, ids: Sequence[str], find_busy: Callable[[Sequence[str]], Collection[str]]
+) -> list[str]:
+    """Return those of the already cancelled `ids` for which no work is under way, and that have no final result.
 
-    A claimed task is left to its node: it may be running, and if it is only reserved the node revokes it. An unclaimed
-    task can no longer start because it is cancelled. A result is written before its claim is released, so the claims
-    must be read before the records, and after the cancellation.
+    A call is left to the workers while one of them holds a message in its name. That may be running, and may still
+    succeed or fail, which must not change a final state. An unclaimed message can no longer start because it is
+    cancelled. A result is written before its claim is released, so the claims must be read before the records, and
+    after the cancellation.
+
+    Args:
+        admin: The broker's admin.
+        backend: The result store.
+        ids: The revoked ids.
+        find_busy: Given some ids, returns at least those for which work goes on without a claim.
     """
     left = admin.find_unclaimed(ids)
+    busy_ids = find_busy(left) if left else ()
+    left = [task_id for task_id in left if task_id not in busy_ids]
+
     records: Sequence[Record | None] = backend.read(left) if left else ()
     return [
         task_id
@@ -89,9 +101,11 @@ def unclaimed_unfinished_ids(admin: BrokerAdmin, backend: Backend, ids: Sequence
     ]
 
 
-def ids_working_for(owner: str, messages: Iterable[Message]) -> set[str]:
-    """Return the `revocable_ids` of those messages that run in the name of a call."""
-    return set(revocable_ids(*(message for message in messages if owner in scope_of(message).owners)))
+def ids_working_for(owner: str | None, messages: Iterable[Message]) -> set[str]:
+    """Return the `revocable_ids` of those messages that run in the name of a call, or of all if `owner` is None."""
+    if owner is not None:
+        messages = [message for message in messages if owner in scope_of(message).owners]
+    return set(revocable_ids(*messages))
 
 
 @cache

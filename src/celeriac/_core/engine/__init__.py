@@ -22,8 +22,7 @@ Crashes
 -------
 
 When a child dies, the jobs that it was running have no outcome. `crashes.py` runs each of them again, or makes it a
-dead letter if it has crashed too often. It also replaces the child. `lost_workers.py` has the rules for the tasks of a
-worker that has died as a whole.
+dead letter if it has crashed too often. It also replaces the child.
 
 Calls that do not fit their task
 --------------------------------

@@ -37,13 +37,6 @@ from celeriac._core.engine.blocked_queues import note_streak
 from celeriac._core.engine.deferral import learn_lanes
 from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac._core.engine.events import Arrival, Delivered, Now
-from celeriac._core.engine.lost_workers import (
-    TURN_WAIT_S,
-    NearLimitJobs,
-    is_from_lost_worker,
-    is_near_limit,
-    release_near_limit,
-)
 from celeriac._core.engine.plain import DeliveryBatch, split_claim
 from celeriac._core.engine.pool_use import note_use
 from celeriac._core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
@@ -59,6 +52,7 @@ from celeriac._core.engine.state import (
 )
 from celeriac._core.engine.unfit import should_try
 from celeriac._core.limits.lanes import is_lane_of
+from celeriac._core.model.attempts import is_from_lost_worker
 from celeriac._core.model.internal_tasks import INTERNAL_TASKS, served_by
 from celeriac._core.model.message import Bury, Delivery, Head
 from celeriac._core.model.policy import LaneRule, TaskPolicy
@@ -88,7 +82,6 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
     first_seq = state.next_seq
     once_count = 0
     limited: list[InFlightJob] = []
-    near_limit = None
     for part in split_claim(state, event.arrivals, release_at):
         if isinstance(part, DeliveryBatch):
             _queue_batch(state, part)
@@ -96,12 +89,6 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         job = _accept(state, part, release_at, now, out)
         if job is None or (part.delivery.message.properties and not should_try(state, job, now, out)):
             continue
-        if part.delivery.history and is_near_limit(state, part.delivery):
-            near_limit = near_limit or NearLimitJobs(state)
-            if not near_limit.try_add(job):
-                job.release_at = now.monotonic + TURN_WAIT_S
-                state.near_limit.append(job)
-                continue
         if _is_limited(job):
             limited.append(job)
         elif part.delivery.crashes:
@@ -117,23 +104,6 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         _learn_for_several_pools(state, event, first_seq)
     elif once_count or state.default_pool.once_share:
         _learn_once(state, state.default_pool, once_count, len(event.arrivals), first_seq)
-
-
-def queue_near_limit(state: EngineState, now: Now, out: StepOutput) -> None:
-    """Queue the jobs near the crash limit whose turn has come, and hand back those that have waited too long."""
-    active_jobs = NearLimitJobs(state)
-    startable = list(filter(active_jobs.try_add, state.near_limit))
-    for job in startable:
-        state.near_limit.remove(job)
-        job.release_at = _release_time(state, now)
-        if _is_limited(job):
-            admit(state, [job], now, out)
-        else:
-            _queue_crashed(state, job, now)
-    if startable:  # a line that moves is worth waiting in
-        for job in state.near_limit:
-            job.release_at = now.monotonic + TURN_WAIT_S
-    release_near_limit(state, now, out)
 
 
 def _is_limited(job: InFlightJob) -> bool:
@@ -218,7 +188,8 @@ def _first_message_state(state: EngineState, job: InFlightJob) -> MessageState:
         return "needs_start_record"
     if job.is_at_most_once:
         return "needs_early_ack"
-    if delivery.history and state.policy.reports_runs and is_from_lost_worker(delivery):
+    # A task that kills its worker at once is in no periodic report, so its crashes would never be counted.
+    if delivery.history and state.policy.reports_runs and is_from_lost_worker(delivery.history):
         return "needs_start_record"
     return "leased"
 

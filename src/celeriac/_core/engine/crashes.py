@@ -128,6 +128,11 @@ def _crash(state: EngineState, job: InFlightJob, reason: str, now: Now, out: Ste
     if task.acks_late is True and task.reject_on_worker_lost is False:
         schedule_failure_path(state, out, now, job, ACK, worker_lost)
         return "it fails, because reject_on_worker_lost is off"
+    pool = state.pool_of(task)
+    if pool.shared and state.is_last_attempt(job) and not state.is_suspect(job, pool):
+        # It was not isolated, so a neighbour may be to blame. With this cause, it is isolated next time.
+        out.items.append(SettleItem(job.receipt, Release(cause=Cause.PROCESS_DIED), head=job.head))
+        return "requeued without counting an attempt"
     return count_crash(state, out, now, job, Bury(str(worker_lost.args[0]), crashed=True), worker_lost)
 
 

@@ -131,8 +131,6 @@ def _stop_jobs(state: EngineState, child: ChildState, now: Now, out: StepOutput,
 
 def _empty_backlogs(state: EngineState, out: StepOutput) -> None:
     """Hand back the jobs that are in no child, except those that must finish on this node and still can."""
-    while state.near_limit:
-        hand_back(out, state.near_limit.popleft())
     for pool in state.pools.values():
         _spawn_for_failure_paths(state, pool, out)
         for queue, children in ((pool.backlog, pool.hosts), (pool.suspects, pool.alone)):

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from celeriac._core.engine.effects import FinalState, InterruptJob, Job, LogMessage
-from celeriac._core.engine.events import Now
+from celeriac._core.engine.events import Now, TasksCancelled
 from celeriac._core.engine.settle import SHUTDOWN_FINAL
 from celeriac._core.engine.state import HARD, KILL, SOFT, ChildState, EngineState, InFlightJob, StepOutput
+from celeriac._core.model.cancel_scope import scope_of
 from celeriac._core.model.states import FAILURE, REVOKED
 
 _TERMINATED = FinalState(REVOKED, "TaskRevokedError", ("terminated",))
@@ -23,8 +24,8 @@ def mark_started(
     if job.message_state == "lost":
         interrupt_job(state, child, job, now, out)
         return
-    if job.cancel and not job.is_failure_path:
-        terminate(state, child, job, job.cancel, now, out)
+    if job.cancel is not None and not job.is_failure_path:
+        stop_revoked(state, child, job, job.cancel, now, out)
     soft_s, hard_s = limits_of(state, job)
     if soft_s is not None:
         state.alarm(started_at + soft_s, SOFT, child.id, job.seq)
@@ -61,15 +62,16 @@ def enforce_hard_limit(
 
 def interrupt_job(state: EngineState, child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
     """Stop a job at its hard limit or for a lost lease, and schedule the kill of its child in case the job continues."""
+    state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
     if job.interrupted:
         return
+
     job.interrupted = True
     child.interrupted_at = now.monotonic
     if job.message_state == "lost":  # it may already run elsewhere, so a process of its own gets no time to unwind
         out.effects.append(InterruptJob(child.id, job.seq, "terminate", "SIGKILL"))
     else:
         out.effects.append(InterruptJob(child.id, job.seq, "hard"))
-    state.alarm(now.monotonic + state.policy.interrupt_wait_s, KILL, child.id, job.seq)
 
 
 def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: StepOutput) -> None:
@@ -84,6 +86,24 @@ def interrupt_for_shutdown(child: ChildState, job: InFlightJob, now: Now, out: S
     out.effects.append(InterruptJob(child.id, job.seq, "shutdown"))
 
 
+def stop_revoked(
+    state: EngineState, child: ChildState, job: InFlightJob, revocation: TasksCancelled, now: Now, out: StepOutput
+) -> None:
+    """Stop a running job that has been revoked, if the revocation or the job's caller asks for that."""
+    if revocation.terminate:
+        terminate(state, child, job, revocation.signal, now, out)
+    elif _is_interruptible(job):
+        # One user's Stop button must not restart the tasks of others, so a job in a shared process is waited for.
+        terminate(state, child, job, revocation.signal, now, out, may_kill=not child.pool_state.shared)
+
+
+def _is_interruptible(job: InFlightJob) -> bool:
+    # A durable task has to clean up. A batch would go on for its other calls, and the caller would not wait for it.
+    if job.task.is_durable or job.task.batch is not None:
+        return False
+    return scope_of(job.arrival.delivery.message).is_interruptible
+
+
 def terminate(
     state: EngineState,
     child: ChildState,
@@ -93,13 +113,20 @@ def terminate(
     out: StepOutput,
     *,
     final: FinalState = _TERMINATED,
+    may_kill: bool = True,
 ) -> None:
-    """Terminate a running job on request, so that it ends in the state `final`."""
-    if job.final is not None or job.message_state == "lost":
+    """Terminate a running job on request, so that it ends in the state `final`.
+
+    With `may_kill`, its process is killed if the job ignores the signal, or has ignored an earlier one.
+    """
+    if job.message_state == "lost":
         return
-    job.final = final
-    job.interrupted = True
-    child.interrupted_at = now.monotonic
-    out.effects.append(InterruptJob(child.id, job.seq, "terminate", signal))
-    # If the job ignores the signal, its process is killed.
-    state.alarm(now.monotonic + state.policy.unwind_wait_s, KILL, child.id, job.seq)
+
+    if job.final is None:
+        job.final = final
+        job.interrupted = True
+        child.interrupted_at = now.monotonic
+        out.effects.append(InterruptJob(child.id, job.seq, "terminate", signal))
+
+    if may_kill and not job.is_failure_path:
+        state.alarm(now.monotonic + state.policy.unwind_wait_s, KILL, child.id, job.seq)

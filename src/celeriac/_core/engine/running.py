@@ -27,6 +27,7 @@ the hooks and records the final state without running the body (`celeriac._core.
 from __future__ import annotations
 
 import heapq
+from collections.abc import Sequence
 from itertools import chain
 
 from msgspec.structs import replace
@@ -47,7 +48,14 @@ from celeriac._core.engine.events import (
     TasksTerminatedToKeep,
     TimeLimitsChanged,
 )
-from celeriac._core.engine.interrupts import enforce_hard_limit, interrupt_job, limits_of, mark_started, terminate
+from celeriac._core.engine.interrupts import (
+    enforce_hard_limit,
+    interrupt_job,
+    limits_of,
+    mark_started,
+    stop_revoked,
+    terminate,
+)
 from celeriac._core.engine.pool_size import retire_spare, swap_with_spare
 from celeriac._core.engine.prefetch import least_time_s
 from celeriac._core.engine.settle import (
@@ -78,10 +86,10 @@ from celeriac._core.engine.state import (
 )
 from celeriac._core.engine.unfit import on_unfit
 from celeriac._core.engine.waits import stop_waiting
-from celeriac._core.model.cancel_scope import scope_of
+from celeriac._core.model.cancel_scope import revocable_ids, scope_of
 from celeriac._core.model.equal_calls import WAITING_BYTES
 from celeriac._core.model.failures import UNSENT_REASON
-from celeriac._core.model.message import Bury, Release
+from celeriac._core.model.message import Bury, Message, Release
 from celeriac._core.model.policy import TaskPolicy
 from celeriac._core.model.states import FAILURE, RETRY, REVOKED, SKIPPED, SUCCESS
 
@@ -193,8 +201,20 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         has_committed = job.task.is_atomic and _has_found_commit(job, event)
         if not has_committed and (job.verdict is not None or type(verdict) is Bury):
             verdict = final_verdict(job, verdict)
-        item = SettleItem(job.receipt, verdict, event.records, event.follow_ups, head=job.head)
-        out.items.append(item)
+        follow_ups = event.follow_ups
+        if job.cancel is not None and not job.task.is_durable:  # the waits of a clean-up keep their times
+            follow_ups = _with_revoked_due(follow_ups, job.cancel, now)
+        out.items.append(SettleItem(job.receipt, verdict, event.records, follow_ups, head=job.head))
+
+
+def _with_revoked_due(follow_ups: Sequence[Message], revocation: TasksCancelled, now: Now) -> tuple[Message, ...]:
+    """Take the delay from a revoked retry or next step. The call shows as REVOKED only when that has been discarded."""
+    revoked_ids = set(revocation.ids)
+    messages = []
+    for message in follow_ups:
+        is_revoked = not revoked_ids.isdisjoint(revocable_ids(message))
+        messages.append(replace(message, eta_at=now.wall) if is_revoked and message.eta_at else message)
+    return tuple(messages)
 
 
 def _may_stay_for_turn(state: EngineState, job: InFlightJob, event: JobFinished) -> bool:
@@ -350,7 +370,7 @@ def on_cancelled(state: EngineState, event: TasksCancelled, now: Now, out: StepO
             revoke(state, out, now, job)
     for job in state.confirming.values():
         if _note_if_revoked(job, ids):
-            job.cancel = _signal_for(job, event)
+            job.cancel = event
     for child in state.children.values():
         jobs = [job for job in child.in_flight.values() if _note_if_revoked(job, ids)]
         _cancel_in_child(state, child, jobs, event, now, out)
@@ -366,16 +386,6 @@ def _note_if_revoked(job: InFlightJob, ids: set[str]) -> bool:
     return bool(owners) or job.head.id in ids
 
 
-def _signal_for(job: InFlightJob, event: TasksCancelled) -> str:
-    """Return the signal that terminates a revoked job if it runs, or an empty string if it may finish."""
-    delivery = job.arrival.delivery
-    scope = scope_of(delivery.message)
-    is_interrupted = any(owner in delivery.revoked_owners for owner in scope.owners[: scope.interrupting_count])
-    # A durable task has to clean up. A batch would go on for its other calls, and the caller would not wait for it.
-    may_be_interrupted = not job.task.is_durable and job.task.batch is None
-    return event.signal if event.terminate or (is_interrupted and may_be_interrupted) else ""
-
-
 def _cancel_in_child(
     state: EngineState, child: ChildState, jobs: list[InFlightJob], event: TasksCancelled, now: Now, out: StepOutput
 ) -> None:
@@ -384,15 +394,12 @@ def _cancel_in_child(
     for job in jobs:
         if job.is_failure_path or job.message_state == "lost" or job.phase == "confirming":
             continue
-        signal = _signal_for(job, event)
-        if job.started_at is None:
-            job.cancel = signal
-            if job.phase == "pending":
-                jobs_to_recall.append(job)
-        elif signal:
-            terminate(state, child, job, signal, now, out)
-        elif job.is_only_compared:  # its body has not started
-            job.cancel = signal
+        if job.cancel is None or event.terminate:
+            job.cancel = event
+        if job.started_at is not None:
+            stop_revoked(state, child, job, event, now, out)
+        elif job.phase == "pending":
+            jobs_to_recall.append(job)
     if jobs_to_recall:
         recall(child, jobs_to_recall, out)
 

@@ -28,9 +28,8 @@ The modules of the engine use these terms:
 - A *limited* job belongs to a task with a rate limit or a concurrency limit (`celeriac._core.engine.limits`).
 - A *suspect* job may have crashed a process that ran several jobs, and must now run alone (`EngineState.is_suspect`).
 
-Each job is always in exactly one location: in a child, in the backlog or among the suspects of its pool, in the line
-of limited jobs, or in `EngineState.near_limit`.
-The only other location is `EngineState.confirming`. It lists the jobs that wait for a confirmation
+Each job is always in exactly one location: in a child, in the backlog or among the suspects of its pool, or in the line
+of limited jobs. The only other location is `EngineState.confirming`. It lists the jobs that wait for a confirmation
 from the broker, and keeps such a job if the child that has reserved a slot for it is gone.
 """
 
@@ -46,9 +45,10 @@ from typing import Any, Literal, NamedTuple, cast
 from msgspec import Struct
 
 from celeriac._core.engine.effects import Effect, ExitNode, FinalState, RequestMessages, SettleItem
-from celeriac._core.engine.events import Arrival
+from celeriac._core.engine.events import Arrival, TasksCancelled
 from celeriac._core.engine.limiter import Limiter, LimitState
 from celeriac._core.limits.definitions import LimitCosts
+from celeriac._core.model.attempts import has_ended_with_worker
 from celeriac._core.model.equal_calls import WAITING_BYTES
 from celeriac._core.model.message import Head, Receipt, Verdict
 from celeriac._core.model.policy import EnginePolicy, PoolPolicy, TaskPolicy
@@ -159,8 +159,8 @@ class InFlightJob(Struct, gc=False):
     """When it was seen to start. Only a running or waiting job has this."""
     interrupted: bool = False
     """Whether the job was interrupted."""
-    cancel: str | None = None
-    """Set if the job was cancelled before it was seen to start: the signal to terminate it with, or "" for none."""
+    cancel: TasksCancelled | None = None
+    """The revocation that has reached the job after it was given to a child."""
     final: FinalState | None = None
     """The state to record if the node has interrupted the run. For a failure path, the state that it records."""
     verdict: Verdict | None = None
@@ -504,8 +504,6 @@ class EngineState:
         "limited",
         "limits",
         "mixed",
-        "near_limit",
-        "near_limit_noted_at",
         "next_child",
         "next_seq",
         "phase",
@@ -553,12 +551,9 @@ class EngineState:
         """The jobs that wait for their rate limit or concurrency limit."""
         self.first_calls: dict[Limiter, InFlightJob] = {}
         """The limited jobs that are prefetched like ordinary ones, until they are known to have started or left."""
-        self.near_limit: deque[InFlightJob] = deque()
-        """The jobs near the crash limit that wait for each other (`celeriac._core.engine.lost_workers`)."""
-        self.near_limit_noted_at = -inf
         queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
-        self.backlogs = (*queues, self.limited, self.near_limit)
-        """The backlog and the suspect queue of every pool, the limited jobs, and those near the crash limit."""
+        self.backlogs = (*queues, self.limited)
+        """The backlog and the suspect queue of every pool, and the limited jobs."""
         self.limits = LimitState(policy.batch_max)
         self.children: dict[int, ChildState] = {}
         self.spawns: list[PendingSpawn] = []
@@ -676,9 +671,11 @@ class EngineState:
 
         When a process with many jobs dies, the cause is unknown and every running job counts a crash. So that this
         never makes a dead letter of a harmless task, a task's last allowed run is isolated, and a crash then is its
-        own.
+        own. The tasks that a deploy has interrupted are no suspects, or they would all wait for each other.
         """
-        return pool.shared and self.is_last_attempt(job)
+        if not pool.shared or not self.is_last_attempt(job):
+            return False
+        return not has_ended_with_worker(job.arrival.delivery.history or 0)
 
     def is_last_attempt(self, job: InFlightJob) -> bool:
         """Return whether a job has crashed before, and one more crash would make it a dead letter."""

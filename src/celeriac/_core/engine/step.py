@@ -29,7 +29,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Any
 
-from celeriac._core.engine.arrivals import on_delivered, queue_near_limit
+from celeriac._core.engine.arrivals import on_delivered
 from celeriac._core.engine.children import on_child_up, spawn, spawn_due
 from celeriac._core.engine.crashes import on_died
 from celeriac._core.engine.deferral import release_overdue
@@ -189,8 +189,6 @@ def _handle_due(state: EngineState, now: Now, out: StepOutput) -> None:
         spawn_due(state, now, out)
     if state.check_at <= now_s + EPSILON_S:
         check_overruns(state, now, out)
-    if state.near_limit:
-        queue_near_limit(state, now, out)
     if state.limited or state.limits.is_active:
         apply_limits(state, now, out)
 

@@ -53,3 +53,13 @@ def cause_of(history: int) -> Cause:
     if history < CAUSES:
         return Cause.NONE
     return Cause(code) if 0 < code <= max(Cause) else Cause.REDELIVERED
+
+
+def is_from_lost_worker(history: int) -> bool:
+    """Return whether the last start may have ended with the loss of its whole worker."""
+    return cause_of(history) in (Cause.WORKER_LOST, Cause.HELD_BY_LOST_WORKER, Cause.REDELIVERED)
+
+
+def has_ended_with_worker(history: int) -> bool:
+    """Return whether the last start is known to have ended because its whole worker was lost or has stopped."""
+    return cause_of(history) in (Cause.WORKER_LOST, Cause.HELD_BY_LOST_WORKER, Cause.SHUTDOWN)

@@ -11,7 +11,7 @@ A single call with a generated id needs neither, and has no such header.
 
 The header is a text of words that are separated by spaces, so that scripts in a server can read it. The first word is
 the time in POSIX milliseconds, or ``-`` if that is unknown. For a periodic run, ``due:`` precedes it. The other words
-are the percent-encoded owners, the outermost first. The word ``!`` may follow one of them; see `interrupting_count`.
+are the percent-encoded owners, the outermost first. The word ``!`` may follow them; see `is_interruptible`.
 """
 
 from __future__ import annotations
@@ -46,15 +46,15 @@ class CancelScope(Struct, frozen=True, gc=False):
     owners: tuple[str, ...] = ()
     """The ids of the calls in whose name the message runs, the outermost first."""
     is_periodic: bool = False
-    interrupting_count: int = 0
-    """The revocation of one of this many first owners also stops the running task, as an interruptible call asks for."""
+    is_interruptible: bool = False
+    """Whether a revocation also stops the running task, because it is a member of an interruptible call."""
 
     def encode(self) -> str:
         """Return the text of the header."""
         time = _UNKNOWN_TIME if self.sent_at is None else str(int(self.sent_at * 1000))
         words = [quote(owner, safe="", errors="replace") for owner in self.owners]
-        if self.interrupting_count:
-            words.insert(self.interrupting_count, _INTERRUPTS)
+        if self.is_interruptible:
+            words.append(_INTERRUPTS)
         return " ".join((_DUE + time if self.is_periodic else time, *words))
 
     def within(self, owner: str) -> CancelScope:
@@ -89,7 +89,7 @@ def decode_scope(text: str | None) -> CancelScope:
         sent_at=int(time) / 1000 if _is_time(time) else None,
         owners=tuple([unquote(word) for word in words if word != _INTERRUPTS]),
         is_periodic=time != first,
-        interrupting_count=words.index(_INTERRUPTS) if _INTERRUPTS in words else 0,
+        is_interruptible=_INTERRUPTS in words,
     )
 
 

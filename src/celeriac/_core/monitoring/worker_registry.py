@@ -10,7 +10,9 @@ from contextlib import suppress
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
+from celeriac._core.model.ids import random_id
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.monitoring.recent_runs import RunCounts
 
@@ -53,6 +55,8 @@ class WorkerRecord(Struct, frozen=True):
     release: str | None = None
     mixed_since_at: dict[str, float] = {}
     """For each of its queues that several releases consume, since when they do, in POSIX seconds."""
+    listeners: dict[str, float] = {}
+    """When each worker of this name that takes remote commands was last seen, by a random id. Several may have one name."""
 
     @property
     def runs(self) -> dict[str, RunCounts]:
@@ -62,6 +66,10 @@ class WorkerRecord(Struct, frozen=True):
     def is_alive(self, since_at: float) -> bool:
         """Return whether the worker has not shut down, and was seen after this POSIX time."""
         return not self.has_stopped and self.seen_at > since_at
+
+    def live_listeners(self, now: float) -> dict[str, float]:
+        """Return the `listeners` that are not lost at this POSIX time."""
+        return {listener: seen_at for listener, seen_at in self.listeners.items() if seen_at > now - LOST_S}
 
 
 class MixedQueue(Struct, frozen=True):
@@ -91,6 +99,7 @@ class WorkerRegistry:
     def __init__(self, store: AtomicKvStore) -> None:
         self._store = store
         self._written: bytes | None = None
+        self._listener_id = random_id()
 
     def read(self) -> list[WorkerRecord]:
         """Return the records that have not expired, sorted by name."""
@@ -104,18 +113,33 @@ class WorkerRegistry:
         except NotImplementedError:
             return self.read()
 
-    def write(self, record: WorkerRecord) -> None:
-        """Write this worker's record: in one step, unless it is new or was removed meanwhile."""
+    def write(self, record: WorkerRecord, *, is_listening: bool = False) -> None:
+        """Write this worker's record: in one step, unless it is new or was changed meanwhile.
+
+        `is_listening` says whether the worker takes remote commands.
+        """
         key = _key(record.name)
-        value = msgspec.json.encode(record)
+        value = self._encode(record, self._written, is_listening=is_listening)
         keep_s = LOST_S if record.has_stopped else KEEP_S
         if self._written is None or not self._store.compare_and_set(key, self._written, value, keep_s):
             if record.has_stopped and self._written is not None:
                 return  # its successor has the same name
+            (stored,) = self._store.get_many([key])
+            value = self._encode(record, stored, is_listening=is_listening)
             self._store.set(key, value, keep_s)
             if not self._update_names({record.name}):
                 return
         self._written = value
+
+    def _encode(self, record: WorkerRecord, stored: bytes | None, *, is_listening: bool) -> bytes:
+        """Encode this worker's record, with the other listeners of the record that it replaces."""
+        old_record = _decode_record(stored)
+        listeners = {} if old_record is None else old_record.live_listeners(record.seen_at)
+
+        listeners.pop(self._listener_id, None)
+        if is_listening and not record.has_stopped:
+            listeners[self._listener_id] = record.seen_at
+        return msgspec.json.encode(replace(record, listeners=listeners))
 
     def remove(self, names: Collection[str]) -> None:
         """Remove records. A worker that is alive writes its own again."""
@@ -136,11 +160,14 @@ class WorkerRegistry:
 
 
 def _read_records(store: AtomicKvStore, keys: list[str]) -> list[WorkerRecord]:
-    records = []
-    for value in store.get_many(keys) if keys else ():
-        with suppress(msgspec.MsgspecError):  # overwritten; its worker writes it again
-            records += [msgspec.json.decode(value, type=WorkerRecord)] if value else []
-    return records
+    values = store.get_many(keys) if keys else ()
+    return [record for record in map(_decode_record, values) if record is not None]
+
+
+def _decode_record(value: bytes | None) -> WorkerRecord | None:
+    with suppress(msgspec.MsgspecError):  # missing or overwritten; its worker writes it again
+        return msgspec.json.decode(value or b"", type=WorkerRecord)
+    return None
 
 
 def _key(name: str) -> str:

@@ -89,7 +89,7 @@ The durable calls:
 - `waits.py` implements the waits for a time and for an event.
 - `children.py` implements `durable.call`, which sends its members, waits for them and retries them.
 - `child_workflows.py` builds the messages of each member, with a last step that reports the outcome.
-- `stopping.py` finds out whether the members of a cancelled call have stopped.
+- `stopping.py` finds out whether the revoked members of a call have stopped.
 - `branches.py` assigns keys to the calls of concurrent threads and asyncio tasks, and replays their order.
 - `drivers.py` lets functions and coroutines share one implementation of each call.
 - `options.py` has `durable.Step`, with the retry options and the limits of one step.

@@ -323,13 +323,15 @@ class DurableCall(ABC):
             return Cancelled(self.describe("the task was revoked"))
         error: BaseException
         if step.outcome == "timeout":
-            problem = "its tasks have not ended" if self.kind == "call" else "no event has arrived"
-            error = WaitTimeout(self.describe(f"{problem} in time"))
+            error = WaitTimeout(self.describe(self._describe_timeout()))
         else:
             error = self._error_from(self._writer.decode(self.key, step.payload))
         original_error = self._original_error
         self.run.note_raised(error, original_error)
         return error if original_error is None else BaseException.with_traceback(error, original_error.__traceback__)
+
+    def _describe_timeout(self) -> str:
+        return "no event has arrived in time"
 
     def _error_from(self, record: Any) -> Exception:
         return self.run.errors.rebuild(self.key, record, is_remote=self.kind == "call")

@@ -4,14 +4,16 @@ The *children* in this feature are the tasks that a durable task has called, and
 usually sent with the suspension of their caller, which is woken when each member of the call has stored its outcome.
 
 The members run in the name of their caller, so its revocation keeps them from starting. The call raises `Cancelled`
-only when those that had started have stopped, because the caller's clean-up has to undo their work too.
+only when those that had started have stopped, because the caller's clean-up has to undo their work too. It waits
+in the same way after the deletion of a member, and after the timeout of an interruptible call. Only a plain timeout
+ends the call while members may still run, because a fallback must not wait for a member that hangs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import Any, NoReturn, cast
 
 from msgspec.structs import replace
 
@@ -20,10 +22,17 @@ from celeriac._client.protocols import AppLike
 from celeriac._client.retry_policy import PublishRetries
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model.call import RequestFields
-from celeriac._core.model.cancel_scope import decode_scope
+from celeriac._core.model.cancel_scope import CancelScope, decode_scope
 from celeriac._core.model.canvas import Group, Node, tasks_of
 from celeriac._core.model.durable import Caller
-from celeriac._core.model.errors import CeleriacError, ChordError, DecodeError, JournalLost, JournalMismatch
+from celeriac._core.model.errors import (
+    CeleriacError,
+    ChordError,
+    DecodeError,
+    JournalLost,
+    JournalMismatch,
+    TaskRevokedError,
+)
 from celeriac._core.model.ids import is_derived, new_id, new_seed
 from celeriac._core.model.message import Message
 from celeriac._core.model.result_handle import tuple_if_handle
@@ -78,6 +87,7 @@ class WorkflowCall(WaitCall):
         self._members = workflows.members_of(node)
         self._is_group = isinstance(node, Group)
         self._propagates = propagate
+        self._is_interruptible = bool(options.get("interruptible"))
 
     def _work_identity(self) -> object | None:
         if has_encrypted_task(self._app, [self._node]):  # a short secret could be guessed
@@ -96,8 +106,14 @@ class WorkflowCall(WaitCall):
             member: self._error_in(outcome) for member, outcome in enumerate(outcomes) if outcome and outcome.is_error
         }
         pending_members = [member for member, outcome in enumerate(outcomes) if outcome is None]
+        # A deletion reports its error at once, although other tasks of that member may be running.
+        revoked_members = [member for member, error in errors.items() if isinstance(error, TaskRevokedError)]
+
         if progress.stopping_since is not None:
-            await self._cancel_once_stopped(sent_call, pending_members, progress.stopping_since)
+            if not await self._have_stopped(sent_call, [*pending_members, *revoked_members]):
+                await self._poll_later(progress.stopping_since)
+            await self._record("cancelled" if is_cancelled else "timeout")
+            await self._delete_outcomes(sent_call)
         elif not pending_members and not errors:  # even after a revocation, so that the body knows what it has to undo
             await self._record_values(sent_call, outcomes, errors)
         elif is_cancelled:
@@ -108,18 +124,20 @@ class WorkflowCall(WaitCall):
             await self._send(errors)
         elif pending_members or progress.retry_at is not None:
             await self._keep_waiting(progress, sent_call, pending_members, errors)
-        else:
+        elif await self._have_stopped(sent_call, revoked_members):
             await self._handle_errors(progress, sent_call, outcomes, errors)
+        elif rules.is_due(progress.until_at, self.run.now()):
+            await self._time_out(sent_call, pending_members)
+        else:
+            last_outcome_at = max(outcome.at for outcome in outcomes if outcome is not None)
+            await self._poll_later(last_outcome_at, progress.until_at)
 
     async def _keep_waiting(
         self, progress: OpenStep, sent_call: SentCall, pending_members: Sequence[int], errors: Mapping[int, Exception]
     ) -> None:
         now = self.run.now()
         if rules.is_due(progress.until_at, now) and not self.run.is_eager:
-            # Before the record, so that a crash cannot leave them running.
-            await self._revoke(_task_ids_of(sent_call, pending_members))
-            await self._record("timeout")
-            await self._delete_outcomes(sent_call)
+            await self._time_out(sent_call, pending_members)
         elif pending_members:
             self._keep_open(is_reopened=False, retry_at=None)
             await self.run.suspend(self._driver, Suspension("call", self.key, progress.until_at))
@@ -273,14 +291,18 @@ class WorkflowCall(WaitCall):
         self._eager_outcomes()[caller.call_id, caller.member] = outcome
         return (f"number {caller.member + 1}",)
 
+    def _owner(self) -> str | None:
+        """Return the id of the task if its revocation is to reach the members, or None if they are clean-up."""
+        return None if self._is_cleanup or self.run.cancelled_calls else self.run.fields.id
+
     def _cancel_scope(self) -> str | None:
-        """Return the header through which the task's revocation reaches the members, or None if they are clean-up."""
-        if self._is_cleanup or self.run.cancelled_calls:
+        """Return the header that says which revocations reach the members, or None if they need none."""
+        owner = self._owner()
+        if owner is None and not self._is_interruptible:
             return None
-        fields = self.run.fields
-        scope = decode_scope(fields.cancel_scope).within(fields.id)
-        interrupting_count = len(scope.owners) if self._options.get("interruptible") else 0
-        return replace(scope, interrupting_count=interrupting_count).encode()
+
+        scope = CancelScope() if owner is None else decode_scope(self.run.fields.cancel_scope).within(owner)
+        return replace(scope, is_interruptible=self._is_interruptible).encode()
 
     def _eager_outcomes(self) -> dict[tuple[str, int], Any]:
         stored = self._writer.stored
@@ -331,15 +353,34 @@ class WorkflowCall(WaitCall):
         revoke = partial(revoke_children, self._app, self.run.fields, task_ids)
         await self._driver.do_io(partial(self._writer.use_store, revoke))
 
-    async def _cancel_once_stopped(self, sent_call: SentCall, members: Sequence[int], stopping_since: float) -> None:
-        """Record the cancellation if these revoked members have stopped, and otherwise suspend the task."""
-        check = partial(have_stopped, self._app, self.run.fields, _task_ids_of(sent_call, members))
-        if not await self._driver.do_io(partial(self._writer.use_store, check)):
-            now = self.run.now()
-            until_at = now + poll_delay_s(now - stopping_since)
-            await self.run.suspend(self._driver, Suspension("call", self.key, until_at))
-        await self._record("cancelled")
-        await self._delete_outcomes(sent_call)
+    async def _time_out(self, sent_call: SentCall, pending_members: Sequence[int]) -> None:
+        # Before the record, so that a crash cannot leave them waiting to start.
+        await self._revoke(_task_ids_of(sent_call, pending_members))
+
+        if self._is_interruptible:
+            self._keep_open(stopping_since=self.run.now(), is_reopened=False, retry_at=None)
+        else:
+            await self._record("timeout")
+            await self._delete_outcomes(sent_call)
+
+    def _describe_timeout(self) -> str:
+        if self._is_interruptible:
+            return "its tasks have not ended in time, and were stopped"
+        return "its tasks have not ended in time, and may still be running; interruptible=True stops them first"
+
+    async def _have_stopped(self, sent_call: SentCall, members: Sequence[int]) -> bool:
+        """Return whether these revoked members can have no further effect."""
+        if not members or self.run.is_eager:
+            return True
+
+        check = partial(have_stopped, self._app, self.run.fields, _task_ids_of(sent_call, members), self._owner())
+        return await self._driver.do_io(partial(self._writer.use_store, check))
+
+    async def _poll_later(self, since_at: float, until_at: float | None = None) -> NoReturn:
+        """Suspend the task until it is time to look again at members that have been stopping since `since_at`."""
+        now = self.run.now()
+        poll_at = now + poll_delay_s(now - since_at)
+        await self.run.suspend(self._driver, Suspension("call", self.key, min(poll_at, until_at or poll_at)))
 
     async def _record_values(
         self, sent_call: SentCall, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]

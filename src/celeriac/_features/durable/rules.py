@@ -134,7 +134,7 @@ class OpenStep(Struct, frozen=True, omit_defaults=True):
     checksum: int = 0
     """That of the attempt whose error has ended a run; see `RecordedStep`."""
     stopping_since: float | None = None
-    """When a cancelled call began to wait for its members to stop."""
+    """When a call began to wait for its members to stop, after a cancellation or an interrupting timeout."""
 
 
 class Event(Struct, frozen=True, gc=False, array_like=True):

@@ -11,10 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import chain
 
-from celeriac._client.control import make_control_channel
+from celeriac._client.control import ask_for_held_ids
 from celeriac._client.protocols import AppLike
-from celeriac._core.control.client import request_replies
-from celeriac._core.control.messages import Request
 from celeriac._core.control.revocation import ids_working_for
 from celeriac._core.model.call import RequestFields
 from celeriac._core.model.cancel_scope import decode_scope
@@ -25,8 +23,6 @@ from celeriac._core.model.ports.admin import CLAIMED_MAX
 from celeriac._features.durable.journals.index import owned_journals
 from celeriac._features.durable.journals.store import journals_of, wake_if_due
 
-_REPLY_WAIT_S = 2.0
-"""A worker that has not answered by then counts as lost. Only a broker that can count the workers ends the wait sooner."""
 _POLL_S_MIN = 1.0
 _POLL_S_MAX = 3600.0
 _POLL_SHARE = 0.1
@@ -37,13 +33,15 @@ def poll_delay_s(waited_s: float) -> float:
     return min(max(_POLL_S_MIN, _POLL_SHARE * waited_s), _POLL_S_MAX)
 
 
-def have_stopped(app: AppLike, caller: RequestFields, task_ids: Sequence[str]) -> bool:
+def have_stopped(app: AppLike, caller: RequestFields, task_ids: Sequence[str], owner: str | None) -> bool:
     """Return whether some revoked tasks, and all that runs in their name, can have no further effect.
 
     Args:
         app: The app.
         caller: The message of the durable task that has called them.
         task_ids: Their ids.
+        owner: The caller's id if they run in its name, which tells them from other calls with the same ids. It is None
+            for clean-up.
 
     Raises:
         BackendUnavailable: The state store cannot be reached.
@@ -53,14 +51,16 @@ def have_stopped(app: AppLike, caller: RequestFields, task_ids: Sequence[str]) -
     ids = set(task_ids) - {caller.id, *decode_scope(caller.cancel_scope).owners}
     if not ids:
         return True
+
     broker = app._celeriac.producer.broker()
-    if not ids.isdisjoint(_claimed_ids(broker, caller.id)) or not ids.isdisjoint(_held_ids(app, broker, caller.id)):
+    if ids & _claimed_ids(broker, owner) or ids & ask_for_held_ids(app, broker, owner):
         return False
+
     # Last, because a task that a worker held may have begun since.
-    return not _any_is_cleaning_up(app, caller.id, sorted(ids))
+    return not _any_is_cleaning_up(app, owner, sorted(ids))
 
 
-def _claimed_ids(broker: Broker, owner: str) -> set[str]:
+def _claimed_ids(broker: Broker, owner: str | None) -> set[str]:
     admin = broker.admin
     if admin is None or not broker.facts.admin_sees_all:
         return set()
@@ -69,23 +69,15 @@ def _claimed_ids(broker: Broker, owner: str) -> set[str]:
     return ids_working_for(owner, (view.message for view in views))
 
 
-def _held_ids(app: AppLike, broker: Broker, owner: str) -> set[str]:
-    """Ask the workers. Not every broker shows its claims, and a task that is acknowledged before it runs has none."""
-    if broker.bus is None or not app.conf["worker_enable_remote_control"]:
-        return set()
-    request = Request("working_for", {"task_id": owner})
-    replies = request_replies(make_control_channel(app, broker.bus), request, _REPLY_WAIT_S).replies
-    return {str(task_id) for reply in replies if isinstance(reply.answer, list) for task_id in reply.answer}
-
-
-def _any_is_cleaning_up(app: AppLike, owner: str, task_ids: Sequence[str]) -> bool:
+def _any_is_cleaning_up(app: AppLike, owner: str | None, task_ids: Sequence[str]) -> bool:
     """Return whether a durable task among these is unfinished. Call it only if no worker holds any of them."""
     now = app._celeriac.times.wall()
     for stored in chain(journals_of(app, task_ids), owned_journals(app, task_ids)):
         journal = stored.journal
         # The message of a lost run returns, unless it has been purged. No other message can continue that run.
         is_abandoned = journal.is_running and now - journal.claimed_at > TIMER_S_MAX
-        is_own = owner in journal.revoked_with  # otherwise the call has only joined a task with the same id
+        # The call may only have joined a task with the same id.
+        is_own = owner is None or owner in journal.revoked_with
         if journal.is_unfinished and is_own and not is_abandoned:
             wake_if_due(stored)  # its wakeup may have been purged
             return True

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from celeriac._core.model.cancel_scope import revocable_ids
 from celeriac._core.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
 from celeriac._core.model.ports import BrokerAdmin
 from celeriac._core.model.ports.admin import CLAIMED_MAX
@@ -92,10 +93,10 @@ class RedisAdmin(BrokerAdmin):
         return self._depth(names, limits)
 
     def find_unclaimed(self, ids: Sequence[str]) -> list[str]:
-        """Return those of `ids` that no worker holds, or none if there are too many claims to read."""
+        """Return those of `ids` for which no worker holds a message, or none if there are too many claims to read."""
         kinds = list(self._claims().counts)
         values = self._claims(kinds, CLAIMED_MAX).values if kinds else []
-        claimed = {decode_claimed("", value).message.id for value in values}
+        claimed = set(revocable_ids(*(decode_claimed("", value).message for value in values)))
         return [task_id for task_id in ids if task_id not in claimed] if len(values) < CLAIMED_MAX else []
 
     def _maybe_ready(self, names: Sequence[str]) -> list[str]:

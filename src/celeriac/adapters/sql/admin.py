@@ -13,8 +13,8 @@ from celeriac._core.model.message import CountLimits, DeadLetter, Depth, Message
 from celeriac._core.model.ports import BrokerAdmin
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.sql import failures
-from celeriac.adapters.sql.backlog import locate
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_matching
+from celeriac.adapters.sql.cancellations import decode_owners
 from celeriac.adapters.sql.counts import IS_DUE, count_all, count_up_to
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
 from celeriac.adapters.sql.deadlines import BULK, Timeout
@@ -92,8 +92,8 @@ class SqlAdmin(BrokerAdmin):
         return self._db.read(count_up_to, queues, limits, timeout=BULK)
 
     def find_unclaimed(self, ids: Sequence[str]) -> Sequence[str]:
-        """Return those of `ids` that no worker holds."""
-        claimed = {row.task_id for row in self._db.read(locate, ids) if row.state == CLAIMED}
+        """Return those of `ids` for which no worker holds a message."""
+        claimed = self._db.read(_claimed_ids)
         return [task_id for task_id in ids if task_id not in claimed]
 
     def peek(self, queue: str, limit: int, state: MessageState | None = None) -> Sequence[PeekedMessage]:
@@ -141,6 +141,12 @@ class SqlAdmin(BrokerAdmin):
     def cancel(self, ids: Sequence[str], keep_s: float = _DAY_S) -> None:
         """Mark tasks as cancelled and requeue their parked messages."""
         self._db.write(_cancel_on_postgresql if self._db.family == POSTGRESQL else _cancel, ids, keep_s)
+
+
+def _claimed_ids(conn: sa.Connection) -> set[str]:
+    """Return the ids of the claimed messages, and those of the calls in whose name they run."""
+    rows = conn.execute(sa.select(m.task_id, m.runs_for).where(in_state(CLAIMED))).all()
+    return {row.task_id for row in rows} | decode_owners(row.runs_for for row in rows)
 
 
 def _peek(conn: sa.Connection, queue: str, limit: int, state: MessageState | None) -> list[PeekedMessage]:

@@ -547,14 +547,13 @@ class CommandHandlers:
         make_revoked_due(self._broker, [task_id for task_id in ids if task_id not in begun])
         if backend is None:
             return
-        here = {held.head.id for held in (*snapshot.running, *snapshot.waiting)}
+        held_ids = revocable_ids(*(held.delivery.message for held in (*snapshot.running, *snapshot.waiting)))
+        busy_ids = {*held_ids, *begun}
         wall = time.time()
         final = FinalState(REVOKED, "TaskRevokedError", ("revoked",))
         backend.write(
             [
                 final_record(final, Head(task_id, ""), "", self._config.results, wall)
-                for task_id in unclaimed_unfinished_ids(
-                    admin, backend, [task_id for task_id in ids if task_id not in here and task_id not in begun]
-                )
+                for task_id in unclaimed_unfinished_ids(admin, backend, ids, lambda _: busy_ids)
             ]
         )

@@ -219,7 +219,9 @@ def _assemble(
             control.mingle()
     presence = None
     if broker.facts.shared:
-        presence = make_presence(app, lambda: context.record(consumer.status().queues, consumer.outage))
+        presence = make_presence(
+            app, lambda: context.record(consumer.status().queues, consumer.outage), is_listening=control is not None
+        )
     observers: list[NodeObserver] = []
     for observer in filter(
         None, chain([components], make_observers(worker, context, events, probes), [gossip, presence])

@@ -5,7 +5,7 @@ brokers cannot see the difference, so the node tells them. A request for each st
 the node reports only every few seconds, and leaves out the tasks that have just begun.
 
 A task that kills its worker at once would never be in such a report. A task that has come back from a lost worker is
-therefore reported before it starts again (`celeriac._core.engine.lost_workers`), and only its first crash goes uncounted.
+therefore reported before it starts again (`celeriac._core.engine.arrivals`), and only its first crash goes uncounted.
 """
 
 from __future__ import annotations

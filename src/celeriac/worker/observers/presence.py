@@ -29,7 +29,10 @@ class PresenceWriter(NodeObserver):
     watches_tasks = False
     needs_summary = False
 
-    def __init__(self, describe: Callable[[], WorkerRecord], store: StateBackend) -> None:
+    def __init__(
+        self, describe: Callable[[], WorkerRecord], store: StateBackend, *, is_listening: bool = False
+    ) -> None:
+        self._is_listening = is_listening
         self._describe = describe
         self._store = store
         self._registry = WorkerRegistry(store.kv)
@@ -64,7 +67,7 @@ class PresenceWriter(NodeObserver):
             self._store.open()
             if record.release is not None and time.monotonic() >= self._compare_at:
                 self._compare_releases(record)
-            self._registry.write(replace(record, mixed_since_at=self._mixed_since_at))
+            self._registry.write(replace(record, mixed_since_at=self._mixed_since_at), is_listening=self._is_listening)
             if self._seeks_predecessor and not has_stopped:
                 self._replace_predecessor(record)
         except Exception as exc:  # noqa: BLE001 - it must not end the node, which reports outages itself
@@ -89,9 +92,11 @@ class PresenceWriter(NodeObserver):
         self._seeks_predecessor = not lost and own.seen_at <= self._started_at + LOST_S
 
 
-def make_presence(app: WorkerApp, describe: Callable[[], WorkerRecord]) -> PresenceWriter | None:
+def make_presence(app: WorkerApp, describe: Callable[[], WorkerRecord], *, is_listening: bool) -> PresenceWriter | None:
     """Return the writer, or None if there is no state store. `describe` returns the worker's present record."""
     try:
-        return PresenceWriter(describe, app._celeriac.make_state_store("the list of workers"))
+        return PresenceWriter(
+            describe, app._celeriac.make_state_store("the list of workers"), is_listening=is_listening
+        )
     except ImproperlyConfigured:
         return None

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
-from celeriac._core.engine.effects import KillChild, RetireChild, RunJobs, SpawnChild
+from celeriac._core.engine.effects import InterruptJob, KillChild, RetireChild, RunJobs, SpawnChild
 from celeriac._core.engine.events import (
     ChildDied,
     Delivered,
@@ -297,3 +298,41 @@ def test_a_finished_failure_path_is_settled_by_the_verdict_that_was_reached_befo
     (job,) = node.deliver("late", crashes=3, linked=True)
     node.step(JobFinished(1, job.seq, FAILURE, Ack(), 0.0))
     assert isinstance(node.item().verdict, Bury)
+
+
+def interrupted_member(node, task="late"):
+    """Start the member of an interruptible call, revoke its caller, and return the job."""
+    arrival = node.arrival(task)
+    message = replace(arrival.delivery.message, headers=b'{"cancel_scope":"- caller !"}')
+    node.step(Delivered((replace(arrival, delivery=replace(arrival.delivery, message=message)),)))
+    (job,) = node.jobs()
+    node.started(job)
+
+    node.step(TasksCancelled(("caller",)))
+    assert node.of(InterruptJob)
+    return job
+
+
+@pytest.mark.parametrize("slots", [1, 2])
+def test_an_interruptible_call_kills_only_a_process_that_its_member_has_to_itself(driver, slots):
+    node = driver(slots=slots)
+    node.up(slots=slots)
+    interrupted_member(node)
+
+    node.tick(60.0)
+
+    assert bool(node.of(KillChild)) == (slots == 1)
+
+
+@pytest.mark.parametrize("cause", ["terminate", "time limit", "lost lease"])
+def test_a_member_that_ignores_its_interruption_is_still_killed_for_another_cause(node, cause):
+    job = interrupted_member(node, "limited" if cause == "time limit" else "late")
+    node.tick(60.0)
+
+    if cause == "terminate":
+        node.step(TasksCancelled(("caller",), terminate=True))
+    elif cause == "lost lease":
+        node.step(LeaseLost((job.arrival.delivery.receipt,)))
+    node.tick(5.0)
+
+    assert node.of(KillChild)

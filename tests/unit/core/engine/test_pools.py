@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from celeriac._core.engine.effects import InterruptJob, LogMessage, RetireChild, SpawnChild
 from celeriac._core.engine.events import (
@@ -15,7 +16,7 @@ from celeriac._core.engine.events import (
     StopRequested,
 )
 from celeriac._core.engine.step import wake_at
-from celeriac._core.model.attempts import Cause
+from celeriac._core.model.attempts import Cause, after
 from celeriac._core.model.message import Receipt, Release
 from celeriac._core.model.policy import PoolPolicy
 
@@ -375,6 +376,23 @@ def test_the_last_attempt_before_the_crash_limit_runs_in_its_own_child(shared):
     (conclusion,) = shared.jobs(1)
     assert conclusion.final_state.error == "WorkerLostError"
     assert not shared.of(SpawnChild), "nobody needs another one"
+
+
+def deliver_last_attempt(node, cause):
+    arrival = node.arrival("late", crashes=2)
+    node.step(Delivered((replace(arrival, delivery=replace(arrival.delivery, history=after(0, cause))),)))
+
+
+@pytest.mark.parametrize("cause", [Cause.WORKER_LOST, Cause.SHUTDOWN])
+def test_a_last_attempt_after_a_deploy_is_isolated_only_when_its_child_has_crashed(shared, cause):
+    deliver_last_attempt(shared, cause)
+    (job,) = shared.jobs(1)
+
+    shared.step(ChildDied(1, (job.seq,), "signal 11 (SIGSEGV)"))
+    assert shared.item().verdict == Release(cause=Cause.PROCESS_DIED)
+
+    deliver_last_attempt(shared, Cause.PROCESS_DIED)
+    assert [spawn.alone for spawn in shared.of(SpawnChild)] == [True]
 
 
 @pytest.mark.parametrize("crashes", [0, 1])

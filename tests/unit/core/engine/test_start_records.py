@@ -1,11 +1,9 @@
 """What somebody may have died of is made known to the broker when it has a slot: not later, and not sooner."""
 
 import pytest
-from msgspec.structs import replace
 
 from celeriac._core.engine.effects import RecordStart, RunJobs
-from celeriac._core.engine.events import ChildDied, Confirmed, Delivered, StopRequested
-from celeriac._core.model.attempts import Cause, after
+from celeriac._core.engine.events import ChildDied, Confirmed, StopRequested
 from celeriac._core.model.message import Ack, Release
 
 
@@ -68,17 +66,3 @@ def test_an_at_most_once_job_is_acknowledged_after_its_start_record_and_only_the
     assert not node.of(RunJobs)
     node.step(Confirmed((asked.receipt,), ()))
     assert node.of(RunJobs)
-
-
-def test_short_last_attempts_follow_each_other_without_returning_to_the_broker(driver):
-    node = driver(prefetch_multiplier=8)
-    node.up()
-    history = after(after(0, Cause.WORKER_LOST), Cause.WORKER_LOST)
-    arrivals = [node.arrival("late", crashes=2) for _ in range(5)]
-    node.step(Delivered(tuple(replace(one, delivery=replace(one.delivery, history=history)) for one in arrivals)))
-    for _ in arrivals:
-        (job,) = node.jobs()
-        node.t += 2.0
-        node.finished(job)
-        assert node.item().verdict == Ack()
-    assert node.state.idle()

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import ClassVar
 
+from celeriac._core.model.cancel_scope import revocable_ids
 from celeriac._core.model.message import CountLimits, DeadLetter, Depth, MessageState, PeekedMessage
 
 CLAIMED_MAX = 10_000
@@ -141,13 +142,16 @@ class BrokerAdmin(ABC):
         return ()
 
     def find_unclaimed(self, ids: Sequence[str]) -> Sequence[str]:
-        """Return those of `ids` that certainly no worker holds. It needs ``facts.admin_sees_all`` or `finds_delayed`."""
+        """Return those of `ids` that are certainly not among the `revocable_ids` of any claimed message.
+
+        It needs ``facts.admin_sees_all`` or `finds_delayed`.
+        """
         claimed: set[str] = set()
         for depth in self.depth_up_to((), CountLimits(claimed=1)):
             views = self.peek(depth.queue, CLAIMED_MAX, "claimed") if depth.claimed else ()
             if len(views) >= CLAIMED_MAX:
                 return []
-            claimed.update(view.message.id for view in views)
+            claimed.update(revocable_ids(*(view.message for view in views)))
         return [task_id for task_id in ids if task_id not in claimed]
 
     def count_consumers(self, queue: str) -> int | None:

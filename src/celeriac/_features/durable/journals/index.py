@@ -135,6 +135,12 @@ def owned_journals(app: AppLike, owners: Sequence[str]) -> Iterator[StoredJourna
                 yield stored
 
 
+def unfinished_owners(app: AppLike, owners: Sequence[str]) -> set[str]:
+    """Return those of some calls that have one of the `owned_journals`. Raises BackendUnavailable."""
+    found = {owner for stored in owned_journals(app, owners) for owner in stored.journal.revoked_with}
+    return found.intersection(owners)
+
+
 def _scan_prefixes(index: SortedStore, prefixes: Sequence[bytes]) -> Iterator[list[bytes]]:
     """Yield batches of the keys with some sorted prefixes of equal length. One request can rule out many prefixes."""
     if not prefixes:
