@@ -374,7 +374,7 @@ class WorkflowCall(WaitCall):
             return True
 
         check = partial(have_stopped, self._app, self.run.fields, _task_ids_of(sent_call, members), self._owner())
-        return await self._driver.do_io(partial(self._writer.use_store, check))
+        return bool(await self._driver.do_io(partial(self._writer.use_store, check)))
 
     async def _poll_later(self, since_at: float, until_at: float | None = None) -> NoReturn:
         """Suspend the task until it is time to look again at members that have been stopping since `since_at`."""
