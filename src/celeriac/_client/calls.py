@@ -47,7 +47,7 @@ from celeriac._client.resolved import ResolvedOptions
 from celeriac._client.retry_policy import PublishRetries
 from celeriac._client.signals import before_publish, has_publish_receivers
 from celeriac._core.model.call import Call
-from celeriac._core.model.cancel_scope import CancelScope
+from celeriac._core.model.cancel_scope import CancelScope, decode_scope
 from celeriac._core.model.context import Context, finished_run_id, get_current_run, get_worker_run, peek_run
 from celeriac._core.model.dumped import PassedResult
 from celeriac._core.model.durable import SENT_PROPERTY
@@ -59,6 +59,7 @@ from celeriac._core.model.ids import is_derived, new_id
 from celeriac._core.model.internal_tasks import INTERNAL_TASKS
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import Serializer
+from celeriac._core.model.replacements import WATCHED_PROPERTY
 from celeriac._core.model.shield import shield
 from celeriac._core.model.tolerance import warn_no_effect
 from celeriac._core.rules.options import override_route
@@ -127,7 +128,7 @@ def make_call(
             now = app._celeriac.times.wall()
         call = prepare(defaults, args, kwargs, placed_options, parent, now, new_id)
         if "task_id" in options:
-            call = _with_send_time(call, now)
+            call = _with_watched_mark(_with_send_time(call, now))
         if call.task in INTERNAL_TASKS:
             call = scheduled_as_served(call)
         call, serializer = _for_serializer(app, resolved, call)
@@ -150,6 +151,13 @@ def _with_send_time(call: Call, now: float) -> Call:
     """Give a new call the time of sending, because its sender may have used the id before, and have revoked it."""
     is_new = not (call.cancel_scope or call.retries or call.replaced_task_nesting or is_derived(call.id))
     return replace(call, cancel_scope=CancelScope(now).encode()) if is_new else call
+
+
+def _with_watched_mark(call: Call) -> Call:
+    """Show nodes that a call is part of a watched replacement, if it is."""
+    if call.cancel_scope and "!" in call.cancel_scope and decode_scope(call.cancel_scope).watched:
+        return replace(call, properties={**call.properties, WATCHED_PROPERTY: True})
+    return call
 
 
 def _stamped(app: AppLike, resolved: ResolvedOptions, call: Call, stamp: SendStamp | None) -> Call:

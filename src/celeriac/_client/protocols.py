@@ -23,6 +23,7 @@ from celeriac._core.model.progress import Progress
 from celeriac._core.model.result_handle import ResultHandle
 from celeriac._core.model.run import Runnable, RunnableInternals
 from celeriac._core.model.streams import StreamEvent
+from celeriac._core.model.ticks import ContinuedRun
 from celeriac._core.rules.route import Router
 from celeriac._core.wire.arguments import TaskModels
 from celeriac._core.wire.records import ResultMeta
@@ -187,6 +188,10 @@ class ResultFeaturesLike(Protocol):
 
     def describe_timer(self, app: AppLike, continuation: Message) -> str | None:
         """Like `describe_wait`, for a delayed message of a durable task. Return None if it is not the timer of a wait."""
+        ...
+
+    def is_unfinished(self, app: AppLike, run: ContinuedRun) -> bool:
+        """Return whether a periodic run still goes on in its replacement or its retry. Raises BackendError."""
         ...
 
     def successor_of(self, app: AppLike, task_id: str, *, has_run: bool) -> str:

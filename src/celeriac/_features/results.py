@@ -15,6 +15,7 @@ from celeriac._core.model.durable import Recipient
 from celeriac._core.model.message import Message
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.progress import Progress
+from celeriac._core.model.ticks import ContinuedRun
 from celeriac._features.equal_calls.unique import forget_calls, update_state
 from celeriac._settings.adapters import result_formats
 from celeriac._settings.serializers import value_formats
@@ -72,6 +73,12 @@ class ResultFeatures(ResultFeaturesLike):
         if journal is None or journal.is_owned_by(continuation) or journal.is_retried_by(continuation):
             return None
         return describe_wait(journal)
+
+    def is_unfinished(self, app: AppLike, run: ContinuedRun) -> bool:
+        """See `ResultFeaturesLike.is_unfinished`."""
+        from celeriac._features.equal_calls.replacements import is_unfinished
+
+        return is_unfinished(app, run)
 
     def successor_of(self, app: AppLike, task_id: str, *, has_run: bool) -> str:
         """See `ResultFeaturesLike.successor_of`."""

@@ -81,8 +81,10 @@ from celeriac._core.model.message import Message, Record
 from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.replacements import holds_back_others, is_watched
 from celeriac._core.model.states import FAILURE, PENDING, RETRY, STARTED, SUCCESS
 from celeriac._core.model.streams import STREAMS_PROPERTY
+from celeriac._core.model.ticks import ContinuedRun
 from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
@@ -747,6 +749,11 @@ class TaskInternals:
         """Return the guards of a delivery, in the order in which they decide. Each feature loads at its first use."""
         policy = delivery.builder.policy
         guards: list[RunGuard] = []
+        # First, because equal calls take a replacement without a record for lost.
+        if is_watched(delivery.message) or holds_back_others(policy, delivery.builder.fields):
+            from celeriac._features.equal_calls.replacement_guard import ReplacementGuard
+
+            guards.append(ReplacementGuard(delivery, self.task.app))
         if policy.compares_calls:
             from celeriac._features.equal_calls.guard import EqualCallGuard
 
@@ -798,6 +805,11 @@ class TaskInternals:
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the header size of each chord, before its tasks are sent."""
         self.task.app._celeriac.result_consumer.chord_store().register_chords(headers)
+
+    def is_unfinished(self, run: ContinuedRun) -> bool:
+        """See `RunnableInternals.is_unfinished`."""
+        app = self.task.app
+        return app._celeriac.result_features.is_unfinished(app, run)
 
     def record_replacement(self, task_id: str, header: ChordHeader) -> None:
         """See `RunnableInternals.record_replacement`."""

@@ -36,7 +36,7 @@ from celeriac._core.model.errors import (
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.iso import moment_at
 from celeriac._core.model.states import REVOKED
-from celeriac._core.model.ticks import waiting_key
+from celeriac._core.model.ticks import ContinuedRun, continued_key, waiting_key
 from celeriac._core.rules.schedule.ticks import plan_ticks
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.runtime.throttle import LogOnce
@@ -512,17 +512,43 @@ class StoreScheduler(Scheduler):
         if not steps:
             return
         keys = [overlap_key(self.store, step.active.entry, step.active.key) for step in steps]
-        values = self.store.kv().get_many([*keys, *map(waiting_key, keys)])
-        for step, key, running, waiting in zip(steps, keys, values[: len(keys)], values[len(keys) :], strict=True):
-            if waiting and not running and self._is_revoked(waiting.decode()):
-                self.store.kv().compare_and_set(waiting_key(key), waiting, None, None)
-            elif unfinished := running or waiting:
-                run_id = unfinished.partition(b" ")[0]
+        all_keys = [*keys, *map(waiting_key, keys), *map(continued_key, keys)]
+        values = dict(zip(all_keys, self.store.kv().get_many(all_keys), strict=True))
+
+        for step, key in zip(steps, keys, strict=True):
+            run_id = self._unfinished_run(key, values)
+            if run_id is None:
+                continue
+
+            # Missed runs are sent in several steps, and must not be left out in favor of each other.
+            sends_missed = step.active.entry.missed == "all"
+            kept = [run for run in step.runs if sends_missed and run.due_at.timestamp() <= self._running_since]
+            if kept != step.runs:
                 level = logging.INFO if run_id == step.active.blocked_by else logging.WARNING
                 text = "Periodic task %r is skipped: its run %s has not finished"
                 logger.log(level, text, step.active.entry.name, run_id.decode(), extra={"action": "beat.overlap"})
-                step.runs = []
+                step.runs = kept
                 step.active.blocked_by = run_id
+
+    def _unfinished_run(self, key: str, values: dict[str, bytes | None]) -> bytes | None:
+        """Return the id of the run that holds an overlap key, given the stored values of that key and its two others."""
+        kv = self.store.kv()
+        if running := values[key]:
+            return running.partition(b" ")[0]
+
+        if waiting := values[waiting_key(key)]:
+            if not self._is_revoked(waiting.decode()):
+                return waiting
+            kv.compare_and_set(waiting_key(key), waiting, None, None)
+
+        if continued := values[continued_key(key)]:
+            run = ContinuedRun.decode(continued)
+            is_revoked_retry = not run.replaced_id and self._is_revoked(run.id)
+            with suppress(BackendError):  # a result store that is down must not stop other entries; the worker decides
+                if not is_revoked_retry and self.app._celeriac.result_features.is_unfinished(self.app, run):
+                    return run.id.encode()
+                kv.compare_and_set(continued_key(key), continued, None, None)
+        return None
 
     def _is_revoked(self, run_id: str) -> bool:
         """Return whether the stored result of a run says so. No worker sees a revoked retry before it is due."""

@@ -67,6 +67,7 @@ def tick_options(
         "overlap_key": overlap_key(store, entry, run_key),
         "task_id": entry.task_id,
         "due_at": run.due_at.isoformat(),
+        "must_run": entry.missed == "all",
     }
     options["headers"] = {**(options.get("headers") or {}), "periodic_task_name": entry.name, TICK_HEADER: mark}
     if jitter_s and options.get("eta") is None:

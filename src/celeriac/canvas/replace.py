@@ -23,6 +23,7 @@ from celeriac._core.model.derived_ids import DerivedIds
 from celeriac._core.model.durable import Replacing
 from celeriac._core.model.errors import ImproperlyConfigured, Replaced
 from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
+from celeriac._core.model.replacements import holds_back_others
 from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.rules.workflow.build import chain_of
 from celeriac._core.rules.workflow.replace import ReplacedTask, in_place_of, replacement
@@ -122,15 +123,23 @@ def _end_with(task: TaskLike, actions: Iterable[StartAction]) -> NoReturn:
 
 
 def _scope_of_replacement(task: TaskLike) -> str | None:
-    """Return the header through which a revocation of the task reaches its replacement.
+    """Return the header through which a revocation of the task reaches its replacement, and its end is noticed.
 
-    In Celery it reaches only the last step, and programs that are written for Celery keep that. A map is one task there.
+    In Celery a revocation reaches only the last step, and programs that are written for Celery keep that. A map is one
+    task there.
     """
     request = task.request
-    scope = decode_scope(request.cancel_scope)
-    if follows_celery() and not scope.owners and task.name not in MAP_TASKS:
-        return request.cancel_scope
-    return scope.within(str(request.id)).encode()
+    task_id = str(request.id)
+    own_scope = decode_scope(request.cancel_scope)
+
+    scope = own_scope
+    if not follows_celery() or scope.owners or task.name in MAP_TASKS:
+        scope = scope.within(task_id)
+
+    fields = None if request.is_eager else request.fields
+    if fields is not None and holds_back_others(task._celeriac.policy, fields) and task_id not in scope.watched:
+        scope = replace(scope, watched=(*scope.watched, task_id))
+    return request.cancel_scope if scope is own_scope else scope.encode()
 
 
 def _derived_ids(task: TaskLike, task_id: str, purpose: str) -> DerivedIds:

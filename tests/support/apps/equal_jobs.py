@@ -4,14 +4,18 @@ import os
 import time
 from pathlib import Path
 
-from celeriac import Celeriac
+from celeriac import Celeriac, chord
 from celeriac._features.equal_calls import gate as call_gate
+from celeriac._features.equal_calls import replacements
 
 app = Celeriac("equal_jobs")
 
 if lease := os.environ.get("EQUAL_LEASE_S"):
     call_gate.LEASE_S = float(lease)
     call_gate.RENEW_S = float(lease) / 10
+
+if active := os.environ.get("EQUAL_ACTIVE_S"):
+    replacements.ACTIVE_S = float(active)
 
 
 def work(name, revision):
@@ -29,3 +33,16 @@ app.task(name="finished", unique_for=600, unique_by="name", unique_until="finish
 app.task(name="last", debounce=0.1, debounce_by="name", shared=False)(work)
 app.task(name="sleep", shared=False)(lambda duration_s: time.sleep(duration_s) or duration_s)
 app.task(name="echo", shared=False)(lambda value: value)
+member = app.task(name="member", ignore_result=True, shared=False)(work)
+
+
+def fan_out(task, name, **options_of_last):
+    with Path(f"{name}-runs").open("a") as runs:
+        runs.write(f"{task.request.id}\n")
+    last = member.si(f"{name}-last", 0).set(**options_of_last)
+    task.replace(chord([member.si(name, 1), app.tasks["echo"].si(0)], last))
+
+
+_FAN_OUT = {"bind": True, "ignore_result": True, "shared": False}
+app.task(name="periodic_fan_out", **_FAN_OUT)(fan_out)
+app.task(name="unique_fan_out", unique_for=600, unique_until="finished", **_FAN_OUT)(fan_out)

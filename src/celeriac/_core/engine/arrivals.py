@@ -62,6 +62,7 @@ from celeriac._core.limits.lanes import is_lane_of
 from celeriac._core.model.internal_tasks import INTERNAL_TASKS, served_by
 from celeriac._core.model.message import Bury, Delivery, Head
 from celeriac._core.model.policy import LaneRule, TaskPolicy
+from celeriac._core.model.replacements import is_watched
 from celeriac._core.model.states import FAILURE
 
 _ONCE_MEMORY = 16.0
@@ -279,7 +280,8 @@ def _end(
     out: StepOutput,
 ) -> None:
     """Give a message a final state without running it."""
-    if head.linked or (task is not None and (task.ends_in_child or state.policy.records_describe_call)):
+    affects_others = head.linked or is_watched(arrival.delivery.message)
+    if affects_others or (task is not None and (task.ends_in_child or state.policy.records_describe_call)):
         job = InFlightJob(state.take_seq(), arrival, head, task or TaskPolicy(head.task))
         schedule_failure_path(state, out, now, job, ACK, final, again=True)
     else:

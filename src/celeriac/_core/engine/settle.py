@@ -42,6 +42,7 @@ from celeriac._core.limits.lanes import ORDER
 from celeriac._core.model.attempts import Cause
 from celeriac._core.model.message import Ack, Bury, Delivery, ErrorSummary, Head, Receipt, Release, Verdict
 from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.replacements import is_watched
 from celeriac._core.model.states import FAILURE, REVOKED
 
 ACK = Ack()
@@ -165,7 +166,7 @@ def revoke(state: EngineState, out: StepOutput, now: Now, job: InFlightJob) -> N
     """Mark a job as revoked that was cancelled before it started."""
     if job.task.is_durable:  # it may have to clean up, and comes back as cancelled
         hand_back(out, job)
-    elif job.head.linked or job.task.ends_in_child or state.policy.records_describe_call:
+    elif _affects_others(job) or job.task.ends_in_child or state.policy.records_describe_call:
         schedule_failure_path(state, out, now, job, ACK, REVOKED_FINAL, again=True)
     else:
         settle_final(out, job, ACK, REVOKED_FINAL)
@@ -215,9 +216,13 @@ def _failure_path_wait_s(job: InFlightJob, final: FinalState, *, again: bool) ->
     return FAILURE_PATH_WAIT_S
 
 
+def _affects_others(job: InFlightJob) -> bool:
+    return job.head.linked or is_watched(job.arrival.delivery.message)
+
+
 def needs_failure_path(job: InFlightJob) -> bool:
     """Return whether other tasks or its own state depend on the job's failure path, and the job can still return to the broker."""
-    return (job.head.linked or job.task.is_atomic) and not job.acked
+    return (_affects_others(job) or job.task.is_atomic) and not job.acked
 
 
 def settle_without_child(out: StepOutput, job: InFlightJob, after_s: float = 0.0) -> None:

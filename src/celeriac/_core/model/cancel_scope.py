@@ -12,6 +12,7 @@ A single call with a generated id needs neither, and has no such header.
 The header is a text of words that are separated by spaces, so that scripts in a server can read it. The first word is
 the time in POSIX milliseconds, or ``-`` if that is unknown. For a periodic run, ``due:`` precedes it. The other words
 are the percent-encoded owners, the outermost first. The word ``!`` may follow one of them; see `interrupting_count`.
+Last come the ids in `CancelScope.watched`, each directly after a ``!``. They have no part in revocations.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ _HEADER_BYTES = b'"cancel_scope"'
 _DUE = "due:"
 _UNKNOWN_TIME = "-"
 _INTERRUPTS = "!"
+_WATCHED = "!"
 
 _is_time = re.compile(r"[0-9]{1,15}").fullmatch
 
@@ -48,6 +50,8 @@ class CancelScope(Struct, frozen=True, gc=False):
     is_periodic: bool = False
     interrupting_count: int = 0
     """The revocation of one of this many first owners also stops the running task, as an interruptible call asks for."""
+    watched: tuple[str, ...] = ()
+    """The replaced calls whose end others wait for, and which do not end before this message has."""
 
     def encode(self) -> str:
         """Return the text of the header."""
@@ -55,6 +59,7 @@ class CancelScope(Struct, frozen=True, gc=False):
         words = [quote(owner, safe="", errors="replace") for owner in self.owners]
         if self.interrupting_count:
             words.insert(self.interrupting_count, _INTERRUPTS)
+        words += [_WATCHED + quote(task_id, safe="", errors="replace") for task_id in self.watched]
         return " ".join((_DUE + time if self.is_periodic else time, *words))
 
     def within(self, owner: str) -> CancelScope:
@@ -87,9 +92,10 @@ def decode_scope(text: str | None) -> CancelScope:
     time = first.removeprefix(_DUE)
     return CancelScope(
         sent_at=int(time) / 1000 if _is_time(time) else None,
-        owners=tuple([unquote(word) for word in words if word != _INTERRUPTS]),
+        owners=tuple([unquote(word) for word in words if not word.startswith((_INTERRUPTS, _WATCHED))]),
         is_periodic=time != first,
         interrupting_count=words.index(_INTERRUPTS) if _INTERRUPTS in words else 0,
+        watched=tuple([unquote(word[1:]) for word in words if word.startswith(_WATCHED) and word != _INTERRUPTS]),
     )
 
 
@@ -104,7 +110,7 @@ def scope_of(message: Message) -> CancelScope:
 
 
 def scope_of_next_step(fields: RequestFields) -> str | None:
-    """Return the header for the step that follows a task, or None if it has no owners.
+    """Return the header for the step that follows a task, or None if it names no call.
 
     The last task of a replacement has the id of the replaced task. The steps after it no longer run in that name.
     """
@@ -112,7 +118,10 @@ def scope_of_next_step(fields: RequestFields) -> str | None:
     if text and fields.replaced_task_nesting:
         scope = decode_scope(text)
         if scope.owners[-1:] == (fields.id,):
-            text = replace(scope, owners=scope.owners[:-1]).encode()
+            scope = replace(scope, owners=scope.owners[:-1])
+            text = scope.encode()
+        if scope.watched[-1:] == (fields.id,):
+            text = replace(scope, watched=scope.watched[:-1]).encode()
     return text if text and " " in text else None
 
 

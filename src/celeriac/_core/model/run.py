@@ -26,6 +26,7 @@ from celeriac._core.model.failures import FailureLimits
 from celeriac._core.model.message import Message, Record, Verdict
 from celeriac._core.model.policy import TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.ticks import ContinuedRun
 
 _Result = TypeVar("_Result")
 
@@ -322,6 +323,10 @@ class RunnableInternals(ChordCounter, Protocol):
 
     def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
+        ...
+
+    def is_unfinished(self, run: ContinuedRun) -> bool:
+        """Return whether a periodic run still goes on in its replacement or its retry. Raises BackendError."""
         ...
 
     def record_replacement(self, task_id: str, header: ChordHeader) -> None:

@@ -58,6 +58,8 @@ KEY_FAMILIES: Mapping[str, Owner] = {
     "operations:": Owner.BROKER,  # retries of its failures
     "page:": Owner.ID,  # of a journal
     PAUSED_TASKS_KEY: Owner.BROKER,
+    "replacement:": Owner.ID,
+    "replacement-active:": Owner.ID,
     "retry-grant:": Owner.ID,
     SCOPE_PREFIX: Owner.STORE,
     "stats:": Owner.BROKER,
@@ -74,7 +76,7 @@ KEY_FAMILIES: Mapping[str, Owner] = {
 }
 """By the beginning of their keys. No family begins with another."""
 
-SEALED_FAMILIES = ("durable-offer:", "equal:", "equal-run:", "exposed:", "idempotency:", "unique:")
+SEALED_FAMILIES = ("durable-offer:", "equal:", "equal-run:", "exposed:", "idempotency:", "replacement:", "unique:")
 """The families that `celeriac._client.sealed_kv` seals for their keys. Each decides whose outcome a caller gets, or what is sent.
 
 A value that is refused counts as absent. A feature that has to report it instead seals its values itself.

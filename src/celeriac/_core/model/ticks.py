@@ -28,6 +28,8 @@ class TickMark(Struct, frozen=True):
     """The task id that an entry gives to all its runs, or ""."""
     due_at: str = ""
     """When the run was due, in ISO 8601 with the offset of the entry's time zone. The gateway's tasks have none."""
+    must_run: bool = False
+    """Whether the entry has ``missed="all"``. A worker then lets the run wait for an unfinished one, and never drops it."""
 
     def belongs_to(self, task_id: str) -> bool:
         """Return whether this marks a task. A task that passes its headers on to other tasks does not mark those."""
@@ -44,15 +46,49 @@ def waiting_key(overlap_key: str) -> str:
     return f"{overlap_key}:waiting"
 
 
-def due_time_of(fields: RequestFields) -> datetime | None:
-    """Return when a run of a periodic task was due, or None for any other call.
+def continued_key(overlap_key: str) -> str:
+    """Return the key that has the `ContinuedRun` of an entry."""
+    return f"{overlap_key}:continued"
+
+
+class ContinuedRun(Struct, frozen=True):
+    """A run that has left its work to a retry or a replacement. Whoever finds it has to ask whether that has ended."""
+
+    id: str
+    replaced_id: str = ""
+    """Its task id if it has replaced itself, or "" if it retries."""
+
+    def encode(self) -> bytes:
+        """Return the stored form."""
+        return f"{self.id} {self.replaced_id}".encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> ContinuedRun:
+        """Read the stored form."""
+        run_id, _, replaced_id = data.decode(errors="replace").partition(" ")
+        return cls(run_id, replaced_id)
+
+
+def mark_of(fields: RequestFields) -> TickMark | None:
+    """Return the mark of a call, if it has a valid one of its own.
 
     It reads the decoded message, because only there have the headers been checked against the signature.
     """
+    if TICK_HEADER not in fields.headers:
+        return None
     try:
         mark = msgspec.convert(fields.headers[TICK_HEADER], TickMark)
-        return datetime.fromisoformat(mark.due_at) if mark.belongs_to(fields.id) else None
-    except (KeyError, ValueError, msgspec.ValidationError):
+    except msgspec.ValidationError:
+        return None
+    return mark if mark.belongs_to(fields.id) else None
+
+
+def due_time_of(fields: RequestFields) -> datetime | None:
+    """Return when a run of a periodic task was due, or None for any other call."""
+    mark = mark_of(fields)
+    try:
+        return None if mark is None else datetime.fromisoformat(mark.due_at)
+    except ValueError:
         return None
 
 

@@ -15,7 +15,11 @@ leaves its outcome in the state store. An equal call returns to its queue with a
 then ends with the same outcome under its own id, and its callbacks and its workflow go on. An owner counts only while
 its record exists, so if it is lost, revoked, deleted or forgotten, the next call runs.
 
-A superseded call on which no callback or workflow depends needs no outcome, so the child revokes it instead.
+A superseded call on which no callback or workflow depends needs no outcome, so the child revokes it instead. If
+something depends on the later call, that may be cancelled with its workflow, so the child waits for the end of its run.
+
+An owner that replaces itself ends when its replacement does. So does a periodic run with ``overlap="skip"``, and both
+use the *watched replacements* of `replacements.py`.
 
 A sender takes a *shortcut* if nothing depends on the call and it is published at once. That is, the call has no given id,
 callback or workflow, is no retry, and is not sent in a transaction or in ``app.batch()``. A unique call is then not
@@ -33,6 +37,8 @@ for `unique_for` or `debounce_max`. Workers write these keys:
 | ``equal-run:ID`` | How far an owner has got, and finally its outcome. | After its end, the period and a day. |
 | ``unique-skipped:ID`` | A mark that this call does not run, and whose run it shares. | The period and 5 minutes. |
 | ``debounce-call:ID`` | The call that has superseded this one. | The period and a day; an hour once it is revoked. |
+| ``replacement:ID`` | The queues of a watched replacement, and its end. | A week after it was last seen; then as ``equal-run:ID``. |
+| ``replacement-active:ID`` | A mark that one of its tasks runs, or that it was searched for. | 90 seconds. |
 
 While an owner runs, its record lasts for 5 minutes, or for a day if the task is durable or atomic, and a thread renews
 it every 30 seconds. While it waits for a retry, the record lasts until a day after that is due. That of a waiting
@@ -47,12 +53,13 @@ The sender of a debounced call also writes ``equal:KEY`` and ``debounce-call:ID`
 | ``unique-expiry:ID`` | The time at which the call expires, if it does. | The period. |
 | ``unique-purge:QUEUE`` | A name for the last purge, and the ids that workers held then. | 366 days. |
 
-Messages carry two properties. The feature has no SQL table of its own.
+Messages carry three properties. The feature has no SQL table of its own.
 
 | Mark | Meaning |
 |---|---|
 | ``celeriac_call`` | The *stamp*, a `SendStamp`, which says when and how the call was sent. |
 | ``celeriac_waiting`` | The message will only be compared with others, so it takes no turn under the task's limits. |
+| ``celeriac_watched`` | The message is part of a watched replacement, so a child records even its expiry. |
 
 Modules
 -------
@@ -64,6 +71,8 @@ Read `rules.py` first, and then `gate.py`.
 - `unique.py` computes the key of a call, has the shortcut for unique tasks, and frees the keys of deleted calls.
 - `stamps.py` is the sender's part in putting calls in order, whatever the clocks say, and in delaying debounced ones.
 - `bursts.py` enters a debounced call in the stored history, for its sender or for the gate.
+- `replacements.py` keeps the record of a watched replacement, and `replacement_guard.py` is the worker's part in that.
+- `search.py` looks in the broker for the messages of a replacement or a retry that has been silent.
 - `superseded.py` finds the call that has superseded another, for operators.
 
 Outside this folder
@@ -71,7 +80,9 @@ Outside this folder
 - `_client/options.py` declares the options. `_client/limits.py` checks them and makes the `Uniqueness` or `Debounce` of
   `_core/model/policy.py`. `schedules/entries.py` refuses a debounced periodic task with a fixed id.
 - `_core/limits/keys.py` computes the digest of the arguments, with the secret from `_client/key_secret.py`.
-- `_core/model/equal_calls.py` defines the two properties, and `_client/calls.py` adds them to a message.
+- `_core/model/equal_calls.py` and `_core/model/replacements.py` define the properties, and `_client/calls.py` adds them.
+- `canvas/replace.py` names a watched call in the scope of its replacement (`_core/model/cancel_scope.py`).
+  `beat/store_scheduler.py` and `worker/child/ticks.py` ask whether that has ended.
 - `app/sending.py` decides whether a call takes the shortcut. `web/gateway.py` and `operations/idempotency.py` leave out
   the id that they would give a call where that would prevent it.
 - `_client/own_message.py` has the task sent instead of called when it is part of a map or is an error callback, and

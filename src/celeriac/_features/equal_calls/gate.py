@@ -16,7 +16,6 @@ import threading
 import time
 from collections.abc import Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from datetime import datetime
 from functools import cached_property, partial
 from typing import Any, Literal, NamedTuple
 
@@ -56,15 +55,15 @@ from celeriac._core.model.policy import Debounce, Uniqueness
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.run import ResultPolicy
 from celeriac._core.model.states import REVOKED, SUCCESS
-from celeriac._core.model.ticks import TICK_HEADER
+from celeriac._core.model.ticks import mark_of
 from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.runtime.throttle import LogThrottle
 from celeriac._core.system.fork import after_fork
-from celeriac._core.wire.headers import aware
 from celeriac._core.wire.signatures import iter_task_ids, node_of, plain
 from celeriac._features.durable.rules import JOURNAL_S
 from celeriac._features.equal_calls import rules
 from celeriac._features.equal_calls.bursts import join_burst, store_successor
+from celeriac._features.equal_calls.replacements import WatchedReplacement, mark_revoked
 from celeriac._features.equal_calls.rules import (
     BACKLOG_S,
     HISTORY_KEY,
@@ -80,7 +79,7 @@ from celeriac._features.equal_calls.unique import (
     RUN_KEY,
     SKIPPED_KEY,
     call_key,
-    can_read_results,
+    date_of,
     final_record,
     last_purge,
     update_state,
@@ -97,8 +96,6 @@ _CHILD_WAIT_MAX_S = 10.0
 """The longest wait of a call that its owner has sent, and so may be waiting for."""
 _EARLY_S = 0.001
 """A time this close counts as reached, because brokers round the times of messages."""
-_DATE_ERROR_S = 2e-6
-"""More than the error of a result's date, which is rounded to microseconds."""
 _EXPLAIN_S = 3600.0
 """For how long the successor of a revoked call can be looked up."""
 _TRIES_MAX = 100
@@ -177,7 +174,7 @@ class _Run(Struct, frozen=True, omit_defaults=True):
     """The last purge of `queue` before the owner was queued there."""
     cleared_links: tuple[str, ...] = ()
     has_succeeded: bool = False
-    """Without an `outcome`, it tells a value that cannot be stored from a replacement whose end is unknown."""
+    """Without an `outcome`, it tells a value that cannot be stored from a replacement that has failed."""
     ended: Moment | None = None
     """When the body has ended, which is before anyone can have seen its result."""
     debounced_call: ComparedCall | None = None
@@ -232,7 +229,7 @@ class CallGate:
         self._fields = fields
         self._rule = rule
         self._option = "unique_for" if isinstance(rule, Uniqueness) else "debounce"
-        self._keep_s = (rule.for_s if isinstance(rule, Uniqueness) else rule.max_s) + BACKLOG_S
+        self._keep_s = rules.kept_s(rule)
         self._now = self._app._celeriac.times.wall()
         self._sent_stamp = read_stamp(fields.properties)
         self._call = _compared_call(fields, self._sent_stamp, self._now)
@@ -292,7 +289,8 @@ class CallGate:
             return True
         _, burst = rules.with_debounced(history, self._call, self._rule)
         is_new = not (self._is_continued or history.has_started(self._call))
-        return is_new and self._may_be_revoked(history) and rules.supersedes(burst.last, self._call)
+        has_successor = rules.supersedes(burst.last, self._call) and not burst.last.has_dependents
+        return is_new and self._may_be_revoked(history) and has_successor
 
     def _try_to_decide(self, *, must_finish: bool) -> Decision:
         """Give way to a later call, follow an owner, wait for a burst, or else become an owner. Raises _ConflictError."""
@@ -305,17 +303,11 @@ class CallGate:
         if superseded := self._known_successor(history, mark):
             return superseded
 
-        history, owners = self._without_finished(history, rules.owners_for(history, self._call, self._rule), mark)
+        history, owners = self._without_finished(history, self._owners_in(history), mark)
         for owner in owners:
             run = self._run_of(owner)
             if run is not None and not _is_retry_after(run, self._fields):
-                if self._may_be_revoked(history):
-                    return Superseded(owner.id)
-                if has_started and owner.id != self._call.id:  # those that wait for this call must follow too
-                    self._store.compare_and_set(self._run_key, run_data, None, None)
-                if run.phase != "ended":  # the owner may take longer than the history is kept
-                    self._store.compare_and_set(history_key, history_data, history_data, self._keep_s)
-                return self._follow(owner, run)
+                return self._give_way(owner, run, history, history_data, run_data)
 
         if isinstance(self._rule, Debounce) and not (has_started or self._is_continued):
             history, history_data, burst = self._join_burst(history_data, self._rule)
@@ -325,6 +317,36 @@ class CallGate:
         if WAITING_PROPERTY not in self._fields.properties:  # otherwise it needs its turn first
             self._become_owner(rules.with_owner(history, self._call, owners, self._now), history_data, run_data)
         return None
+
+    def _owners_in(self, history: KeyHistory) -> list[ComparedCall]:
+        """Return the owners whose run can stand for this call, except those that could not end while it waits."""
+        if self._fields.lane.startswith(ORDER) and self._runs_after_owners():
+            return []
+        part_of = decode_scope(self._fields.cancel_scope).watched
+        return [owner for owner in rules.owners_for(history, self._call, self._rule) if owner.id not in part_of]
+
+    def _give_way(
+        self, owner: ComparedCall, run: _Run, history: KeyHistory, history_data: bytes | None, run_data: bytes | None
+    ) -> Decision:
+        """Decide about a call for which the run of `owner` can stand. `run_data` is the call's own record."""
+        needs_no_outcome = self._may_be_revoked(history)
+        if needs_no_outcome and (run.phase == "ended" or not owner.has_dependents):
+            return Superseded(owner.id)
+
+        if history.has_started(self._call) and owner.id != self._call.id:  # those that wait for it must follow too
+            self._store.compare_and_set(self._run_key, run_data, None, None)
+        if run.phase != "ended":  # the owner may take longer than the history is kept
+            self._store.compare_and_set(HISTORY_KEY + self._key, history_data, history_data, self._keep_s)
+
+        if needs_no_outcome or self._runs_after_owners():
+            return self._postponed(rules.poll_delay_s(self._now - self._call.stamp.sent_at))
+        return self._follow(owner, run)
+
+    def _runs_after_owners(self) -> bool:
+        """Return whether `unique_until` only delays this call, because its schedule runs every due time."""
+        mark = mark_of(self._fields)
+        is_until_finished = isinstance(self._rule, Uniqueness) and self._rule.until_finished
+        return is_until_finished and mark is not None and mark.must_run
 
     def _become_owner(self, history: KeyHistory, history_data: bytes | None, run_data: bytes | None) -> None:
         run = _Run(self._key, self._call.nesting, debounced_call=self._call if self._policy.debounce else None)
@@ -342,7 +364,7 @@ class CallGate:
             return None
         if self._is_continued or history.has_started(self._call):
             later = rules.successor_of_run(history, self._call)
-            return None if later is None else Superseded(later.id)
+            return None if later is None or later.has_dependents else Superseded(later.id)
         successor = decode(mark, Successor)
         if successor is None or successor.superseded_token != self._call.stamp.token:
             return None
@@ -358,10 +380,11 @@ class CallGate:
         for owner in owners:
             finished = replace(owner, ended=_end_of(self._app, self._store, owner))
             has_waited = mark == self._waiting_mark(owner)
-            if has_waited or not rules.is_after_end(self._call, finished, self._fields.parent_id):
-                remaining.append(owner)
-            else:
+            is_later = not has_waited and rules.is_after_end(self._call, finished, self._fields.parent_id)
+            if is_later or (finished.ended is not None and self._runs_after_owners()):
                 history = rules.with_end(history, finished)
+            else:
+                remaining.append(owner)
         return history, remaining
 
     def _waiting_mark(self, owner: ComparedCall) -> bytes:
@@ -383,10 +406,26 @@ class CallGate:
             purge, *survivors = last_purge(self._store, run.queue)
             if purge != run.purge and owner.id not in survivors:
                 return None
-        # Neither a replacement nor a node that discards a revoked retry updates the owner's record.
-        if run.phase in {"queued", "replaced"} and self._is_revoked(owner.id):
+            if self._is_revoked(owner.id):  # a node that discards a revoked retry does not update the record
+                return None
+        return self._with_replacement(owner, run) if run.phase == "replaced" else run
+
+    def _with_replacement(self, owner: ComparedCall, run: _Run) -> _Run | None:
+        """Return the record of a replaced owner as its replacement stands now, or None if that was revoked or lost."""
+        watched = WatchedReplacement(self._app, self._store, owner.id)
+        replacement = watched.read()
+        if replacement is None:
             return None
-        return run
+        end = replacement.end
+        if end is None:
+            return run
+        if end.kind == "abandoned":
+            return None
+
+        result = watched.result(replacement) if end.has_result else None
+        if end.has_result and result is None and self._now < end.at[0] + LEASE_S:  # a node has yet to commit it
+            return run
+        return replace(run, phase="ended", outcome=result, has_succeeded=end.kind == "succeeded")
 
     def _follow(self, owner: ComparedCall, run: _Run) -> Decision:
         """Return the outcome of an owner, or wait for it."""
@@ -394,13 +433,13 @@ class CallGate:
             self._mark_skipped(self._waiting_mark(owner))
         if run.phase == "ended":
             return self._outcome_of(run, owner)._replace(cleared_links=run.cleared_links)
-        record = final_record(self._app, owner.id) if run.phase == "replaced" else None
-        if record is not None and record.state != REVOKED:
-            return self._outcome_in(record, owner)
         waited_s = self._now - max(owner.started_at, self._call.stamp.sent_at)
         if self._fields.parent_id == owner.id and waited_s > _CHILD_WAIT_MAX_S:
             return self._failure(owner, TaskError, "has sent it and may be waiting for it; use retry() to run again")
-        if run.phase == "replaced" and self._fields.lane.startswith(ORDER) and waited_s > LEASE_S:
+        may_block_owner = run.phase == "replaced" and self._fields.lane.startswith(ORDER)
+        if may_block_owner and self._ignores_result():
+            return self._outcome_of(run, owner)
+        if may_block_owner and waited_s > LEASE_S:
             return self._failure(
                 owner, TaskError, "was replaced by tasks that may be behind it in the order of its key"
             )
@@ -456,10 +495,10 @@ class CallGate:
         return joined
 
     def _await_burst(self, history: KeyHistory, burst: Burst, debounce: Debounce) -> Decision:
-        """Wait until the burst is due. A superseded call that needs an outcome waits until the last call has started."""
+        """Wait until the burst is due. A superseded call that cannot be revoked yet waits for the last call to start."""
         late_s = self._now - burst.due_at(debounce)
         later = self._expected_call(history, burst, late_s, debounce)
-        if later is not None and self._may_be_revoked(history):
+        if later is not None and not later.has_dependents and self._may_be_revoked(history):
             return Superseded(later.id)
         if late_s < -_EARLY_S and not self._call.stamp.is_delayed_by_sender:
             return self._postponed(min(-late_s, debounce.wait_s))
@@ -518,13 +557,9 @@ class CallGate:
             self._update(delay_s + BACKLOG_S, phase="queued", queue=queue, purge=last_purge(self._store, queue)[0])
 
     def record_replaced(self) -> None:
-        """Record that another task will store the outcome under the call's id."""
-        has_result = can_read_results(self._app) and not self._ignores_result()
+        """Record that the call ends with its replacement, which has a record of its own."""
         with self._logging_errors():
-            if has_result:
-                self._update(self._keep_s, phase="replaced")
-            else:
-                self._update(self._keep_s, phase="ended", ended=(self._app._celeriac.times.wall(), new_id()))
+            self._update(self._keep_s, phase="replaced")
 
     def record_end(self, outcome: Record | None, cleared_links: tuple[str, ...], runtime_s: float) -> None:
         """Share the outcome, or free the key if the call never started. None is a success whose value cannot be stored."""
@@ -610,8 +645,7 @@ def _compared_call(fields: RequestFields, stamp: SendStamp | None, now: float) -
     stamp = stamp or SendStamp(fields.id, now, is_step=bool(fields.parent_id))
     if stamp.arrived_at is None:
         stamp = replace(stamp, sent_at=min(stamp.sent_at, now), arrived_at=now)
-    tick = fields.headers.get(TICK_HEADER)
-    is_tick = isinstance(tick, dict) and fields.id in (tick.get("id"), tick.get("task_id"))
+    is_tick = mark_of(fields) is not None
     names_replaced_tasks = fields.replaced_task_nesting > 0 and not follows_celery()
     return ComparedCall(
         fields.id,
@@ -667,22 +701,18 @@ def _end_of(app: AppLike, store: AtomicKvStore, owner: ComparedCall) -> Moment |
         return None
     if run.phase == "ended":
         return run.ended
-    # A replacement or a node stores a result without updating the record, and a child may store it first.
-    done_at = _date_of_result(app, owner.id)
-    if done_at is None or (run.phase != "replaced" and done_at <= owner.started_at):  # the id was used before
+    if run.phase == "replaced":
+        replacement = WatchedReplacement(app, store, owner.id).read()
+        if replacement is None:  # it has expired, and senders need an end to begin anew
+            return owner.started_at, ""
+        return None if replacement.end is None else replacement.end.at
+
+    # A node stores a result without updating the record, and a child may store it first.
+    record = final_record(app, owner.id)
+    done_at = None if record is None else date_of(app, record)
+    if done_at is None or done_at <= owner.started_at:  # the id was used before
         return None
     return done_at, ""
-
-
-def _date_of_result(app: AppLike, task_id: str) -> float | None:
-    record = final_record(app, task_id)
-    if record is None:
-        return None
-    try:
-        date_done = datetime.fromisoformat(app._celeriac.decode_result(record).date_done or "")
-    except (DecodeError, SecurityError, ValueError):
-        return None
-    return aware(date_done).timestamp() - _DATE_ERROR_S
 
 
 def last_end_of(app: AppLike, store: AtomicKvStore, key: str, *, sent_since: float) -> Moment | None:
@@ -726,6 +756,7 @@ def forget_revoked_calls(app: AppLike, task_ids: Sequence[str], *, cleaning_up: 
                 freed_keys.append(CALL_KEY + task_id)
         if freed_keys:
             store.delete_many(freed_keys)
+        mark_revoked(app, store, [task_id for task_id in task_ids if task_id not in cleaning_up])
 
     if task_ids:
         update_state(app, forget)

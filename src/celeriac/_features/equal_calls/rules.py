@@ -53,7 +53,8 @@ class ComparedCall(Struct, frozen=True, omit_defaults=True):
     runs_for: tuple[str, ...] = ()
     """For part of a replacement, the ids of the calls in whose name it runs, if its message tells all of them."""
     has_dependents: bool = False
-    """Whether a callback or a workflow needs its outcome."""
+    """Whether a callback or a workflow needs its outcome. It can then be cancelled with other work, by someone who
+    knows nothing of equal calls. So no call is revoked in its favor until its run has ended."""
     ended: Moment | None = None
     """With `unique_until`, when an owner has finished. The next owner notes it, so that later calls need not look."""
 
@@ -112,6 +113,13 @@ def decode(data: bytes | None, kind: type[T]) -> T | None:
     with suppress(msgspec.DecodeError):  # a record in another format is replaced
         return None if data is None else msgspec.msgpack.decode(data, type=kind)
     return None
+
+
+def kept_s(rule: Uniqueness | Debounce | None) -> float:
+    """Return for how long after its end a call may be asked for: the period of its task, if any, and a backlog."""
+    if rule is None:
+        return BACKLOG_S
+    return (rule.for_s if isinstance(rule, Uniqueness) else rule.max_s) + BACKLOG_S
 
 
 def stamped_after(stamp: SendStamp, event: Moment | None) -> SendStamp:
@@ -188,7 +196,7 @@ def successor_of_run(history: KeyHistory, call: ComparedCall) -> ComparedCall | 
     """Return the call because of which a debounced call that has started is revoked instead of running again."""
     later_calls = [burst.last for burst in history.bursts if burst.began_at > call.stamp.sent_at]
     waiting = [later for later in later_calls if supersedes(later, call) and not history.has_started(later)]
-    successors = [*waiting, *_later_owners(history, call)]
+    successors = [later for later in waiting if not later.has_dependents] + _later_owners(history, call)
     return successors[0] if successors and may_be_revoked(history, call) else None
 
 
@@ -213,6 +221,8 @@ def _has_started_after(owner: ComparedCall, stamp: SendStamp) -> bool:
 
 def _is_duplicate(call: ComparedCall, owner: ComparedCall, rule: Uniqueness) -> bool:
     is_other_tick = bool(call.periodic_entry) and call.periodic_entry == owner.periodic_entry
+    if rule.until_finished:  # only a fixed period would swallow the later runs of a schedule
+        is_other_tick = False
     is_replacement = call.root_id == owner.root_id and call.nesting > owner.nesting
     if call.runs_for and owner.id not in call.runs_for:  # it replaces another task of that workflow
         is_replacement = False

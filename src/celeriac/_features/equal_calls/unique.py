@@ -27,6 +27,7 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from datetime import datetime
 from inspect import Parameter
 from typing import Any
 
@@ -35,7 +36,14 @@ from celeriac._client.key_secret import key_secret
 from celeriac._client.protocols import AppLike, TaskLike
 from celeriac._core.limits.keys import argument_key, digest_of
 from celeriac._core.model.equal_calls import Moment
-from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured, OperationalError
+from celeriac._core.model.errors import (
+    BackendError,
+    BackendUnavailable,
+    DecodeError,
+    ImproperlyConfigured,
+    OperationalError,
+    SecurityError,
+)
 from celeriac._core.model.ids import random_id
 from celeriac._core.model.introspection import signature_of
 from celeriac._core.model.message import Record
@@ -59,11 +67,14 @@ CALL_KEY = "unique-call:"
 _EXPIRY_KEY = "unique-expiry:"
 SKIPPED_KEY = "unique-skipped:"
 RUN_KEY = "equal-run:"
+REPLACEMENT_KEY = "replacement:"
 _PURGE_KEY = "unique-purge:"
 _NOT_FREED = "unique_for may still refer to the deleted tasks"
 _PURGE_KEEP_S = 366 * 86400.0
 """Longer than the periods of tasks, which the process that purges may not know."""
 _SURVIVORS_MAX = 1000
+_DATE_ERROR_S = 2e-6
+"""More than the error of a result's date, which is rounded to microseconds."""
 
 
 def call_key(
@@ -220,6 +231,15 @@ def final_record(app: AppLike, task_id: str) -> Record | None:
     return record if record is not None and record.state in READY_STATES else None
 
 
+def date_of(app: AppLike, record: Record) -> float | None:
+    """Return a POSIX time just before a final result was made, or None if the result does not tell."""
+    try:
+        date_done = datetime.fromisoformat(app._celeriac.decode_result(record).date_done or "")
+    except (DecodeError, SecurityError, ValueError):
+        return None
+    return aware(date_done).timestamp() - _DATE_ERROR_S
+
+
 def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:
     """Let the calls be sent again that equal those of a queue which has just been emptied."""
 
@@ -232,7 +252,7 @@ def record_purge(app: AppLike, broker: BrokerAdmin, queue: str) -> None:
 
 def forget_calls(app: AppLike, task_ids: Sequence[str]) -> None:
     """Let calls that equal these tasks be sent, and run, again."""
-    keys = [prefix + task_id for task_id in task_ids for prefix in (CALL_KEY, RUN_KEY)]
+    keys = [prefix + task_id for task_id in task_ids for prefix in (CALL_KEY, RUN_KEY, REPLACEMENT_KEY)]
     update_state(app, lambda store: store.delete_many(keys))
 
 

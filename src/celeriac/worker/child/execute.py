@@ -105,6 +105,7 @@ from celeriac._core.model.hidden import hides_all
 from celeriac._core.model.ids import new_seed
 from celeriac._core.model.message import Bury, Head, Message, Record, Release
 from celeriac._core.model.policy import TaskPolicy
+from celeriac._core.model.replacements import is_watched
 from celeriac._core.model.run import ExceptionInfo, JobResult, Outcome, OutcomeSummary, Runnable
 from celeriac._core.model.shield import Guard
 from celeriac._core.model.task_exit import reported_error
@@ -267,7 +268,7 @@ async def perform_async(
     # Use the blob store and the state store on a thread, so that other tasks on the loop are not blocked.
     task = tasks.get(message.task)
     has_blocking_guards = task is not None and cast("GuardSource", task._celeriac).has_blocking_guards()
-    if message.content_type == BLOB or has_blocking_guards:
+    if message.content_type == BLOB or has_blocking_guards or is_watched(message):
         admitted = await run_in_thread(begin, message)
     else:
         admitted = begin(message)
@@ -449,7 +450,7 @@ class JobSlot(ExecutionSlot):
 
     def _series_performer(self, task: Runnable, policy: TaskPolicy) -> SeriesPerformer:
         env = self.env
-        is_watched = bool(RUN_WRAPPERS) or log_tasks.logger.isEnabledFor(logging.INFO)
+        is_observed = bool(RUN_WRAPPERS) or log_tasks.logger.isEnabledFor(logging.INFO)
         collects = True
 
         def perform(job: JobFrame) -> JobResult | float:  # `celeriac.worker.child.inspection` looks for this name
@@ -465,7 +466,7 @@ class JobSlot(ExecutionSlot):
             ignored = ignores_result or (env.results.is_disabled and not policy.has_own_backend)
             try:
                 ended: Outcome | BaseException | None = None
-                if ignored and not (is_watched or job.wants_summary):
+                if ignored and not (is_observed or job.wants_summary):
                     end = self._execute_quietly(run, request)
                     if isinstance(end, (float, int)):
                         return end
@@ -649,6 +650,8 @@ def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _Ad
     for guard in guards:
         decision = guard.admit(final_state)
         if isinstance(decision, JobResult):
+            for each in guards:
+                each.record_answer(decision)
             return decision
         final_state = decision
     _attach_hooks(builder, delivery.slot)

@@ -67,7 +67,7 @@ class RunGuard(Protocol):
 
     - The body runs: `admit`, `start`, `record_outcome`, `stop`.
     - A final state is recorded instead, as after a crash or a revocation: `admit`, `record_final_state`.
-    - The job ends before either, as when its message has to wait: only `admit`.
+    - The job ends before either, as when its message has to wait: `admit`, `record_answer`.
 
     A subclass has to implement `admit`. By default, nothing happens at the other points.
     """
@@ -102,6 +102,10 @@ class RunGuard(Protocol):
 
     def record_final_state(self, outcome: Outcome) -> None:
         """Note that the call has ended in a final state without running its body."""
+        return
+
+    def record_answer(self, result: JobResult) -> None:
+        """Note that `admit` of one of the guards has ended the job with this result."""
         return
 
 

@@ -15,7 +15,7 @@ from celeriac._core.model.errors import BackendError, BackendUnavailable, Decode
 from celeriac._core.model.message import Ack, Message, Release
 from celeriac._core.model.ports import AtomicKvStore, Clock
 from celeriac._core.model.run import JobResult, OutcomeSummary, Runnable
-from celeriac._core.model.ticks import TICK_HEADER, read_tick_headers, waiting_key
+from celeriac._core.model.ticks import TICK_HEADER, ContinuedRun, continued_key, read_tick_headers, waiting_key
 from celeriac._core.wire.ipc import JobFrame
 from celeriac._core.wire.protocol2 import decode_head
 
@@ -26,7 +26,7 @@ OVERLAP_LEASE_S = 10.0
 """For how long an overlap key outlives its worker. The node renews it; see `celeriac.worker.node.overlaps`."""
 _WAIT_S = 5.0
 _RETRY_LATE_S = 60.0
-"""For how long a retry still counts after it was due. One that has not started by then may have been lost or purged."""
+"""For how long a retry still counts after it was due. From then on, it counts only if it is found in the broker."""
 _RETRY_WAIT_MAX_S = 366 * 86400.0
 """A bound for the lifetime of a key, because a retry may have any ETA."""
 _DUPLICATE = JobResult(states.IGNORED, Ack(), summary=OutcomeSummary(discard_reason="duplicate"))
@@ -85,7 +85,7 @@ class TickGuard:
             if not (is_first or _claim(kv, mark.started_key, mark.copy.encode(), mark.keep_s)):
                 log_tasks.tick_left_out(message, "a scheduler or a gateway has sent this run twice")
                 return _DUPLICATE
-            may_run = self._take_lock(kv, mark.id.encode(), is_durable=self._task._celeriac.policy.is_durable)
+            may_run = self._take_lock(kv, mark.id.encode(), self._task)
         except (BackendError, ImproperlyConfigured) as error:
             if final_state is not None:
                 return final_state
@@ -93,12 +93,14 @@ class TickGuard:
         if may_run or final_state is not None:
             return final_state
         has_begun = self._was_started or self._headers.retries or not is_first
-        if has_begun and can_wait:  # a run that has begun is not dropped
+        if (has_begun or mark.must_run) and can_wait:
+            if message.ordered:  # the rest of the previous run may be behind it in its lane
+                return None
             return JobResult(states.REJECTED, Release(_WAIT_S))
         log_tasks.tick_left_out(message, "its previous run has not finished")
         return _OVERLAPPED
 
-    def _take_lock(self, kv: AtomicKvStore, run_id: bytes, *, is_durable: bool) -> bool:
+    def _take_lock(self, kv: AtomicKvStore, run_id: bytes, task: Runnable) -> bool:
         """Take the overlap lock, if the job has one. Return False if another run is running or waiting."""
         lock = self._lock
         if lock is None:
@@ -106,10 +108,20 @@ class TickGuard:
         if not _claim(kv, lock.key, lock.value, OVERLAP_LEASE_S):
             return False
         self._held_in = kv
-        (waiting_id,) = kv.get_many([waiting_key(lock.key)])
-        if waiting_id == run_id and not is_durable:  # from here on the lock counts, which does not outlast a kill
+
+        waiting_id, continued = kv.get_many([waiting_key(lock.key), continued_key(lock.key)])
+        if waiting_id not in (None, run_id):
+            return False
+        if continued is not None:
+            run = ContinuedRun.decode(continued)
+            if run.id.encode() != run_id and task._celeriac.is_unfinished(run):
+                return False
+            kv.compare_and_set(continued_key(lock.key), continued, None, None)
+
+        # From here on the lock counts, which does not outlast a kill.
+        if waiting_id is not None and not task._celeriac.policy.is_durable:
             kv.compare_and_set(waiting_key(lock.key), run_id, None, None)
-        return waiting_id in (None, run_id)
+        return True
 
     def _without_store(self, error: Exception, *, can_wait: bool) -> JobResult | None:
         """Return the result that postpones the job after an error of the state store, or None to run it unchecked."""
@@ -121,7 +133,7 @@ class TickGuard:
         return JobResult(states.REJECTED, Release(_WAIT_S))
 
     def release(self, result: JobResult | None) -> None:
-        """Let the next run start, unless this one waits for its retry or is a durable task that has not ended."""
+        """Let the next run start, unless this one goes on in a retry, a replacement or a durable continuation."""
         lock = self._lock
         mark = self._headers.mark
         if lock is None or mark is None or self._task is None:
@@ -133,10 +145,15 @@ class TickGuard:
                 if wait_s > 0:
                     kv = self._task._celeriac.open_state_store("periodic tasks")
                     _claim(kv, waiting_key(lock.key), mark.id.encode(), wait_s)
+                    if not self._task._celeriac.policy.is_durable:
+                        kv.add_if_absent(continued_key(lock.key), ContinuedRun(mark.id).encode(), _RETRY_WAIT_MAX_S)
                 elif has_ended and result is not _DUPLICATE:
                     kv = self._task._celeriac.open_state_store("periodic tasks")
+                    if result.state == states.IGNORED:  # as after `replace`
+                        replaced = ContinuedRun(mark.id, self._message.id)
+                        kv.set(continued_key(lock.key), replaced.encode(), _RETRY_WAIT_MAX_S)
                     kv.compare_and_set(waiting_key(lock.key), mark.id.encode(), None, None)
-        if self._held_in is not None:  # last, so that a run which goes on always has one of its two keys
+        if self._held_in is not None:  # last, so that a run which goes on always has one of its keys
             with suppress(BackendError):  # the node tries again
                 self._held_in.compare_and_set(lock.key, lock.value, None, None)
 

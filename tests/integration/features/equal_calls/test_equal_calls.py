@@ -11,6 +11,7 @@ import time
 import pytest
 
 from celeriac import Celeriac, group
+from celeriac._features.equal_calls import replacements
 from celeriac.testing import start_worker
 from celeriac.testing.clock import SandboxClock
 from support.paths import APPS
@@ -139,3 +140,48 @@ def test_without_the_state_store_a_unique_call_waits_and_a_debounced_one_runs():
             waiting = unique.apply_async(task_id="first")
             assert debounced.apply_async(task_id="second").get(WAIT_S) == 2
             assert waiting.state == "PENDING"
+
+
+def fan_outs(shop, **options_of_last):
+    """Return a function that asks for a run of a periodic and of a unique fan-out, and returns how often each has run."""
+    app = shop.app
+    app.schedules.add("entry", "periodic_fan_out", 3600, args=["periodic"], kwargs=options_of_last, overlap="skip")
+
+    def ask():
+        app.schedules.trigger("entry")
+        app.tasks["unique_fan_out"].delay("unique", **options_of_last)
+        app.tasks["echo"].delay(0).get(WAIT_S)
+        return [len(shop.lines(f"{name}-runs")) for name in ("periodic", "unique")]
+
+    return ask
+
+
+@pytest.mark.parametrize("ending", ["success", "expiry", "revocation"])
+@pytest.mark.proof_variants("expiry")
+def test_a_fan_out_without_results_admits_the_next_run_when_its_members_have_ended(shop, ending):
+    ask = fan_outs(shop, **({"expires": -1} if ending == "expiry" else {}))
+    shop.start_worker("-c", "3")
+    ask()
+    eventually(lambda: shop.lines("periodic") and shop.lines("unique"))
+    if ending == "revocation":
+        shop.app.control.revoke([*shop.lines("periodic-runs"), *shop.lines("unique-runs")])
+    assert [ask() for _ in range(3)] == [[1, 1]] * 3
+
+    (shop.folder / "open").touch()
+    eventually(lambda: min(ask()) > 1)
+
+
+def test_a_fan_out_counts_while_it_waits_in_a_queue_and_not_after_a_purge(shop, monkeypatch):
+    monkeypatch.setenv("EQUAL_ACTIVE_S", str(SCALE))
+    monkeypatch.setattr(replacements, "ACTIVE_S", SCALE)
+    ask = fan_outs(shop, queue="unserved")
+    (shop.folder / "open").touch()
+    shop.start_worker("-c", "1", "-Q", "celery")
+    ask()
+    admin = shop.app._celeriac.producer.broker().admin
+    eventually(lambda: sum(depth.ready for depth in admin.depth(["unserved"])) == 2)
+    time.sleep(1.5 * SCALE)  # until only the broker can tell
+    assert [ask() for _ in range(3)] == [[1, 1]] * 3
+
+    shop.app.operations.queues.purge("unserved")
+    eventually(lambda: min(ask()) > 1)

@@ -673,13 +673,13 @@ def test_a_revocation_or_an_expiry_frees_the_key_at_once(app, sandbox, phase, en
 
 @plain_or_not
 @pytest.mark.parametrize("ignore_result", [False, True])
-def test_a_replacement_without_a_stored_result_counts_as_finished(app, sandbox, ignore_result, send):
+def test_a_replacement_holds_the_key_with_or_without_a_stored_result(app, sandbox, ignore_result, send):
     work, runs = define(app, UNTIL_FINISHED, pause_in("replaced"), ignore_result=ignore_result)
     work.delay(1)
     sandbox.drain()
     send(work, 2)
     sandbox.drain()
-    assert runs == ([1, 2] if ignore_result else [1])
+    assert runs == [1]
 
 
 @plain_or_not
