@@ -56,6 +56,7 @@ from celeriac._features.durable.journals.messages import is_continuation
 from celeriac._features.durable.journals.store import RevokedJournals, revoke_durable_tasks, wake
 from celeriac._features.durable.journals.views import JournalView, find_journal
 from celeriac._features.equal_calls.gate import forget_revoked_calls
+from celeriac._features.equal_calls.replacements import revoke_replacements
 from celeriac._features.equal_calls.superseded import successor_of
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message
@@ -475,6 +476,7 @@ class TaskOperations:
         if can_revoke_waiting(broker):
             self._write_revoked(broker.admin, waiting)
             make_revoked_due(broker, waiting)  # last, because a call that a node has claimed is left to that node
+        revoke_replacements(app, broker, waiting)
 
     def _broadcast_revocation(
         self, broker: Broker, ids: Sequence[str], options: dict[str, object], send: Callable[[Request], object] | None

@@ -43,6 +43,13 @@ def fan_out(task, name, **options_of_last):
     task.replace(chord([member.si(name, 1), app.tasks["echo"].si(0)], last))
 
 
+@app.task(name="index", bind=True, debounce=0.1, debounce_by="name", shared=False)
+def index(task, name, revision):
+    work(name, revision)
+    if task.request.chain:
+        raise task.retry(countdown=3600)
+
+
 _FAN_OUT = {"bind": True, "ignore_result": True, "shared": False}
 app.task(name="periodic_fan_out", **_FAN_OUT)(fan_out)
 app.task(name="unique_fan_out", unique_for=600, unique_until="finished", **_FAN_OUT)(fan_out)

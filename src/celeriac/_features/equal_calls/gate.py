@@ -63,7 +63,7 @@ from celeriac._core.wire.signatures import iter_task_ids, node_of, plain
 from celeriac._features.durable.rules import JOURNAL_S
 from celeriac._features.equal_calls import rules
 from celeriac._features.equal_calls.bursts import join_burst, store_successor
-from celeriac._features.equal_calls.replacements import WatchedReplacement, mark_revoked
+from celeriac._features.equal_calls.replacements import WatchedReplacement
 from celeriac._features.equal_calls.rules import (
     BACKLOG_S,
     HISTORY_KEY,
@@ -756,7 +756,6 @@ def forget_revoked_calls(app: AppLike, task_ids: Sequence[str], *, cleaning_up: 
                 freed_keys.append(CALL_KEY + task_id)
         if freed_keys:
             store.delete_many(freed_keys)
-        mark_revoked(app, store, [task_id for task_id in task_ids if task_id not in cleaning_up])
 
     if task_ids:
         update_state(app, forget)

@@ -24,17 +24,26 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from celeriac._client.protocols import AppLike
+from celeriac._core.control.revocation import make_due
 from celeriac._core.model.cancel_scope import revocable_ids, scope_of
 from celeriac._core.model.equal_calls import Moment
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Message, Record
-from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.ports import AtomicKvStore, Broker
+from celeriac._core.model.replacements import is_watched
 from celeriac._core.model.states import REVOKED, SUCCESS
 from celeriac._core.model.ticks import ContinuedRun, read_tick_headers
 from celeriac._features.durable.journals.messages import is_continuation
 from celeriac._features.equal_calls.rules import BACKLOG_S, decode
 from celeriac._features.equal_calls.search import has_message, has_ready_messages
-from celeriac._features.equal_calls.unique import CALL_KEY, REPLACEMENT_KEY, date_of, final_record, last_purge
+from celeriac._features.equal_calls.unique import (
+    CALL_KEY,
+    REPLACEMENT_KEY,
+    date_of,
+    final_record,
+    last_purge,
+    update_state,
+)
 
 ACTIVE_KEY = "replacement-active:"
 ACTIVE = b"1"
@@ -212,12 +221,21 @@ def _digest(result: Record | None) -> bytes:
     return b"" if result is None else blake2b(result.payload, digest_size=8).digest()
 
 
-def mark_revoked(app: AppLike, store: AtomicKvStore, task_ids: Sequence[str]) -> None:
-    """Note the revocation of those calls that have a watched replacement."""
-    records = store.get_many([REPLACEMENT_KEY + task_id for task_id in task_ids])
-    for task_id, data in zip(task_ids, records, strict=True):
-        if record := decode(data, Replacement):
-            WatchedReplacement(app, store, task_id).record_revoked(record.sent_at)
+def revoke_replacements(app: AppLike, broker: Broker, task_ids: Sequence[str]) -> None:
+    """Let the watched replacements of calls that were just revoked end without waiting for their delayed messages."""
+    replaced_ids = set()
+
+    def mark(store: AtomicKvStore) -> None:
+        records = store.get_many([REPLACEMENT_KEY + task_id for task_id in task_ids])
+        for task_id, data in zip(task_ids, records, strict=True):
+            record = decode(data, Replacement)
+            if record is not None and record.end is None:
+                WatchedReplacement(app, store, task_id).record_revoked(record.sent_at)
+                replaced_ids.add(task_id)
+
+    if task_ids:
+        update_state(app, mark, "revoked replacements count until workers have discarded their tasks")
+    make_due(broker, replaced_ids, is_watched)
 
 
 def is_unfinished(app: AppLike, run: ContinuedRun) -> bool:

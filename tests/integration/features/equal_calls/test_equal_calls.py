@@ -185,3 +185,17 @@ def test_a_fan_out_counts_while_it_waits_in_a_queue_and_not_after_a_purge(shop, 
 
     shop.app.operations.queues.purge("unserved")
     eventually(lambda: min(ask()) > 1)
+
+
+def test_a_debounced_call_runs_when_the_workflow_of_a_later_one_is_cancelled(shop):
+    index = shop.app.tasks["index"]
+    (shop.folder / "open").touch()
+    saved = index.apply_async(["index", 1], queue="later")
+    export = (index.si("index", 2) | shop.app.tasks["echo"].s()).delay()
+    shop.start_worker("-c", "1", "-Q", "celery")
+    eventually(lambda: export.parent.state == "RETRY")
+
+    shop.app.control.add_consumer("later")
+    export.revoke()
+    saved.get(WAIT_S)
+    assert started(shop, "index") == [2, 1]
