@@ -43,11 +43,12 @@ def fan_out(task, name, **options_of_last):
     task.replace(chord([member.si(name, 1), app.tasks["echo"].si(0)], last))
 
 
-@app.task(name="index", bind=True, debounce=0.1, debounce_by="name", shared=False)
+@app.task(name="index", bind=True, max_retries=None, debounce=0.1, debounce_by="name", shared=False)
 def index(task, name, revision):
-    work(name, revision)
+    if not task.request.retries:
+        work(name, revision)
     if task.request.chain:
-        raise task.retry(countdown=3600)
+        raise task.retry(countdown=1)
 
 
 _FAN_OUT = {"bind": True, "ignore_result": True, "shared": False}

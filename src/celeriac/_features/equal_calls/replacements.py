@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from celeriac._client.protocols import AppLike
 from celeriac._core.control.revocation import make_due
 from celeriac._core.model.cancel_scope import revocable_ids, scope_of
+from celeriac._core.model.durable import COPY_BYTES
 from celeriac._core.model.equal_calls import Moment
 from celeriac._core.model.errors import CeleriacError
 from celeriac._core.model.message import Message, Record
@@ -33,7 +34,6 @@ from celeriac._core.model.ports import AtomicKvStore, Broker
 from celeriac._core.model.replacements import is_watched
 from celeriac._core.model.states import REVOKED, SUCCESS
 from celeriac._core.model.ticks import ContinuedRun, read_tick_headers
-from celeriac._features.durable.journals.messages import is_continuation
 from celeriac._features.equal_calls.rules import BACKLOG_S, decode
 from celeriac._features.equal_calls.search import has_message, has_ready_messages
 from celeriac._features.equal_calls.unique import (
@@ -198,8 +198,8 @@ class WatchedReplacement:
         return is_lost and self._store.get_many([self._active_key])[0] == searching
 
     def _may_start(self, record: Replacement, message: Message) -> bool:
-        ids = revocable_ids(message)
-        if record.is_revoked and self._task_id in ids and not is_continuation(message):  # which has to clean up
+        has_to_clean_up = COPY_BYTES in message.properties  # it continues a durable task
+        if record.is_revoked and self._task_id in revocable_ids(message) and not has_to_clean_up:
             return False
         scope = scope_of(message)
         return self._task_id in scope.watched and scope.sent_at == record.sent_at
