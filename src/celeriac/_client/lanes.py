@@ -19,7 +19,7 @@ from celeriac._core.limits.definitions import (
     limit_costs,
     limit_keys,
 )
-from celeriac._core.limits.lanes import FAIR, LANE_HEADER, ORDER, keyed_lane, lane_of, limit_lane
+from celeriac._core.limits.lanes import FAIR, LANE_HEADER, ORDER, is_kept_lane, keyed_lane, lane_of, limit_lane
 from celeriac._core.model.call import Call, RequestFields
 from celeriac._core.model.errors import BrokerUnavailable
 from celeriac._core.model.internal_tasks import ServedTask, served_in
@@ -68,6 +68,8 @@ def with_lane(app: AppLike, policy: TaskPolicy, call: Call, options: Mapping[str
 
 def with_retry_lane(policy: TaskPolicy, call: Call, lane: str) -> Call:
     """Return the retry of a message from `lane`. An ordered one stays there, whatever its arguments are now."""
+    if is_kept_lane(lane):  # only the node puts a message there
+        lane = str(call.headers.get(LANE_HEADER, ""))
     call = _with_limit_lane(policy, call)
     if not lane.startswith(ORDER):
         if policy.lane is not None:

@@ -10,6 +10,8 @@ from functools import partial
 from msgspec.structs import replace
 
 from celeriac._client.blobs import make_blobs
+from celeriac._core.limits.kept_places import holder_of
+from celeriac._core.limits.table import LimitTable
 from celeriac._core.model.blobs import BLOB
 from celeriac._core.model.cancel_scope import scope_of
 from celeriac._core.model.context import Context
@@ -91,6 +93,7 @@ class CallEnder:
 
         for caller in callers:
             fail_call(app, caller)
+        update_state(app, partial(_free_places, originals), "durable tasks keep their places for up to an hour")
         for stored in journals:
             end_task(stored)
 
@@ -177,6 +180,11 @@ def _end_periodic_runs(messages: Sequence[Message], store: AtomicKvStore) -> Non
         mark = read_tick_headers(message.headers).mark
         if mark is not None and mark.overlap_key and mark.belongs_to(message.id):
             store.compare_and_set(waiting_key(mark.overlap_key), mark.id.encode(), None, None)
+
+
+def _free_places(messages: Sequence[Message], store: AtomicKvStore) -> None:
+    """Free the places under concurrency limits that durable tasks have kept for these messages."""
+    LimitTable(store).free_places(holder_of(message) for message in messages if is_durable(message))
 
 
 def links_key(message: Message) -> tuple[str, bytes]:

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from celeriac._client.hidden import hide_in_answer
 from celeriac._client.protocols import AppLike
+from celeriac._core.limits.lanes import is_kept_lane
 from celeriac._core.model.durable import COPY_BYTES
 from celeriac._core.model.equal_calls import STAMP_PROPERTY, WAITING_BYTES
 from celeriac._core.model.errors import CeleriacError
@@ -591,7 +592,7 @@ class Explainer:
         """Name the limits that hold up a message, of those that this app declares for its task, or return ""."""
         task = self._app.tasks.get(message.task)
         limits = None if task is None else task._celeriac.policy.limits
-        if limits is None:
+        if limits is None or is_kept_lane(message.lane):
             return ""
         from celeriac.result.limit_reasons import describe_holding_limits  # few programs need it
 

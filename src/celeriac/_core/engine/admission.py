@@ -22,7 +22,7 @@ from celeriac._core.engine.events import Delivered, Now
 from celeriac._core.engine.limiter import Bucket, Deferral, Limiter, Reopening, limiter_name
 from celeriac._core.engine.settle import hand_back, move_to_lane
 from celeriac._core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
-from celeriac._core.limits.lanes import LIMIT, lane_within, pause_lane
+from celeriac._core.limits.lanes import LIMIT, is_kept_lane, lane_within, pause_lane
 from celeriac._core.model.message import Delivery, Release
 from celeriac._core.model.policy import TaskLimits
 
@@ -128,6 +128,8 @@ def _sweep(state: EngineState, now_s: float) -> None:
     state.limits.buckets = {
         bucket.id: bucket for limiter in state.limits.limiters.values() for bucket in limiter.buckets
     }
+    for name in state.limits.holder_lanes.keys() - state.limits.buckets.keys():
+        state.limits.keep_open(name, frozenset())
 
 
 # With lanes.
@@ -147,7 +149,7 @@ def _admit_with_lanes(
     message = delivery.message
     held_count = counts[limiter]
     is_in_lane = message.ordered or message.lane.startswith(limiter.lane)
-    if not is_in_lane and not _may_move(delivery):
+    if not _may_wait_in_lane(state, delivery, limiter, is_in_lane=is_in_lane):
         return _admit_or_defer(state, job, limiter, held_count, now_s, out)
     own_lane = pause_lane(limiter.task) if limiter.limits == _ONLY_PAUSED else limiter.lane
     lane = message.lane if is_in_lane else lane_within(own_lane, message.lane)
@@ -168,6 +170,16 @@ def _admit_with_lanes(
         move_to_lane(out, delivery, lane)
     _add_lane(state, limiter, lane)
     return False
+
+
+def _may_wait_in_lane(state: EngineState, delivery: Delivery, limiter: Limiter, *, is_in_lane: bool) -> bool:
+    """Return whether a message that cannot be held may be left in a lane of its limiter, instead of being deferred."""
+    lane = delivery.message.lane
+    if any(lane in lanes for lanes in state.limits.holder_lanes.values()):
+        return False  # it would hide the durable task whose place it waits for
+    if is_kept_lane(lane):  # unless its task is paused, it has turned out to have no places
+        return not (limiter.limits.is_paused or delivery.crashes or delivery.history)
+    return is_in_lane or _may_move(delivery)
 
 
 def _add_lane(state: EngineState, limiter: Limiter, lane: str) -> None:
@@ -272,7 +284,7 @@ def update_lanes(state: EngineState, now: Now, out: StepOutput) -> None:
         _resume_next(state, counts, now_s)
     if limits.has_new_skips:
         limits.has_new_skips = False
-        out.effects.append(SkipLanes(frozenset(limits.skipped)))
+        out.effects.append(SkipLanes(frozenset(limits.skipped).difference(*limits.holder_lanes.values())))
     if limits.reopenings:
         limits.wake_at = min(limits.wake_at, limits.reopenings[0].at)
     # Each lane may get an equal share of a claim, or all of it. Other messages enlarge the claim as they come, so

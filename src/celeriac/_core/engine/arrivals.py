@@ -36,7 +36,8 @@ from celeriac._core.engine.admission import admit, note_claim
 from celeriac._core.engine.blocked_queues import note_streak
 from celeriac._core.engine.deferral import learn_lanes
 from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
-from celeriac._core.engine.events import Arrival, Delivered, Now
+from celeriac._core.engine.events import Arrival, Delivered, Now, PlacesFound
+from celeriac._core.engine.kept_places import UNANSWERED, look_for_places, may_have_places, note_holder
 from celeriac._core.engine.plain import DeliveryBatch, split_claim
 from celeriac._core.engine.pool_use import note_use
 from celeriac._core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
@@ -89,7 +90,9 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         job = _accept(state, part, release_at, now, out)
         if job is None or (part.delivery.message.properties and not should_try(state, job, now, out)):
             continue
-        if _is_limited(job):
+        if _is_resuming(state, job):
+            look_for_places(state, job, now, out)
+        elif _is_limited(job):
             limited.append(job)
         elif part.delivery.crashes:
             _queue_crashed(state, job, now)
@@ -111,8 +114,31 @@ def _is_limited(job: InFlightJob) -> bool:
     return limits is not None and (limits.is_paused or not job.is_only_compared)
 
 
+def _is_resuming(state: EngineState, job: InFlightJob) -> bool:
+    return may_have_places(job) and not job.is_only_compared and job.task.name not in state.limits.paused
+
+
+def on_places_found(state: EngineState, event: PlacesFound, now: Now, out: StepOutput) -> None:
+    """Queue a durable job for a slot if its task has kept its places, and otherwise for its limits."""
+    job = next((job for job in state.resuming if job.seq == event.seq), None)
+    if job is None or state.stopping:  # a renewal is answered too
+        return
+
+    state.resuming.remove(job)
+    if event.buckets is None:
+        out.items.append(SettleItem(job.receipt, UNANSWERED))
+    elif not event.buckets and _is_limited(job):
+        admit(state, [job], now, out)
+    else:
+        if event.buckets:
+            note_holder(state, job, event.buckets, now)
+        is_suspect = state.is_suspect(job, state.pool_of(job.task))
+        job.release_at = now.monotonic + ALONE_WAIT_S if is_suspect else _release_time(state, now)
+        state.backlog_of(job).appendleft(job)  # other calls wait for its places
+
+
 def _pools_with_work(state: EngineState, limited: list[InFlightJob]) -> list[PoolState]:
-    of_limited = {state.pool_of(job.task) for job in limited}
+    of_limited = {state.pool_of(job.task) for job in (*limited, *state.resuming)}
     return [pool for pool in state.pools.values() if pool.backlog or pool.suspects or pool in of_limited]
 
 

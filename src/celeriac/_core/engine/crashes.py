@@ -8,6 +8,7 @@ from math import inf
 from celeriac._core.engine.children import respawn_delay_s
 from celeriac._core.engine.effects import FinalState, LogMessage, OutcomeDropped, SettleItem
 from celeriac._core.engine.events import ChildDied, Now
+from celeriac._core.engine.kept_places import keep_if_repeated
 from celeriac._core.engine.pool_size import adjust_children, count_missing
 from celeriac._core.engine.settle import (
     ACK,
@@ -51,6 +52,7 @@ def on_died(state: EngineState, event: ChildDied, now: Now, out: StepOutput) -> 
     crashed, unstarted = _sort_out(child, event, out)
     is_blameless = child.killed or _died_of_interrupt(child, now)
     dispositions = [_crash(state, job, event.reason, now, out, is_blameless=is_blameless) for job in crashed]
+    keep_if_repeated(state, crashed, now, out)
     requeue_jobs(state, out, now, unstarted)
     _note_death(state, child, event, crashed, dispositions, now, out)
     if not state.stopping:

@@ -18,6 +18,7 @@ from msgspec import Struct
 
 from celeriac._core.engine.events import Arrival
 from celeriac._core.limits.buckets import Turn
+from celeriac._core.limits.kept_places import KeptPlaces
 from celeriac._core.limits.keys import Key
 from celeriac._core.model.message import Head, Message, Receipt, Settlement
 from celeriac._core.model.policy import InterruptKind, SharedLimit, TaskPolicy
@@ -152,6 +153,35 @@ class ReturnTurns(Struct, frozen=True, gc=False):
     turns: tuple[Turn, ...]
 
 
+class KeepPlaces(Struct, frozen=True, gc=False):
+    """Keep places under concurrency limits for a durable task, before any later effect is carried out."""
+
+    holder: str
+    places: KeptPlaces
+    is_new: bool
+    """Whether the places have been the node's so far."""
+
+
+class FindPlaces(Struct, frozen=True, gc=False):
+    """Look for the places that the task of a job has kept, and renew them. `PlacesFound` follows.
+
+    See `KeptPlaces` for `lane` and `due_at`.
+    """
+
+    seq: int
+    holder: str
+    lane: str
+    due_at: float
+
+
+class FreePlaces(Struct, frozen=True, gc=False):
+    """Free the places that a durable task has kept, if any, before any later effect is carried out."""
+
+    holder: str
+    only_of: str | None = None
+    """If set, they are freed only if this is their `KeptPlaces.interrupted`."""
+
+
 class SpawnChild(Struct, frozen=True, gc=False):
     """Start a child of a pool. `ChildReady` or `ChildDied` follows, however long its imports take."""
 
@@ -245,6 +275,9 @@ Effect = Union[
     RequestPermits,
     ReleasePermits,
     ReturnTurns,
+    KeepPlaces,
+    FindPlaces,
+    FreePlaces,
     SpawnChild,
     RunJobs,
     RecallJobs,

@@ -250,6 +250,8 @@ class BucketAnswer(Struct, frozen=True, gc=False):
     """When to ask again, or None if it allows further starts now."""
     due_at: float = -inf
     """When to ask again if a place is released before `retry_at`."""
+    holder_lanes: frozenset[str] = frozenset()
+    """The lanes in which durable tasks that have kept its places wait among other calls."""
 
 
 class PermitsAnswered(Struct, frozen=True, gc=False):
@@ -261,6 +263,14 @@ class PermitsAnswered(Struct, frozen=True, gc=False):
     """One start time, in POSIX seconds, for each permit that was granted."""
     rare_turns: tuple[Turn, ...] = ()
     """The turns that have to be given back if no job uses the last of the permits."""
+
+
+class PlacesFound(Struct, frozen=True, gc=False):
+    """The state store has answered a `FindPlaces`."""
+
+    seq: int
+    buckets: tuple[str, ...] | None
+    """The ids of the buckets in which the job's task has kept a place, or None if the request has failed."""
 
 
 class OverridesChanged(Struct, frozen=True, gc=False):
@@ -314,6 +324,7 @@ Event = Union[
     PausesChanged,
     PrefetchChanged,
     PermitsAnswered,
+    PlacesFound,
     OverridesChanged,
     ResizeRequested,
     StopRequested,

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from math import inf
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from celeriac._core.limits.buckets import Turn, bucket_id
 from celeriac._core.limits.definitions import NO_KEY, LimitCosts, LimitKeys, joint_digest
 from celeriac._core.limits.keys import Key
@@ -38,6 +40,14 @@ class Reopening(NamedTuple):
 
     at: float
     limiter: str
+
+
+class Holder(Struct):
+    """A job that has the places which its durable task has kept (`celeriac._core.engine.kept_places`)."""
+
+    message: Message
+    buckets: tuple[str, ...]
+    renew_at: float
 
 
 class Bucket:
@@ -89,6 +99,11 @@ class Bucket:
     def interval_s(self) -> float:
         """The time that the rate usually requires between two starts."""
         return self.limit.interval_s * max(_MEAN_COST_MIN, 1.0 if self.mean_cost is None else self.mean_cost)
+
+    def note_release(self) -> None:
+        """Ask again as soon as the rate allows it, because this node has freed a place."""
+        self.ask_at = min(self.ask_at, self.due_at)
+        self.has_released = True
 
     def reopen(self) -> None:
         """Forget when to ask, because the limit has changed."""
@@ -230,6 +245,8 @@ class LimitState:
         "defers_cheaply",
         "has_lanes",
         "has_new_skips",
+        "holder_lanes",
+        "holders",
         "is_active",
         "keys_of",
         "lane_of",
@@ -266,6 +283,8 @@ class LimitState:
         """The turns to give back if a job does not start with its permit, by the job's `seq`."""
         self.permits: dict[int, tuple[Bucket, ...]] = {}
         """The buckets in which a job holds a place, by its sequence number."""
+        self.holders: dict[int, Holder] = {}
+        """The jobs that have places of their own instead, by their sequence number."""
         self.paused = frozenset[str]()
         """The names of the paused tasks."""
         self.paused_arrivals = 0
@@ -280,6 +299,8 @@ class LimitState:
         self.has_lanes = False
         """Whether the broker has `lanes`. The following attributes are used only if it has."""
         self.skipped: set[str] = set()
+        self.holder_lanes: dict[str, frozenset[str]] = {}
+        """By bucket, its last `BucketAnswer.holder_lanes`. They stay open even if they are in `skipped`."""
         self.has_new_skips = False
         """Whether `skipped` has changed in this step."""
         self.refilling: set[Limiter] = set()
@@ -296,6 +317,13 @@ class LimitState:
         """The limiters that hold no job and stay skipped until fewer others wait for a bucket, the oldest first."""
         self.resume_at = -inf
         """The earliest time for reopening more of them, unless a permit is granted."""
+
+    def keep_open(self, bucket: str, lanes: frozenset[str]) -> None:
+        """Replace the `holder_lanes` of a bucket."""
+        if lanes != self.holder_lanes.pop(bucket, frozenset()):
+            self.has_new_skips = True
+        if lanes:
+            self.holder_lanes[bucket] = lanes
 
     def set_limits(self, limiter: Limiter, limits: TaskLimits) -> None:
         """Give a limiter its task's limits, and their buckets."""

@@ -36,6 +36,7 @@ from celeriac._core.engine.events import (
     PermitsAnswered,
     RateLimitChanged,
 )
+from celeriac._core.engine.kept_places import follow_holders, follow_resuming
 from celeriac._core.engine.limiter import Bucket, Limiter
 from celeriac._core.engine.pool_size import start_dormant_pool
 from celeriac._core.engine.reserve import child_for_reserve, expected_reserve, reserve_max
@@ -100,11 +101,23 @@ def apply_limits(state: EngineState, now: Now, out: StepOutput) -> None:
     for pool, count in kept_slots.items():
         pool.limited_ready += count + kept_prefetch[pool]
         pool.is_reserved = count > 0 and len(pool.backlog) > _idle_slots(pool) - count
-    if state.limits.has_lanes:
+    _finish_step(state, now, out)
+
+
+def _finish_step(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Look after kept places and lanes, and note whether the next step has to apply limits."""
+    limits = state.limits
+    if state.resuming:
+        follow_resuming(state, now, out)
+    if limits.holders:
+        follow_holders(state, _not_held(state, set(limits.holders)), now, out)
+    if limits.has_lanes:
         update_lanes(state, now, out)
-    state.limits.is_active = bool(state.limited or state.limits.permits or state.limits.skipped or state.first_calls)
-    if not state.limits.is_active:
-        state.limits.wake_at = inf  # a lane has reopened early, and no step would come here to remove its timer
+
+    has_jobs = state.limited or state.first_calls or state.resuming
+    limits.is_active = bool(has_jobs or limits.permits or limits.holders or limits.skipped)
+    if not limits.is_active:
+        limits.wake_at = inf  # a lane has reopened early, and no step would come here to remove its timer
 
 
 def _follow_first_calls(state: EngineState, now_s: float) -> None:
@@ -356,6 +369,7 @@ def on_permits(state: EngineState, event: PermitsAnswered, now: Now, out: StepOu
     for answer in event.buckets:
         bucket = state.limits.buckets.get(answer.id) or Bucket(answer.limit, NO_KEY)  # the task may have lost it since
         _note_answer(bucket, answer, now)
+        state.limits.keep_open(answer.id, answer.holder_lanes)
         if answer.limit.concurrency_max:
             counting_buckets.append(bucket)
     if not event.starts:
@@ -427,8 +441,7 @@ def _release_permits(state: EngineState, seqs: Iterable[int], out: StepOutput) -
 
 def _release_places(buckets: Sequence[Bucket], count: int, out: StepOutput) -> None:
     for bucket in buckets:
-        bucket.ask_at = min(bucket.ask_at, bucket.due_at)
-        bucket.has_released = True
+        bucket.note_release()
         out.effects.append(ReleasePermits(bucket.id, count))
 
 
@@ -458,6 +471,7 @@ def on_rate_limit(state: EngineState, event: RateLimitChanged, now: Now, out: St
     policy = _change_limits(state, old_policy, limits)
     backlog = state.pool_of(policy).backlog
     waiting_jobs = [job for job in backlog if job.task.name == event.task and not (job.is_failure_path or job.limiter)]
+    waiting_jobs = [job for job in waiting_jobs if job.seq not in state.limits.holders]
     if policy.limits is not None and waiting_jobs:
         for job in waiting_jobs:
             backlog.remove(job)

@@ -56,6 +56,7 @@ from celeriac._core.engine.interrupts import (
     stop_revoked,
     terminate,
 )
+from celeriac._core.engine.kept_places import keep_if_repeated, keep_or_free
 from celeriac._core.engine.pool_size import retire_spare, swap_with_spare
 from celeriac._core.engine.prefetch import least_time_s
 from celeriac._core.engine.settle import (
@@ -187,6 +188,7 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         out.effects.append(OutcomeDropped(job.head, was_stopped=was_stopped))
     elif was_stopped and job.final is not None and not job.is_failure_path:
         finish_interrupted(state, out, now, job, job.final)
+        keep_if_repeated(state, [job], now, out)
     elif isinstance(event.verdict, Release) and job.is_failure_path:
         settle_without_child(out, job, event.verdict.after_s)  # its failure handling cannot run now
     elif event.state == REVOKED and _was_cancelled_in_run(job, event):
@@ -201,7 +203,7 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         has_committed = job.task.is_atomic and _has_found_commit(job, event)
         if not has_committed and (job.verdict is not None or type(verdict) is Bury):
             verdict = final_verdict(job, verdict)
-        follow_ups = event.follow_ups
+        follow_ups = keep_or_free(state, job, event, out) if state.limits.is_active else event.follow_ups
         if job.cancel is not None and not job.task.is_durable:  # the waits of a clean-up keep their times
             follow_ups = _with_revoked_due(follow_ups, job.cancel, now)
         out.items.append(SettleItem(job.receipt, verdict, event.records, follow_ups, head=job.head))

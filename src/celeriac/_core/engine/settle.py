@@ -31,6 +31,7 @@ from msgspec.structs import replace
 
 from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
 from celeriac._core.engine.events import Arrival, Now
+from celeriac._core.engine.kept_places import free_at_end
 from celeriac._core.engine.state import (
     FAILURE_PATH_SHORT_WAIT_S,
     FAILURE_PATH_WAIT_S,
@@ -187,6 +188,8 @@ def schedule_failure_path(
     other tasks depend on that path. It waits for a child, and returns to the broker at shutdown or, if its next delivery
     would end the same way (`again`), after a timeout.
     """
+    free_at_end(state, job, final.unsent, out)
+
     failure_job = InFlightJob(
         state.take_seq(),
         job.arrival,

@@ -515,6 +515,7 @@ class EngineState:
         "refill_at",
         "refill_s",
         "rest_at",
+        "resuming",
         "shared_lanes",
         "skipped",
         "spawns",
@@ -549,11 +550,13 @@ class EngineState:
         """The pools that the node claims for, and when it last met a task for each (`celeriac._core.engine.pool_use`)."""
         self.limited: deque[InFlightJob] = deque()
         """The jobs that wait for their rate limit or concurrency limit."""
+        self.resuming: deque[InFlightJob] = deque()
+        """The durable jobs that wait to learn whether they have kept places (`celeriac._core.engine.kept_places`)."""
         self.first_calls: dict[Limiter, InFlightJob] = {}
         """The limited jobs that are prefetched like ordinary ones, until they are known to have started or left."""
         queues = (queue for pool in self.pools.values() for queue in (pool.backlog, pool.suspects))
-        self.backlogs = (*queues, self.limited)
-        """The backlog and the suspect queue of every pool, and the limited jobs."""
+        self.backlogs = (*queues, self.limited, self.resuming)
+        """The backlog and the suspect queue of every pool, the limited jobs, and the resuming ones."""
         self.limits = LimitState(policy.batch_max)
         self.children: dict[int, ChildState] = {}
         self.spawns: list[PendingSpawn] = []

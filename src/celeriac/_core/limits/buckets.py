@@ -62,7 +62,10 @@ class BucketRecord(Struct, frozen=True, omit_defaults=True):
     line: str = ""
     """The `Asker.line` that the latest start was granted to."""
     running: dict[str, int] = {}
-    """The number of places that each node holds. Runs count only while the bucket has a concurrency limit."""
+    """The number of places that each node holds, or each durable task that has kept one (`kept_places.py`).
+
+    Runs count only while the bucket has a concurrency limit.
+    """
     waiters: tuple[Waiter, ...] = ()
     minute: int = 0
     starts: int = 0

@@ -23,6 +23,8 @@ LIMIT = "limit:"
 UNKEYED_LIMIT = "limit::"
 """The start of the lane of limits without a key. Redis keeps such a backlog visible in the queue's list."""
 
+_KEPT = "places:kept"
+"""It has a colon, so that the name does not look like that of a key's lane."""
 _LABEL_CHARS_MAX = 40
 _NOT_IN_LABEL = re.compile(r"[^\w.,-]", re.ASCII)
 _SOURCE_CHARS = 16
@@ -71,6 +73,16 @@ def limit_lane(task: str, key: str) -> str:
 def pause_lane(task: str) -> str:
     """Return the lane in which a paused task without limits waits. Its suffix is short to fit `LANE_CHARS_MAX`."""
     return f"{limit_lane(task, '')}:p"
+
+
+def kept_lane(task: str) -> str:
+    """Return the lane of a durable task's continuations that have their places, and so wait for no limit."""
+    return _prefix(LIMIT, (task,)) + _KEPT
+
+
+def is_kept_lane(lane: str) -> bool:
+    """Return whether a lane is the `kept_lane` of a task."""
+    return lane.startswith(LIMIT) and lane.endswith(_KEPT)
 
 
 def lane_within(limit: str, source: str) -> str:

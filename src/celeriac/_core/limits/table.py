@@ -4,6 +4,7 @@
 |---|---|
 | ``limit:bucket:NAME:DIGEST`` | The `BucketRecord` of a limit, or of one of its keys. |
 | ``limit:node:ID`` | Exists while the node's lease lasts. Its places count only that long. |
+| ``limit:node:task:DIGEST`` | The same for a durable task that has kept its places. The value is a `KeptPlaces`. |
 | ``limit:overrides:SHARD:NAME`` | What operators have set, by digest. The shard is the digest's first two digits. That for all keys has an empty digest. |
 | ``limit:changes`` | The latest overrides that were changed and turns that came nearer, for the nodes whose tasks wait. |
 | ``paused-tasks`` | The names of the paused tasks. |
@@ -16,14 +17,16 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._core.limits.buckets import BucketRecord, at_interval, bucket_id
+from celeriac._core.limits.buckets import BucketRecord, at_interval, bucket_id, with_places
 from celeriac._core.limits.definitions import LIMIT_KEYS_HEADER, LimitKeys, limit_keys, rate_interval_s
+from celeriac._core.limits.kept_places import HOLDER_START, KEPT_S, KeptPlaces
 from celeriac._core.limits.keys import Key
 from celeriac._core.model.blobs import BLOB
 from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
@@ -97,6 +100,8 @@ class StoredBucket(Struct, frozen=True):
     """Whether it has an override of its own."""
     data: bytes | None
     """The stored form of the record, which a write must find unchanged."""
+    kept: tuple[KeptPlaces, ...] = ()
+    """The leases of the durable tasks that have kept a place in it. `read_buckets` does not read them."""
 
 
 def shown_key(limit: SharedLimit, key: Key) -> str:
@@ -156,7 +161,8 @@ class LimitTable:
         observed: list[StoredBucket] = []
         for bucket in buckets:
             running = {node: count for node, count in bucket.record.running.items() if node in live}
-            observed.append(replace(bucket, record=replace(bucket.record, running=running)))
+            kept = tuple(places for node in running if (places := live[node]) is not None)
+            observed.append(replace(bucket, record=replace(bucket.record, running=running), kept=kept))
         return observed
 
     def write_bucket(self, bucket: StoredBucket, record: BucketRecord) -> StoredBucket | None:
@@ -223,11 +229,53 @@ class LimitTable:
         """End a node's lease, which frees all its places."""
         self._kv.delete_many([_lease_key(node)])
 
-    def live_nodes(self, nodes: Iterable[str]) -> set[str]:
-        """Return those nodes that have a lease."""
+    def live_nodes(self, nodes: Iterable[str]) -> dict[str, KeptPlaces | None]:
+        """Return those nodes and holders that have a lease, each holder with its places."""
         names = list(nodes)
         leases = self._kv.get_many([_lease_key(node) for node in names]) if names else ()
-        return {node for node, lease in zip(names, leases, strict=True) if lease}
+        return {
+            node: _decode_places(lease) if node.startswith(HOLDER_START) else None
+            for node, lease in zip(names, leases, strict=True)
+            if lease
+        }
+
+    # Kept places
+
+    def keep_places(self, holder: str, places: KeptPlaces, *, is_new: bool) -> None:
+        """Begin a holder's lease again. With `is_new`, give it the places, which the caller must still occupy."""
+        self._kv.set(_lease_key(holder), _encode(places), KEPT_S)  # first, because a place without a lease is removed
+        if is_new:
+            self._set_places(holder, places.buckets, count=1)
+
+    def renew_places(self, holder: str, lane: str, due_at: float) -> tuple[str, ...]:
+        """Renew a holder's lease with these fields of `KeptPlaces`. Return the ids of its buckets, if it has any."""
+        (lease,) = self._kv.get_many([_lease_key(holder)])
+        if lease is None:
+            return ()
+
+        places = _decode_places(lease)
+        records = self._kv.get_many([_bucket_key(name) for name in places.buckets])
+        if not all(holder in _decode_record(data).running for data in records):  # a write of them was cut short
+            self.free_places([holder])
+            return ()
+
+        # A conflict means that another message of the task has just renewed or freed them.
+        renewed = replace(places, lane=lane, due_at=due_at)
+        self._kv.compare_and_set(_lease_key(holder), lease, _encode(renewed), KEPT_S)
+        return places.buckets
+
+    def free_places(self, holders: Iterable[str], only_of: str | None = None) -> None:
+        """Free the places that these holders have. With `only_of`, only if that is their `KeptPlaces.interrupted`."""
+        for holder, places in self.live_nodes(holders).items():
+            if places is not None and only_of in (None, places.interrupted):
+                self.end_lease(holder)
+                self._set_places(holder, places.buckets, count=0)
+
+    def _set_places(self, holder: str, buckets: Iterable[str], count: int) -> None:
+        change = partial(with_places, node=holder, count=count)
+        for name in buckets:
+            if not any(self.change_bucket(name, change) for _ in range(_CONFLICTS_MAX)):
+                raise BackendUnavailable(f"the bucket {name!r} changes too often to be written")
 
     # Overrides
 
@@ -327,6 +375,10 @@ def _decode(data: bytes | None, kind: type[T], empty: T) -> T:
 
 def _decode_record(data: bytes | None) -> BucketRecord:
     return _decode(data, BucketRecord, BucketRecord())
+
+
+def _decode_places(data: bytes) -> KeptPlaces:
+    return msgspec.json.decode(data, type=KeptPlaces)
 
 
 def _override_keys(name: str, digest: str) -> dict[str, str]:

@@ -19,6 +19,10 @@ stored continuation can be published with a new value."""
 COPY_BYTES = COPY_PROPERTY.encode("ascii")
 """Message properties without these bytes do not belong to a continuation."""
 
+PAUSE_PROPERTY = "celeriac_pause"
+"""Marks the continuation of a task with cluster-wide limits that has ended its run without waiting for anything."""
+PAUSE_BYTES = f'"{PAUSE_PROPERTY}"'.encode("ascii")
+
 SENT_PROPERTY = "celeriac_sent"
 """The property that tells a second call with the same id from a redelivery: the POSIX time of the call, a colon, and a
 random id. Only a sender that knows that the task is durable adds it."""

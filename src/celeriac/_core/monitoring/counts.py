@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from celeriac._core.limits.buckets import bucket_id, free_places, is_used_up
 from celeriac._core.limits.definitions import NO_KEY
-from celeriac._core.limits.lanes import FAIR, LIMIT, pause_lane
+from celeriac._core.limits.kept_places import lanes_of_holders
+from celeriac._core.limits.lanes import FAIR, LIMIT, is_kept_lane, pause_lane
 from celeriac._core.limits.table import LimitTable, StoredBucket, keys_of_message, known_pauses
 from celeriac._core.model.errors import BackendError, ImproperlyConfigured
 from celeriac._core.model.message import CountLimits, Depth, Message, PeekedMessage
@@ -319,6 +320,8 @@ class QueueCounter:
         policies = self._policies() if messages else {}
         paused = known_pauses(lambda _feature: self._store()) if messages else ()
         for message in messages:
+            if is_kept_lane(message.lane) and message.task not in paused:
+                continue
             policy = policies.get(message.task)
             limits = (None if policy is None else policy.limits) or TaskLimits()
             if message.task in paused or (is_paced and _has_worker_rate(message, limits)):
@@ -343,6 +346,7 @@ class _LimitGate:
     def __init__(self, buckets: Mapping[str, Sequence[StoredBucket]], paced: Collection[str], now: float) -> None:
         self._buckets = buckets
         self._paced = paced
+        self._now = now
         self._starts = {bucket.id: _starts_allowed(bucket, now) for each in buckets.values() for bucket in each}
 
     def admit(self, lane: LaneCount, first: PeekedMessage) -> _OpenLane:
@@ -353,6 +357,8 @@ class _LimitGate:
         count = int(min([1 if first.message.ordered else lane.due, *(self._starts[each.id] for each in buckets)]))
         for bucket in buckets:
             self._starts[bucket.id] -= count
+        if any(lane.name in lanes_of_holders(bucket.kept, self._now) for bucket in buckets):
+            count = max(1, count)  # an interrupted durable task has its place, and needs only a worker
         # A task was blocked at least until its limit granted the last start, and for the interval that followed.
         turns_at = [each.record.last_at + each.limit.interval_s for each in buckets if each.record.last_at]
         return _OpenLane(count, first, max(turns_at, default=0.0))

@@ -9,6 +9,7 @@ from functools import lru_cache
 from typing import Any
 
 from celeriac._core.model.canvas import NODES, as_signatures
+from celeriac._core.model.durable import PAUSE_PROPERTY
 from celeriac._core.model.errors import BrokerMisconfigured, NoEffectWarning, UnknownOption
 from celeriac._core.model.facts import BrokerFacts
 from celeriac._core.model.iso import parse_iso
@@ -229,6 +230,7 @@ def carried_properties(properties: Mapping[str, Any]) -> Mapping[str, Any]:
     """
     carried = {name: value for name, value in properties.items() if name in _CARRIED or name not in _KNOWN}
     carried.pop(UNFIT_PROPERTY, None)
+    carried.pop(PAUSE_PROPERTY, None)
     carried.pop(STREAMS_PROPERTY, None)
     return carried
 

@@ -16,7 +16,7 @@ from celeriac._client.lanes import with_retry_lane
 from celeriac._client.protocols import TaskLike
 from celeriac._core.limits.lanes import LANE_HEADER
 from celeriac._core.model.call import Call, RequestFields
-from celeriac._core.model.durable import COPY_PROPERTY, TICKET_HEADER
+from celeriac._core.model.durable import COPY_PROPERTY, PAUSE_PROPERTY, TICKET_HEADER
 from celeriac._core.model.hidden import ALL_HIDDEN, hides_all
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.message import Message
@@ -48,6 +48,14 @@ def as_continuation(call: Call, ticket: str) -> Call:
         call = replace(call, lane="", ordered=False)
     properties = {**call.properties, COPY_PROPERTY: new_id()}
     return replace(call, eta=None, expires=None, headers=headers, properties=properties)
+
+
+def as_pause(task: TaskLike, continuation: Call) -> Call:
+    """Return the continuation of a pause, marked so that it keeps the task's places under concurrency limits."""
+    limits = task._celeriac.policy.limits
+    if limits is None or not limits.shared:
+        return continuation
+    return replace(continuation, properties={**continuation.properties, PAUSE_PROPERTY: True})
 
 
 def delayed(continuation: Call, now: float, delay_s: float) -> Call:

@@ -60,7 +60,13 @@ from celeriac._core.runtime.event_loop import running_loop
 from celeriac._features.durable import rules
 from celeriac._features.durable.branches import Branch, Branches, EndOrder, Use, is_under_asyncio_timeout, running_step
 from celeriac._features.durable.child_workflows import Children
-from celeriac._features.durable.continuations import as_continuation, delayed, encode_continuation, next_run_of
+from celeriac._features.durable.continuations import (
+    as_continuation,
+    as_pause,
+    delayed,
+    encode_continuation,
+    next_run_of,
+)
 from celeriac._features.durable.drivers import ON_LOOP, Driver
 from celeriac._features.durable.errors import RecordedErrors
 from celeriac._features.durable.interruptions import RevocationWatcher
@@ -573,6 +579,8 @@ class DurableRun:
         children = suspension.children or Children()
         self.writer.use_store(partial(children.register_chords, task.app))
         call = as_continuation(next_run_of(task, amend_fields(self.fields, self.run.context)), new_id())
+        if suspension.kind == "pause":
+            call = as_pause(task, call)
         delay_s = self._write_wait(suspension, call, children)
         timer = encode_continuation(task, delayed(call, self.now(), delay_s))
         ending.messages = (timer, *children.messages)

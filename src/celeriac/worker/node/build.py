@@ -40,6 +40,7 @@ from celeriac.worker.node.committer import Committer
 from celeriac.worker.node.consumer import BrokerConsumer
 from celeriac.worker.node.context import NodeContext
 from celeriac.worker.node.failures import FailureTrimmer
+from celeriac.worker.node.kept_places import KeptPlaceService
 from celeriac.worker.node.keys import configure_limits
 from celeriac.worker.node.lookahead import Lookahead
 from celeriac.worker.node.loop import Node, NodeServices
@@ -231,10 +232,11 @@ def _assemble(
     permits = PermitService(
         app._celeriac.make_state_store, config.lease_s, context.clock, post, is_stopping=lambda: context.state.stopping
     )
+    kept_places = KeptPlaceService(app._celeriac.make_state_store, post)
     overlaps = OverlapRenewer(context.state, app._celeriac.make_state_store)
     reporter = _make_reporter(context)
     renewer = _make_renewer(context, host, trimmer, reporter)
-    services = NodeServices(consumer, refusals, renewer, reporter, permits, overlaps, control, pauses)
+    services = NodeServices(consumer, refusals, renewer, reporter, permits, kept_places, overlaps, control, pauses)
     node = Node(context, services, observers, host.on_pools_ready)
 
     if probes is not None:

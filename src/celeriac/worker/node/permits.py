@@ -22,6 +22,7 @@ from celeriac._core.engine.events import BucketAnswer, OverridesChanged, Permits
 from celeriac._core.limits import buckets as rules
 from celeriac._core.limits.buckets import Asker, BucketRecord, Turn, bucket_id
 from celeriac._core.limits.definitions import check_same_definitions
+from celeriac._core.limits.kept_places import lanes_of_holders
 from celeriac._core.limits.table import RECENT_KEYS_MAX, LimitTable, StoredBucket, shown_key
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.errors import ImproperlyConfigured
@@ -110,7 +111,8 @@ class PermitStore:
         if any(bucket.limit.concurrency_max for bucket in stored):
             self._renew()
         limits = [bucket.limit for bucket in stored]
-        before = [self._current_record(bucket, request) for bucket in stored]
+        current = {bucket.id: self._current_bucket(bucket, request) for bucket in stored}
+        before = [current[bucket.id].record for bucket in stored]
         asker = Asker(
             node=self._node,
             line=f"{request.queue}:{request.limiter}",
@@ -143,7 +145,11 @@ class PermitStore:
             else:
                 self._gather_until.pop(bucket.id, None)
             answer = BucketAnswer(
-                bucket.id, bucket.limit, has_refused, due_at=rules.due_at(bucket.limit, record, asker)
+                bucket.id,
+                bucket.limit,
+                has_refused,
+                due_at=rules.due_at(bucket.limit, record, asker),
+                holder_lanes=lanes_of_holders(current[bucket.id].kept, asker.now),
             )
             if not rules.allowed(bucket.limit, record, asker):
                 waited_s = bucket_request.waited_s if has_refused else 0.0
@@ -152,16 +158,18 @@ class PermitStore:
         rare_turns = _rare_turns(bucket_requests, decision.records) if decision.starts else ()
         return PermitsAnswered(request.limiter, tuple(answers), decision.starts, rare_turns)
 
-    def _current_record(self, bucket: StoredBucket, request: RequestPermits) -> BucketRecord:
-        """Return a record with this node's places as they are now and, if places are short, without dead nodes."""
+    def _current_bucket(self, bucket: StoredBucket, request: RequestPermits) -> StoredBucket:
+        """Return a bucket with this node's places as they are now and, if places are short, without dead nodes."""
         record = rules.with_places(bucket.record, self._node, self._places[bucket.id])
         other_nodes = record.running.keys() - {self._node}
         is_short = rules.free_places(bucket.limit, record) < request.count + len(record.waiters)
         if other_nodes and (is_short or self._should_check_nodes(bucket.id, request)):
-            dead = other_nodes - self._table.live_nodes(other_nodes)
+            live = self._table.live_nodes(other_nodes)
+            bucket = replace(bucket, kept=tuple(places for places in live.values() if places is not None))
+            dead = other_nodes - live.keys()
             for node in dead if self._leases_may_end() else ():
                 record = rules.with_places(record, node, 0)
-        return record
+        return replace(bucket, record=record)
 
     def _should_check_nodes(self, bucket: str, request: RequestPermits) -> bool:
         """Return whether to look for dead nodes although places are free. Theirs would prevent a reserve for ever."""

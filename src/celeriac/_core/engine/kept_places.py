@@ -1,0 +1,173 @@
+"""When a durable task keeps its places under concurrency limits, and when it gives them up.
+
+A durable task gives up its places only where it waits or ends. If its run *pauses* (it ends by itself, to go on at
+once in a new message), or is interrupted and will be repeated, the places pass from the node to the task
+(`celeriac._core.limits.kept_places`). That is written before the message returns to the broker.
+
+When such a message arrives, its job waits in `EngineState.resuming` while the node looks for the places. If they are
+there, it runs like a job without limits, and the node renews them. Otherwise it waits for its limits like any other.
+
+The calls that wait for those places must not hide the message:
+
+- On a broker without lanes they are deferred, so every message reaches a node.
+- With lanes, the continuation of a pause goes to a lane that no node skips.
+- An interrupted message has to stay in its lane, because a move would erase its count of crashes. The state store names
+  that lane to the nodes that it refuses. They then keep the lane open, and defer the other calls in it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from celeriac._core.engine.effects import FindPlaces, FreePlaces, KeepPlaces, SettleItem
+from celeriac._core.engine.events import JobFinished, Now
+from celeriac._core.engine.limiter import Holder
+from celeriac._core.engine.state import EPSILON_S, EngineState, InFlightJob, StepOutput
+from celeriac._core.limits.kept_places import KEPT_S, KeptPlaces, holder_of, stamp_of
+from celeriac._core.limits.lanes import LIMIT, is_kept_lane, kept_lane
+from celeriac._core.model.attempts import Cause
+from celeriac._core.model.durable import PAUSE_BYTES
+from celeriac._core.model.message import Message, Release, history_of
+from celeriac._core.model.states import SKIPPED
+
+UNANSWERED = Release(2.0)
+"""The verdict for a job if the state store does not say whether it has places."""
+_ANSWER_WAIT_S = 10.0
+_SLOT_KEPT_S = 1.0
+"""For this part of the wait, the node claims no other message for the job's slot."""
+_RENEW_S = KEPT_S / 60
+_RENEW_IN_LANE_S = 5.0
+"""For a message from a lane of waiting calls. After twice this time without a renewal, nodes look for it there."""
+
+
+def may_have_places(job: InFlightJob) -> bool:
+    """Return whether a job follows a pause or an interruption, at which its task may have kept places."""
+    delivery = job.arrival.delivery
+    if PAUSE_BYTES in delivery.message.properties:
+        return True
+    return _can_keep_places(job) and bool(delivery.crashes or history_of(delivery))
+
+
+def _can_keep_places(job: InFlightJob) -> bool:
+    limits = job.task.limits
+    return job.task.is_durable and limits is not None and bool(limits.shared)
+
+
+def look_for_places(state: EngineState, job: InFlightJob, now: Now, out: StepOutput) -> None:
+    """Hold a job until the state store has said whether its task has kept places."""
+    job.held_at = now.monotonic
+    job.release_at = now.monotonic + _ANSWER_WAIT_S
+    state.resuming.append(job)
+    state.limits.is_active = True
+    out.effects.append(_find(job.seq, job.arrival.delivery.message, now))
+
+
+def note_holder(state: EngineState, job: InFlightJob, buckets: tuple[str, ...], now: Now) -> None:
+    """Record that a job runs in the places that its task has kept."""
+    message = job.arrival.delivery.message
+    state.limits.holders[job.seq] = Holder(message, buckets, renew_at=now.monotonic + _renew_s(message))
+    for bucket in buckets:
+        state.limits.keep_open(bucket, frozenset())
+
+
+def follow_holders(state: EngineState, gone_seqs: set[int], now: Now, out: StepOutput) -> None:
+    """Forget the holders whose jobs have left the node, and renew the places of the others."""
+    limits = state.limits
+    for seq in gone_seqs:
+        del limits.holders[seq]
+
+    for seq, holder in limits.holders.items():
+        if holder.renew_at <= now.monotonic + EPSILON_S:
+            holder.renew_at = now.monotonic + _renew_s(holder.message)
+            out.effects.append(_find(seq, holder.message, now))
+        limits.wake_at = min(limits.wake_at, holder.renew_at)
+
+
+def follow_resuming(state: EngineState, now: Now, out: StepOutput) -> None:
+    """Leave room for the jobs that wait for an answer, and hand back those that cannot wait any longer."""
+    now_s = now.monotonic + EPSILON_S
+    for job in list(state.resuming):
+        slot_kept_until = job.held_at + _SLOT_KEPT_S
+        if state.stopping or job.release_at <= now_s:
+            state.resuming.remove(job)
+            out.items.append(SettleItem(job.receipt, Release() if state.stopping else UNANSWERED))
+        elif now_s < slot_kept_until:
+            state.pool_of(job.task).limited_ready += 1
+            state.limits.wake_at = min(state.limits.wake_at, slot_kept_until)
+
+
+def keep_or_free(state: EngineState, job: InFlightJob, event: JobFinished, out: StepOutput) -> tuple[Message, ...]:
+    """Keep or free the places of a job that a child has finished, and return its follow-ups."""
+    buckets = _buckets_of(state, job)
+    if not buckets:
+        return event.follow_ups
+
+    pause = next((each for each in event.follow_ups if each.id == job.head.id and PAUSE_BYTES in each.properties), None)
+    if pause is not None:
+        out.effects.append(KeepPlaces(holder_of(pause), KeptPlaces(buckets), is_new=job.seq in state.limits.permits))
+        moved = replace(pause, lane=kept_lane(pause.task)) if state.limits.has_lanes else pause
+        return tuple(moved if each is pause else each for each in event.follow_ups)
+
+    # A task that has asked for the requeue is retrying, which is a wait.
+    is_postponed = isinstance(event.verdict, Release) and event.verdict.cause is not Cause.REQUEUED
+    if job.seq in state.limits.holders and not is_postponed:
+        # Another message carries the task on. It needs the places, unless they were kept for this one.
+        is_spent = event.state == SKIPPED and not event.follow_ups
+        _free(state, job, out, only_of=stamp_of(job.arrival.delivery.message) if is_spent else None)
+    return event.follow_ups
+
+
+def keep_if_repeated(state: EngineState, interrupted: Sequence[InFlightJob], now: Now, out: StepOutput) -> None:
+    """Keep the places of those interrupted durable jobs that this step returns to their queues."""
+    jobs = {job.arrival.delivery.receipt: job for job in interrupted if _buckets_of(state, job)}
+    for item in out.items if jobs else ():
+        if item.receipt is None or item.receipt not in jobs or not isinstance(item.verdict, Release):
+            continue
+
+        job = jobs[item.receipt]
+        message = job.arrival.delivery.message
+        places = KeptPlaces(
+            _buckets_of(state, job),
+            lane=_lane_with_waiters(message),
+            due_at=now.wall + item.verdict.after_s,
+            interrupted=stamp_of(message),
+        )
+        out.effects.append(KeepPlaces(holder_of(message), places, is_new=job.seq in state.limits.permits))
+
+
+def free_at_end(state: EngineState, job: InFlightJob, unsent: Sequence[Message], out: StepOutput) -> None:
+    """Free the places of a task that the node ends. `unsent` are its follow-ups that the broker has refused."""
+    if may_have_places(job) or (unsent and _can_keep_places(job)):
+        _free(state, job, out, only_of=None)
+
+
+def _free(state: EngineState, job: InFlightJob, out: StepOutput, only_of: str | None) -> None:
+    out.effects.append(FreePlaces(holder_of(job.arrival.delivery.message), only_of))
+    for name in _buckets_of(state, job):
+        if bucket := state.limits.buckets.get(name):
+            bucket.note_release()
+
+
+def _buckets_of(state: EngineState, job: InFlightJob) -> tuple[str, ...]:
+    """Return the ids of the buckets in which a durable job has a place, its own or the node's."""
+    if holder := state.limits.holders.get(job.seq):
+        return holder.buckets
+    if not job.task.is_durable:
+        return ()
+    return tuple(bucket.id for bucket in state.limits.permits.get(job.seq, ()))
+
+
+def _find(seq: int, message: Message, now: Now) -> FindPlaces:
+    return FindPlaces(seq, holder_of(message), _lane_with_waiters(message), due_at=now.wall + 2 * _RENEW_IN_LANE_S)
+
+
+def _renew_s(message: Message) -> float:
+    return _RENEW_IN_LANE_S if _lane_with_waiters(message) else _RENEW_S
+
+
+def _lane_with_waiters(message: Message) -> str:
+    """Return the lane of a message if nodes may skip that lane, and otherwise an empty string."""
+    is_of_limit = message.lane.startswith(LIMIT) and not is_kept_lane(message.lane)
+    return message.lane if is_of_limit or message.ordered else ""

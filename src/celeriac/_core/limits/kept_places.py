@@ -1,0 +1,58 @@
+"""The places that a durable task keeps under its concurrency limits while it is between two runs.
+
+A place usually belongs to a node, and ends with the run. A durable task, however, also ends a run where its code does
+not wait, for example because its worker is stopping. If another call took the place then, it would run between two
+steps that rely on the limit as a lock.
+
+The task therefore becomes the *holder* of its places. It appears in `BucketRecord.running` as a node does, and has a
+lease of its own, whose value is a `KeptPlaces`. Any message of the task may then run without a permit, because the
+journal lets only one of them call the body. `_core/engine/kept_places.py` decides when places are kept and freed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+import msgspec
+from msgspec import Struct
+
+from celeriac._core.limits.keys import digest_of
+from celeriac._core.model.durable import COPY_PROPERTY, SENT_PROPERTY
+from celeriac._core.model.message import Message
+
+KEPT_S = 3600.0
+"""The lease of a holder. It has to outlast a deploy and a backlog, and is also how long a lost message blocks a key."""
+HOLDER_START = "task:"
+"""Tells the name of a holder from that of a node."""
+
+
+class KeptPlaces(Struct, frozen=True, omit_defaults=True):
+    """The places of one holder, and what nodes need to know about its message."""
+
+    buckets: tuple[str, ...]
+    """The ids of the buckets, in each of which it has one place."""
+    lane: str = ""
+    """The lane of its message, if calls that wait for a place may be in front of it there."""
+    due_at: float = 0.0
+    """The POSIX time from which the message is expected to wait in that lane. A node that has it postpones this."""
+    interrupted: str | None = None
+    """The `stamp_of` the message whose run was interrupted, or None if the task has paused."""
+
+
+def lanes_of_holders(leases: Iterable[KeptPlaces], now: float) -> frozenset[str]:
+    """Return the lanes in which the messages of these holders wait now, among calls that wait for a place."""
+    return frozenset(places.lane for places in leases if places.lane and places.due_at <= now)
+
+
+def holder_of(message: Message) -> str:
+    """Return the name under which the task of a message keeps places."""
+    return HOLDER_START + digest_of([message.task, message.id])
+
+
+def stamp_of(message: Message) -> str:
+    """Return what tells a message from the others of its durable task."""
+    with suppress(msgspec.MsgspecError, ValueError, RecursionError):  # the child reports malformed properties
+        properties = msgspec.json.decode(message.properties, type=dict[str, object])
+        return str(properties.get(COPY_PROPERTY) or properties.get(SENT_PROPERTY, ""))
+    return ""

@@ -1,0 +1,140 @@
+"""A node's requests for the places that durable tasks keep between two runs (`_core/engine/kept_places.py`).
+
+The next run of a task may begin on another node as soon as its message is committed, and must find the places as this
+run has left them. The node's loop therefore waits for each change, though only for a bounded time. The requests have
+their own thread, because behind those for permits they could wait for longer than that.
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+from celeriac._core.engine.effects import FindPlaces, FreePlaces, KeepPlaces
+from celeriac._core.engine.events import PlacesFound
+from celeriac._core.limits.table import LimitTable
+from celeriac._core.logs.errors import log_server_error
+from celeriac._core.model.errors import ImproperlyConfigured
+from celeriac._core.model.ports import StateBackend
+from celeriac._core.runtime.throttle import LogOnce
+
+_WRITE_WAIT_S = 5.0
+_RETRY_S = 0.5
+_JOIN_S = 1.0
+
+PlacesEffect = FindPlaces | KeepPlaces | FreePlaces
+
+
+def carry_out(table: LimitTable, effect: PlacesEffect) -> list[PlacesFound]:
+    """Make the requests of an effect, and return the events that answer it. Raises the errors of `AtomicKvStore`."""
+    if isinstance(effect, FindPlaces):
+        return [PlacesFound(effect.seq, table.renew_places(effect.holder, effect.lane, effect.due_at))]
+
+    if isinstance(effect, FreePlaces):
+        table.free_places([effect.holder], effect.only_of)
+    else:
+        table.keep_places(effect.holder, effect.places, is_new=effect.is_new)
+    return []
+
+
+class _Request(NamedTuple):
+    effect: PlacesEffect
+    done: threading.Event
+
+
+class KeptPlaceService:
+    """The thread that keeps, finds and frees the places of durable tasks. It starts with the first request.
+
+    Args:
+        make_store: Returns a new, unopened state store.
+        post: Passes an event to the node. It is called on the thread.
+    """
+
+    def __init__(self, make_store: Callable[[str], StateBackend], post: Callable[[PlacesFound], object]) -> None:
+        self._make_store = make_store
+        self._post = post
+        self._report = LogOnce(log_server_error)
+        self._requests: queue.SimpleQueue[_Request | None] = queue.SimpleQueue()
+        self._thread: threading.Thread | None = None
+        self._store: StateBackend | None = None
+        self._overdue: _Request | None = None
+        """The last request for which the loop has waited in vain. It waits for no other until that is done."""
+        self._unfreed: dict[str, FreePlaces] = {}
+        """The places that could not be freed yet, by holder. Only the thread uses this."""
+
+    def submit(self, effect: PlacesEffect) -> None:
+        """Queue an effect, and wait for it if it is a change. Every `FindPlaces` is answered with `PlacesFound`."""
+        request = self._queue(effect)
+        if isinstance(effect, FindPlaces):
+            return
+
+        if self._overdue is None or self._overdue.done.is_set():
+            self._overdue = None if request.done.wait(_WRITE_WAIT_S) else request
+
+        # The task may come back before its places are written, and would then wait for them like any other call.
+        if self._overdue is not None and isinstance(effect, KeepPlaces) and effect.is_new:
+            self._overdue = self._queue(FreePlaces(effect.holder))
+
+    def close(self) -> None:
+        """Stop the thread."""
+        if self._thread is not None:
+            self._requests.put(None)
+            self._thread.join(_JOIN_S)
+
+    def _queue(self, effect: PlacesEffect) -> _Request:
+        request = _Request(effect, threading.Event())
+        self._requests.put(request)
+        if self._thread is None:
+            self._thread = threading.Thread(target=self._run, name="kept-places", daemon=True)
+            self._thread.start()
+        return request
+
+    def _run(self) -> None:
+        while True:
+            with suppress(queue.Empty):
+                request = self._requests.get(timeout=_RETRY_S if self._unfreed else None)
+                if request is None:
+                    break
+                self._try(request.effect)
+                request.done.set()
+
+            for effect in list(self._unfreed.values()):
+                if not (self._requests.empty() and self._try(effect)):
+                    break
+
+        if self._store is not None:
+            self._store.close()
+
+    def _try(self, effect: PlacesEffect) -> bool:
+        """Carry out an effect, and return whether the store has answered."""
+        try:
+            events = self._carry_out(effect)
+        except Exception as exc:  # noqa: BLE001 - without this thread, paused tasks would wait forever
+            self._report(
+                "places_unavailable", f"durable tasks may lose their places, because the state store fails: {exc}"
+            )
+            if isinstance(effect, FindPlaces):
+                self._post(PlacesFound(effect.seq, buckets=None))
+            elif isinstance(effect, FreePlaces):
+                self._unfreed[effect.holder] = effect
+            return False
+
+        self._report.clear("places_unavailable")
+        if not isinstance(effect, FindPlaces):
+            self._unfreed.pop(effect.holder, None)
+        for event in events:
+            self._post(event)
+        return True
+
+    def _carry_out(self, effect: PlacesEffect) -> list[PlacesFound]:
+        if self._store is None:
+            try:
+                self._store = self._make_store("a cluster-wide limit")
+            except ImproperlyConfigured:  # without a state store, no task has places
+                return [PlacesFound(effect.seq, buckets=())] if isinstance(effect, FindPlaces) else []
+
+        self._store.open()
+        return carry_out(LimitTable(self._store.kv), effect)
