@@ -6,7 +6,7 @@ import signal
 import time
 from pathlib import Path
 
-from celeriac import Celeriac, durable, group
+from celeriac import Celeriac, Limit, durable, group
 from celeriac.exceptions import SoftTimeLimitExceeded
 
 app = Celeriac("durable_jobs")
@@ -196,3 +196,27 @@ def subscription(self, file, first_month=0):
         durable.step("close", note, file, "close")
         raise
     return self.replace(subscription.s(file, first_month + 3))
+
+
+def hold_until_stopped(task, file):
+    """End when the worker is stopping or, for the file `outlasts`, only when the next worker repeats the step."""
+    note(file, "holds")
+    if is_first(f"{file}.held"):
+        while file == "outlasts" or not task.request.is_stopping:
+            time.sleep(0.01)
+
+
+def die_twice(file):
+    gate(file)
+    if is_first(f"{file}.died") or is_first(f"{file}.died again"):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task(bind=True, durable=True, limits=[Limit("account", max_concurrency=1, by="account")])
+def deposit(self, account, trouble=None):
+    durable.step("read", note, account, "read")
+    if trouble == "dies":
+        durable.step("trouble", die_twice, trouble)
+    elif trouble:
+        durable.step("trouble", hold_until_stopped, self, trouble)
+    durable.step("write", note, account, "write")

@@ -19,8 +19,8 @@ The other messages are examined one by one, and these do not run:
 
 If a task ends here and its hooks or other tasks depend on that, the engine queues its *failure path*: a job in which a
 child records the state without running the body (`celeriac._core.engine.settle`). A job with a rate limit or a
-concurrency limit goes to `celeriac._core.engine.admission` instead of the backlog. A node that is stopping returns all
-messages to the broker.
+concurrency limit goes to `celeriac._core.engine.admission` instead of the backlog, unless its durable task has kept its
+places (`celeriac._core.engine.kept_places`). A node that is stopping returns all messages to the broker.
 
 This module also tracks which share of the recent jobs must wait for an idle slot, as at-most-once jobs do.
 `celeriac._core.engine.demand` requests fewer messages if that share is large.

@@ -29,8 +29,8 @@ The modules of the engine use these terms:
 - A *suspect* job may have crashed a process that ran several jobs, and must now run alone (`EngineState.is_suspect`).
 
 Each job is always in exactly one location: in a child, in the backlog or among the suspects of its pool, or in the line
-of limited jobs. The only other location is `EngineState.confirming`. It lists the jobs that wait for a confirmation
-from the broker, and keeps such a job if the child that has reserved a slot for it is gone.
+of limited or resuming jobs. The only other location is `EngineState.confirming`. It lists the jobs that wait for a
+confirmation from the broker, and keeps such a job if the child that has reserved a slot for it is gone.
 """
 
 from __future__ import annotations

@@ -25,6 +25,9 @@ decides what a bucket allows, and `table.py` stores it.
 For short jobs under a concurrency limit, the requests for each permit would cost more than the job. The node therefore
 takes the places of several jobs at once, and prefetches those jobs (`_core/engine/reserve.py`).
 
+A durable task keeps its places from one run to the next, unless it waits in between (`kept_places.py`,
+`_core/engine/kept_places.py` and `worker/node/kept_places.py`).
+
 Three other parties use a bucket:
 
 - An operator changes a limit through `operations/limits.py`.

@@ -53,6 +53,7 @@ Messages carry these marks:
 | ``celeriac_sent`` | Property | The time of sending and a random id, which tell a second call from a redelivery. |
 | ``celeriac_durable`` | Header | The *ticket* of a continuation, which names the wait that it may end. |
 | ``celeriac_copy`` | Property | The *copy id*, which tells apart the timer and the wakeups of one wait. |
+| ``celeriac_pause`` | Property | The run has ended without a wait, so the task keeps its places under limits. |
 | ``celeriac_caller`` | Header | The `Caller` to which the built-in task ``celery.notify`` passes an outcome. |
 
 Modules
@@ -142,6 +143,7 @@ Running:
 - The engine leaves it to a child to end a revoked or expired task, which may have begun and may have to clean up
   (`_core/engine/arrivals.py`, `_core/engine/settle.py`, `_core/engine/running.py`, `_core/engine/limits.py` and
   `_core/engine/unfit.py`).
+- `_core/engine/kept_places.py` keeps the task's places under concurrency limits until it waits or ends.
 - `worker/node/loop.py` tells the child whether waits may stay, and keeps a failed task as a dead letter on a broker
   that keeps no failures. `worker/node/permits.py` and `worker/node/startup.py` check the state store at the start.
 - `worker/control/handlers.py` writes a revocation that arrives by remote control to the journals.

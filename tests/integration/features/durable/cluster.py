@@ -21,6 +21,8 @@ def cluster(store, tmp_path, monkeypatch, request):
     if store in ("redis", "rabbit"):
         broker, backend = request.getfixturevalue(f"{store}_url"), request.getfixturevalue("redis_url")
         monkeypatch.setenv("STATE_BACKEND", backend)
+    elif store == "filesystem":
+        broker, backend = f"filesystem://{tmp_path}/queues", new_url(request, "sqlite", tmp_path)
     else:
         broker = backend = new_url(request, store, tmp_path)
     monkeypatch.setenv("CELERY_BROKER_URL", broker)

@@ -1,0 +1,253 @@
+"""Under a concurrency limit, a durable task gives up its place only where it waits."""
+
+from contextlib import suppress
+from itertools import accumulate
+
+import pytest
+
+from celeriac import Limit, durable
+from celeriac.exceptions import Reject
+from celeriac.testing import Sandbox
+
+TIME_LIMIT_S = 4
+HOUR_S = 3600
+LOCK = Limit("lock", max_concurrency=1, by="account")
+LIMITS = {
+    "own": {"max_concurrency": 1},
+    "keyed": {"max_concurrency": 1, "limit_by": "account"},
+    "named": {"limits": [LOCK]},
+    "several": {"limits": [Limit("bank", max_concurrency=3), LOCK]},
+    "two places": {"max_concurrency": 2},
+    "shared rate": {"limits": [Limit("bank", rate="10/m", max_concurrency=1)]},
+    "worker's rate": {"max_concurrency": 1, "rate_limit": "10/m"},
+    "fair": {"limits": [LOCK], "fair_by": "account"},
+}
+
+
+@pytest.fixture
+def sandbox(app):
+    app.conf.task_time_limit = TIME_LIMIT_S
+    with Sandbox(app) as opened:
+        yield opened
+
+
+@pytest.fixture
+def pause(sandbox):
+    """A function for the body, after which the task is in a new run. It calls `during` in the old one."""
+
+    def pause(during=lambda: None):
+        def work():
+            sandbox.advance(TIME_LIMIT_S * 0.6)
+            during()
+
+        durable.step("long", work)
+        durable.step("next", int)
+
+    return pause
+
+
+@pytest.fixture
+def other(app, did):
+    return app.task(name="other", limits=[LOCK])(lambda account: did("other"))
+
+
+def places_in_use(app):
+    return app.operations.limits.use("lock", "a").running
+
+
+@pytest.mark.parametrize("limits", LIMITS)
+@pytest.mark.parametrize("cause", ["time limit", "crashes"])
+def test_no_call_runs_between_the_steps_of_another(app, sandbox, did, pause, limits, cause):
+    @app.task(durable=True, **LIMITS[limits])
+    def deposit(account):
+        durable.step("read", did, +1)
+        if cause == "time limit":
+            pause()
+            pause()
+        durable.step("check", int)
+        durable.step("write", did, -1)
+
+    if cause == "crashes":  # the second one delays the message
+        sandbox.crash_at("before_record", step="check", times=2, after=1)
+    results = [deposit.delay("a") for _ in range(5)]
+    for result in results:
+        result.get(timeout=60)
+
+    assert "SUSPENDED" in {run.state for run in sandbox.ran}
+    assert max(accumulate(did)) <= LIMITS[limits].get("max_concurrency", 1)
+    assert not any(use.running for limit in app.operations.limits.list() for use in (limit.use, *limit.keys))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("after", [0, 1, 2])
+@pytest.mark.parametrize("point", ["before_body", "after_body", "before_commit", "after_commit"])
+def test_a_crash_beside_a_pause_leaves_no_place_behind(app, sandbox, pause, point, after):
+    @app.task(durable=True, limits=[LOCK])
+    def deposit(account):
+        pause()
+        durable.sleep("rest", 1)
+
+    sandbox.crash_at(point, after=after)
+    for result in [deposit.delay("a") for _ in range(3)]:
+        result.get(timeout=120)
+
+    assert places_in_use(app) == 0
+
+
+@pytest.mark.parametrize("wait", ["sleep", "wait_for", "call", "retry", "rate", "requeue"])
+def test_a_wait_after_a_pause_gives_up_the_place(app, sandbox, did, pause, other, wait):
+    member = app.task(name="member")(lambda: None)
+    paced = durable.Step("ask", limits=[Limit("pace", rate="6/m")])
+
+    def fail_at_first(error):
+        if "other" not in did:
+            raise error
+
+    retried = durable.Step("ask", autoretry_for=(KeyError,))
+    waits = {
+        "sleep": lambda: durable.sleep("rest", 10),
+        "wait_for": lambda: durable.wait_for("go", timeout=10),
+        "call": lambda: durable.call("member", member.s().set(countdown=10)),
+        "retry": lambda: durable.step(retried, fail_at_first, KeyError()),
+        "rate": lambda: [durable.step(paced, int) for _ in range(2)],
+        "requeue": lambda: fail_at_first(Reject(requeue=True)),
+    }
+
+    @app.task(durable=True, limits=[LOCK])
+    def deposit(account):
+        pause(lambda: other.delay("a"))
+        durable.step("before", did, "before")
+        with suppress(durable.WaitTimeout):
+            waits[wait]()
+        durable.step("after", did, "after")
+
+    deposit.delay("a").get(timeout=300)
+
+    assert did == ["before", "other", "after"]
+
+
+@pytest.mark.parametrize("end", ["error", "time limit", "crash limit", "replace"])
+def test_each_end_after_a_pause_frees_the_place(app, sandbox, did, pause, other, end):
+    @app.task(bind=True, durable=True, limits=[LOCK])
+    def deposit(self, account):
+        pause()
+        if end == "replace":
+            self.replace(other.si("a"))
+        ends = {"error": lambda: 1 / 0, "time limit": lambda: sandbox.advance(10), "crash limit": sandbox.kill}
+        durable.step("end", ends[end])
+
+    result = deposit.delay("a")
+    result.get(timeout=60, propagate=False)
+
+    assert result.state == ("SUCCESS" if end == "replace" else "FAILURE")
+    assert places_in_use(app) == 0
+
+
+def test_a_retried_failure_waits_for_a_place_again(app, sandbox, did, pause):
+    @app.task(durable=True, limits=[LOCK])
+    def deposit(account, name):
+        pause(lambda: did and app.operations.failures.retry(first.id))
+        if name == "second":
+            pause()
+        durable.step("write", did, name, None if did else KeyError())
+
+    first = deposit.delay("a", "first")
+    first.get(propagate=False)
+    deposit.delay("a", "second").get(timeout=60)
+    sandbox.advance(10)
+
+    assert did == ["first", "second", "first"]
+
+
+def test_a_pause_takes_no_turn_of_the_rate_and_keeps_the_fair_key(app, sandbox, did, pause):
+    @app.task(bind=True, durable=True, limits=[Limit("bank", rate="1/m", max_concurrency=1)])
+    def deposit(self):
+        pause()
+        durable.step("write", did, "write")
+        durable.sleep("rest", 100)
+        return self.request.fields.lane
+
+    result = deposit.apply_async(fair_key="a")
+    sandbox.advance(10)
+
+    assert did == ["write"]
+    assert result.get(timeout=200).startswith("fair:")
+
+
+def test_a_continuation_passes_a_backlog(app, sandbox, did, pause):
+    filler = app.task(name="filler")(lambda: did("filler"))
+
+    @app.task(durable=True, max_concurrency=1)
+    def deposit():
+        pause(lambda: [filler.delay() for _ in range(30)])
+        durable.step("write", did, "write")
+
+    deposit.delay()
+    sandbox.drain()
+
+    assert did.index("write") < 5
+
+
+def test_a_run_keeps_its_place_for_longer_than_an_hour(app):
+    def work():
+        sandbox.advance(2 * HOUR_S)
+        return places_in_use(app)
+
+    @app.task(durable=True, limits=[LOCK])
+    def deposit(account):
+        durable.step("read", int)
+        return durable.step("work", work)
+
+    with Sandbox(app) as sandbox:
+        sandbox.crash_at("before_record", step="read")
+        assert deposit.delay("a").get() == 1
+
+
+class TestAContinuationThatNoWorkerTakes:
+    @pytest.fixture
+    def result(self, app, sandbox, did, pause, other):
+        @app.task(name="deposit", durable=True, limits=[LOCK])
+        def deposit(account):
+            try:
+                pause(lambda: app.operations.queues.pause_task("deposit"))
+                pause()
+                durable.step("write", did, "write")
+            except durable.Cancelled:
+                durable.step("undo", did, "undo")
+
+        result = deposit.apply_async(["a"], expires=5)
+        sandbox.advance(10)
+        return result
+
+    @pytest.mark.slow
+    def test_keeps_its_place_for_an_hour_and_then_takes_a_new_one(self, app, sandbox, did, other, result):
+        sandbox.advance(HOUR_S - 30)
+        other.delay("a")
+        sandbox.advance(10)
+        assert (did, places_in_use(app)) == ([], 1)
+
+        sandbox.advance(30)
+        assert did == ["other"]
+
+        app.operations.queues.resume_task("deposit")
+        result.get(timeout=60)
+        assert places_in_use(app) == 0
+
+    @pytest.mark.parametrize(
+        ("act", "work"),
+        [("notify", ["write"]), ("revoke", ["undo"]), ("terminate", []), ("delete", [])],
+    )
+    def test_frees_its_place_when_it_ends(self, app, sandbox, did, other, result, act, work):
+        queues = app.operations.queues
+        acts = {
+            "notify": lambda: result.notify("a second message"),
+            "revoke": result.revoke,
+            "terminate": lambda: result.revoke(terminate=True),
+            "delete": lambda: queues.deleting("celery", [result.id]).run(),
+        }
+        acts[act]()
+        other.delay("a")
+        queues.resume_task("deposit")
+        sandbox.advance(30)
+
+        assert (did, places_in_use(app)) == ([*work, "other"], 0)
