@@ -154,7 +154,7 @@ def _buckets_of(state: EngineState, job: InFlightJob) -> tuple[str, ...]:
     """Return the ids of the buckets in which a durable job has a place, its own or the node's."""
     if holder := state.limits.holders.get(job.seq):
         return holder.buckets
-    if not job.task.is_durable:
+    if not _can_keep_places(job):
         return ()
     return tuple(bucket.id for bucket in state.limits.permits.get(job.seq, ()))
 

@@ -199,14 +199,19 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
     elif event.state == SKIPPED and _may_stay_for_turn(state, job, event):
         _queue_for_turn(state, job, event.follow_ups[0].properties, now, out)
     else:
-        verdict = event.verdict
-        has_committed = job.task.is_atomic and _has_found_commit(job, event)
-        if not has_committed and (job.verdict is not None or type(verdict) is Bury):
-            verdict = final_verdict(job, verdict)
-        follow_ups = keep_or_free(state, job, event, out) if state.limits.is_active else event.follow_ups
-        if job.cancel is not None and not job.task.is_durable:  # the waits of a clean-up keep their times
-            follow_ups = _with_revoked_due(follow_ups, job.cancel, now)
-        out.items.append(SettleItem(job.receipt, verdict, event.records, follow_ups, head=job.head))
+        _settle_as_reported(state, job, event, now, out)
+
+
+def _settle_as_reported(state: EngineState, job: InFlightJob, event: JobFinished, now: Now, out: StepOutput) -> None:
+    verdict = event.verdict
+    has_committed = job.task.is_atomic and _has_found_commit(job, event)
+    if not has_committed and (job.verdict is not None or type(verdict) is Bury):
+        verdict = final_verdict(job, verdict)
+
+    follow_ups = keep_or_free(state, job, event, out) if state.limits.is_active else event.follow_ups
+    if job.cancel is not None and not job.task.is_durable:  # the waits of a clean-up keep their times
+        follow_ups = _with_revoked_due(follow_ups, job.cancel, now)
+    out.items.append(SettleItem(job.receipt, verdict, event.records, follow_ups, head=job.head))
 
 
 def _with_revoked_due(follow_ups: Sequence[Message], revocation: TasksCancelled, now: Now) -> tuple[Message, ...]:
