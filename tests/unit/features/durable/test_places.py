@@ -71,7 +71,7 @@ def test_no_call_runs_between_the_steps_of_another(app, sandbox, did, pause, lim
         sandbox.crash_at("before_record", step="check", times=2, after=1)
     results = [deposit.delay("a") for _ in range(5)]
     for result in results:
-        result.get(timeout=60)
+        result.get(timeout=25)  # before a node would hand back the call that it holds, and so open the lane
 
     assert "SUSPENDED" in {run.state for run in sandbox.ran}
     assert max(accumulate(did)) <= LIMITS[limits].get("max_concurrency", 1)
