@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from functools import partial
 
+from msgspec.structs import replace
+
 from celeriac._client.protocols import AppLike
 from celeriac._core.control.client import ControlChannel, request_replies
 from celeriac._core.control.messages import CONTROL_NAME, Request
@@ -38,9 +40,9 @@ def ask_for_held_ids(app: AppLike, broker: Broker, owner: str | None = None) -> 
     if broker.bus is None or not app.conf["worker_enable_remote_control"]:
         return set()
 
-    channel = make_control_channel(app, broker.bus)
+    channel = replace(make_control_channel(app, broker.bus), list_listeners=partial(_registered_listeners, app))
     request = Request("working_for", {"task_id": owner})
-    found = request_replies(channel, request, _REPLY_WAIT_S, list_listeners=partial(_registered_listeners, app))
+    found = request_replies(channel, request, _REPLY_WAIT_S)
     return {str(task_id) for reply in found.replies if isinstance(reply.answer, list) for task_id in reply.answer}
 
 

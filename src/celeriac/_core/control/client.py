@@ -49,6 +49,8 @@ class ControlChannel(Struct, frozen=True):
     """The prefix of the control topics."""
     accept: Collection[str] = ACCEPT_DEFAULT
     """The serializers accepted for replies. Requests are encoded with one of them."""
+    list_listeners: Callable[[], Collection[str]] = tuple
+    """For a bus that cannot count the listening nodes: returns a name for each of them, or none if they are unknown."""
 
 
 def _stamped(channel: ControlChannel, request: Request, life_s: float) -> Request:
@@ -87,14 +89,12 @@ def request_replies(
     life_s: float = 0.0,
     *,
     is_listening: bool = False,
-    list_listeners: Callable[[], Collection[str]] = tuple,
 ) -> ControlReplies:
     """Send a request and collect up to `limit` replies, waiting at most `timeout_s` seconds.
 
     Returns early when every listening node, or every node in `destination`, has replied. The request is valid for
     `timeout_s` or `life_s`, whichever is longer. Raises the same errors as `send_request`.
-    `is_listening` means that the caller is one of the listening nodes, and will not reply. If the broker cannot count
-    the listening nodes, `list_listeners` may return their names, with one entry for each node.
+    `is_listening` means that the caller is one of the listening nodes, and will not reply.
     """
     bus = channel.bus
     ticket = str(uuid.uuid4())
@@ -112,7 +112,7 @@ def request_replies(
         if request.destination is not None:
             enough.append(len(set(request.destination)))
         wanted = min(enough, default=None)
-        expected_nodes = Counter(list_listeners() if listeners is None else ())
+        expected_nodes = Counter(channel.list_listeners() if listeners is None else ())
 
         replies: list[Reply] = []
         while wanted is None or len(replies) < wanted:

@@ -90,11 +90,14 @@ def stop_revoked(
     state: EngineState, child: ChildState, job: InFlightJob, revocation: TasksCancelled, now: Now, out: StepOutput
 ) -> None:
     """Stop a running job that has been revoked, if the revocation or the job's caller asks for that."""
-    if revocation.terminate:
+    if not (revocation.terminate or _is_interruptible(job)):
+        return
+
+    # One user's Stop button must not restart the tasks of others, so it does not kill a shared process.
+    if revocation.terminate or not child.pool_state.shared:
         terminate(state, child, job, revocation.signal, now, out)
-    elif _is_interruptible(job):
-        # One user's Stop button must not restart the tasks of others, so a job in a shared process is waited for.
-        terminate(state, child, job, revocation.signal, now, out, may_kill=not child.pool_state.shared)
+    else:
+        _signal_job(child, job, revocation.signal, _TERMINATED, now, out)
 
 
 def _is_interruptible(job: InFlightJob) -> bool:
@@ -113,20 +116,21 @@ def terminate(
     out: StepOutput,
     *,
     final: FinalState = _TERMINATED,
-    may_kill: bool = True,
 ) -> None:
-    """Terminate a running job on request, so that it ends in the state `final`.
+    """Terminate a running job on request, so that it ends in the state `final`."""
+    _signal_job(child, job, signal, final, now, out)
 
-    With `may_kill`, its process is killed if the job ignores the signal, or has ignored an earlier one.
-    """
-    if job.message_state == "lost":
+    # If the job ignores this signal, or has ignored an earlier one, its process is killed.
+    if job.interrupted:
+        state.alarm(now.monotonic + state.policy.unwind_wait_s, KILL, child.id, job.seq)
+
+
+def _signal_job(child: ChildState, job: InFlightJob, signal: str, final: FinalState, now: Now, out: StepOutput) -> None:
+    """Ask a running job to end in the state `final`, unless its end is already decided."""
+    if job.final is not None or job.message_state == "lost":
         return
 
-    if job.final is None:
-        job.final = final
-        job.interrupted = True
-        child.interrupted_at = now.monotonic
-        out.effects.append(InterruptJob(child.id, job.seq, "terminate", signal))
-
-    if may_kill and not job.is_failure_path:
-        state.alarm(now.monotonic + state.policy.unwind_wait_s, KILL, child.id, job.seq)
+    job.final = final
+    job.interrupted = True
+    child.interrupted_at = now.monotonic
+    out.effects.append(InterruptJob(child.id, job.seq, "terminate", signal))
