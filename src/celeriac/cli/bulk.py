@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeVar
@@ -91,27 +92,37 @@ def run_bulk(action: BulkAction, words: BulkWords, params: Mapping[str, Any], *,
         CommandError: There is no terminal to ask, the action was interrupted, or an id was skipped.
     """
     report = preview = action.preview()
-    for text, count in preview.warnings.items():
-        click.echo(f"{click.style('Warning:', fg='yellow')} {counted(count, 'task')}: {text}", err=True)
+    _warn(preview.warnings)
     if preview.count and not params["dry_run"]:
         if not params["yes"] and (must_confirm or (preview.warnings and sys.stdin.isatty())):
             confirm(f"{words.verb} {counted(preview.count, words.noun)}?", "--yes or -f")
         elif preview.count > 1:
             click.echo(f"Selected {counted(preview.count, words.noun)}.", err=True)
         report = _run(action, preview, words)
+
+    # A task may have changed between the preview and its step.
+    late_warnings = Counter(report.warnings) - Counter(preview.warnings)
+    _warn(late_warnings)
+    warnings = dict(Counter(preview.warnings) + late_warnings)
+
     if params["wants_json"]:
         counts = {"dry_run": params["dry_run"], "selected": preview.count, "count": report.count}
-        click.echo(as_data.dump({**counts, "warnings": preview.warnings, "skipped": report.skipped}))
+        click.echo(as_data.dump({**counts, "warnings": warnings, "skipped": report.skipped}))
     else:
         done = f"Would {words.verb.lower()}" if params["dry_run"] else words.done
         click.echo(f"{done} {counted(report.count, words.noun)}.")
-    if report.count < preview.count and not report.skipped:
+    if report.count < preview.count and not (report.skipped or late_warnings):
         click.echo(f"The other {preview.count - report.count:,} were no longer there.", err=True)
     if report.skipped:
         lines = [f"{task_id}: {why}" for task_id, why in islice(report.skipped.items(), _SKIPPED_SHOWN_MAX)]
         hint = "--json lists them all." if len(report.skipped) > len(lines) else ""
         raise CommandError(f"Skipped {counted(len(report.skipped), 'id')}.", hint, EXIT_FAILED, "\n".join(lines))
     return 0
+
+
+def _warn(warnings: Mapping[str, int]) -> None:
+    for text, count in warnings.items():
+        click.echo(f"{click.style('Warning:', fg='yellow')} {counted(count, 'task')}: {text}", err=True)
 
 
 def _run(action: BulkAction, preview: BulkReport, words: BulkWords) -> BulkReport:

@@ -32,6 +32,9 @@ killed retry.
 The failure of a task has also failed the rest of its workflow. Before the broker requeues the message, `resume.py`
 therefore withdraws the failure from the task's chords, and makes the later steps PENDING again (ADR 44).
 
+A task that a durable task has called may have been repeated, replaced or undone since it failed. `called_tasks.py`
+decides whether a filter may still retry it, and finds the failed callers and members that resume with it.
+
 `AsyncResult.get` can raise before every failed member of a workflow is committed, or recorded in the history. So that a
 retry which follows at once misses none of them, operations wait for those commits in `uncommitted.py`, and read the
 failed steps from the broker in `failed_steps.py`.

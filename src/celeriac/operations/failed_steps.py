@@ -52,17 +52,22 @@ def find_failed_messages(connections: Connections, task_id: str, end_id: str) ->
 
 def _of_same_block(connections: Connections, task_id: str) -> Iterator[DeadLetter]:
     """Yield the failures of the other tasks in the sequence of an id, oldest first."""
+    if is_derived(task_id):
+        letters = failures_since(connections, created_at(task_id))
+        yield from (each for each in letters if each.message.id != task_id and in_same_block(each.message.id, task_id))
+
+
+def failures_since(connections: Connections, sent_at: float | None) -> Iterator[DeadLetter]:
+    """Yield a bounded number of the failures since a workflow was sent, oldest first. None stands for any time."""
     store = connections.broker().failures
-    if store is None or not is_derived(task_id):
+    if store is None:
         return
-    sent_at = created_at(task_id)
+
     since_at = None if sent_at is None else sent_at - _CLOCK_SKEW_S
     cursor = None
     for _ in range(_PAGES_MAX):
         page = store.page(limit=PAGE_MAX, since_at=since_at, cursor=cursor, oldest_first=True)
-        yield from (
-            each for each in page.letters if each.message.id != task_id and in_same_block(each.message.id, task_id)
-        )
+        yield from page.letters
         cursor = page.cursor
         if cursor is None:
             return

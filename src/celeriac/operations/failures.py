@@ -145,6 +145,9 @@ class FailureOperations:
 
         Each task runs again with its id and its message. It is PENDING until then, and its workflow resumes. A task
         that has used up its retries gets them again.
+
+        A filter skips a task of `durable.call` whose caller no longer waits for it, and counts it in a warning. A
+        caller that has failed at that call is retried too, with the other failures of the call.
         """
         return RetryLetters(self._connections, self._tasks, selection)
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Union
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from celeriac._core.model.errors import BackendError, BackendUnavailable, ImproperlyConfigured
@@ -35,10 +35,11 @@ from celeriac.operations.bulk import (
     distinct_ids,
     encode_cursor,
 )
+from celeriac.operations.called_tasks import CalledTasks, Objection, RetryPlan
 from celeriac.operations.connections import Connections
 from celeriac.operations.ending import PICKLED, CallEnder
 from celeriac.operations.lanes import UNREADABLE
-from celeriac.operations.letters import DeadLetterFilter, LetterQuery, find_letters, newest_at
+from celeriac.operations.letters import DeadLetterFilter, LetterKey, LetterQuery, find_letters, key_of, newest_at
 from celeriac.operations.messages import head_of
 from celeriac.operations.not_kept import why_not_kept
 from celeriac.operations.resume import Resumption, prepare_resume, preview_resume
@@ -53,7 +54,9 @@ _OTHER_MEMBERS = (
     "other members of the chord have failed and are not selected; its body runs only once they have been retried too, "
     "and never if one of them is not kept"
 )
-_CALLED = "not selected, but retried too, because a selected durable task has called them and has failed with them"
+_SAME_JOB = (
+    "not selected, but retried too, because a durable task and the tasks that have failed its call resume together"
+)
 _EXPIRED = "not retried, because the sender's `expires` has passed and a worker would discard the task"
 _REVOKED = "not retried, because it was revoked and a worker would discard it; send the task again instead"
 _SUPERSEDED = "not retried, because a later call has superseded it (debounce), whose work a retry could undo"
@@ -92,6 +95,19 @@ class _Position(Struct, frozen=True, array_like=True):
     """The cursor within that group, or the index of the next id."""
     chords: _Chords | None = {}
     """None once there were too many to follow."""
+    done: frozenset[int] = frozenset()
+    """The indexes of the later ids that have been retried already, as parts of the job of an earlier one."""
+
+
+class _StepState(Struct):
+    """What one step collects while it changes its letters."""
+
+    until_at: float
+    chords: _Chords
+    warnings: Counter[str] = field(default_factory=Counter[str])
+    retried_ids: set[str] = field(default_factory=set[str])
+    member_ids: set[str] = field(default_factory=set[str])
+    """The tasks that are retried with their caller. No failure of their chords is left out."""
 
 
 class LetterAction(BulkAction):
@@ -123,13 +139,15 @@ class LetterAction(BulkAction):
         else:
             letters, following, skipped = self._next_named(at)
         chords = dict(at.chords or {})
-        report = self._apply(letters, at.until_at, dry_run, chords) if letters else BulkReport()
+        state = _StepState(at.until_at, chords)
+        report = self._apply(letters, state, dry_run) if letters else BulkReport()
         if unreadable:
             report = replace(report, warnings={**report.warnings, UNREADABLE: unreadable})
         skipped = {} if self._query is not None else {**skipped, **report.skipped}
         is_followed = at.chords is not None and len(chords) <= _CHORDS_MAX
         if following is not None:
-            after = encode_cursor(replace(following, chords=chords if is_followed else None))
+            done = self._done_from(following, at.done, state.retried_ids)
+            after = encode_cursor(replace(following, chords=chords if is_followed else None, done=done))
             return replace(report, cursor=after, skipped=skipped)
         # The members of a chord may be in any step, so only the last one knows which were left out.
         count = sum(tasks for _, tasks in chords.values()) if is_followed else 0
@@ -138,8 +156,12 @@ class LetterAction(BulkAction):
         )
 
     @abstractmethod
-    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool, chords: _Chords) -> BulkReport:
-        """Change the letters of one step, and update `chords`."""
+    def _apply(self, letters: Sequence[DeadLetter], state: _StepState, dry_run: bool) -> BulkReport:
+        """Change the letters of one step, and update `state`."""
+
+    def _done_from(self, following: _Position, done: frozenset[int], retried_ids: set[str]) -> frozenset[int]:
+        later = range(following.offset or 0, len(self._ids))
+        return frozenset(index for index in later if index in done or self._ids[index] in retried_ids)
 
     def _next_matching(self, query: LetterQuery, at: _Position) -> tuple[Sequence[DeadLetter], _Position | None]:
         store = self._connections.broker().failures
@@ -163,7 +185,7 @@ class LetterAction(BulkAction):
         start = max(at.offset or 0, 0)
         # A broker without an index reads all its dead letters for any number of ids.
         end = len(self._ids) if self._connections.broker().failures is None else start + STEP_SIZE
-        ids = self._ids[start:end]
+        ids = [task_id for index, task_id in enumerate(self._ids[start:end], start) if index not in at.done]
         letters = find_letters(self._connections, ids)
         found = {letter.message.id for letter in letters}
         skipped = why_not_kept(self._connections, self._tasks, [task_id for task_id in ids if task_id not in found])
@@ -177,7 +199,7 @@ class LetterAction(BulkAction):
 class DeleteLetters(LetterAction):
     """Deletes letters permanently. Their results stay, and a parked call, which has none yet, ends like a deleted one."""
 
-    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool, chords: _Chords) -> BulkReport:
+    def _apply(self, letters: Sequence[DeadLetter], state: _StepState, dry_run: bool) -> BulkReport:
         ender = CallEnder(self._connections, self._tasks)
         unreadable = [letter for letter in letters if letter.parked and not ender.can_read(letter.message)]
         refused = dict.fromkeys(_ids_of(unreadable), PICKLED)
@@ -189,36 +211,68 @@ class DeleteLetters(LetterAction):
         for parked in batched([letter.message for letter in letters if letter.parked], STEP_SIZE):
             ender.end(parked, "dropped while it was parked")
         admin = self._connections.admin()
-        count = sum(admin.drop(ids, until_at=until_at) for ids in batched(_ids_of(letters), STEP_SIZE))
+        count = sum(admin.drop(ids, until_at=state.until_at) for ids in batched(_ids_of(letters), STEP_SIZE))
         return BulkReport(count, None, warnings, refused)
 
 
 class RetryLetters(LetterAction):
     """Returns letters to their queues unchanged, so that a signature stays valid, and makes their tasks PENDING again."""
 
-    def _apply(self, letters: Sequence[DeadLetter], until_at: float, dry_run: bool, chords: _Chords) -> BulkReport:
+    def _apply(self, letters: Sequence[DeadLetter], state: _StepState, dry_run: bool) -> BulkReport:
+        warnings = state.warnings
         refused = self._refused(letters)
-        count = 0
-        warnings = Counter(refused.values() if self._query is not None else ())
+        warnings.update(refused.values() if self._query is not None else ())
         letters = [letter for letter in letters if letter.message.id not in refused]
+
+        called = CalledTasks(self._connections, state.until_at, self._refused)
+        letters = _without(letters, map(key_of, called.earlier_attempts(letters)))
+        plan = self._plan_retry(called, letters)
+        warnings.update(map(self._describe_objection, plan.objections.values()))
+        if self._query is not None:
+            letters = _without(letters, plan.objections)
         warnings.update(_MAY_BE_SUPERSEDED for letter in letters if self._may_be_superseded(letter))
         warnings.update(MAY_BE_SENT for _ in self._marks().find(letters))
-        own = set(_ids_of(letters))
-        named = set(self._ids)
-        called = self._called_by(letters)
-        # Called tasks go first, so that their callers wait for them instead of sending them again.
-        for some in batched(called, STEP_SIZE):
-            others = sum(not (self._query.matches(each) if self._query else each.message.id in named) for each in some)
-            warnings.update([_CALLED] * others)
-            if dry_run:  # the selected ones are counted in their own steps
-                continue
-            count += max(0, self._retry(some, until_at, warnings, chords) - others)
-            own.difference_update(_ids_of(some))
-        for some in batched([letter for letter in letters if letter.message.id in own], STEP_SIZE):
-            if dry_run:
-                warnings.update(_warnings(some, preview_resume(self._connections, some), chords))
-            count += len(some) if dry_run else self._retry(some, until_at, warnings, chords)
+
+        planned = [letter for job in plan.jobs for letter in job]
+        state.member_ids.update(letter.message.id for job in plan.jobs for letter in job[:-1])
+        unselected = self._unselected(_without(planned, map(key_of, letters)))
+        if dry_run:
+            self._preview(letters, plan, unselected, state)
+            count = len(letters)
+        else:
+            count = sum(self._retry(some, called, unselected, state) for some in batched(planned, STEP_SIZE))
         return BulkReport(count, None, dict(warnings), refused)
+
+    def _plan_retry(self, called: CalledTasks, letters: Sequence[DeadLetter]) -> RetryPlan:
+        return called.plan(letters, are_named=self._query is None)
+
+    def _describe_objection(self, objection: Objection) -> str:
+        if self._query is None:
+            return f"retried because its id was given, although {objection.reason}"
+        return f"not retried, because {objection.reason}; {objection.remedy}"
+
+    def _unselected(self, letters: Sequence[DeadLetter]) -> set[LetterKey]:
+        """Return the letters that no step of this action selects."""
+        if self._query is not None:
+            return set(map(key_of, letters)) - set(map(key_of, self._query.selected_among(letters)))
+
+        named = set(self._ids)
+        return {key_of(letter) for letter in letters if letter.message.id not in named}
+
+    def _preview(
+        self, letters: Sequence[DeadLetter], plan: RetryPlan, unselected: set[LetterKey], state: _StepState
+    ) -> None:
+        """Collect the warnings about the letters of a step, and about the unselected parts of their jobs."""
+        own = set(map(key_of, letters))
+        added: list[DeadLetter] = []
+        for job in plan.jobs:
+            # A job may have selected letters in several steps, and only one of these may report the rest.
+            if min(set(map(key_of, job)) - unselected) in own:
+                added += [letter for letter in job if key_of(letter) in unselected]
+
+        state.warnings.update(_SAME_JOB for _ in added)
+        for some in batched([*letters, *added], STEP_SIZE):
+            state.warnings.update(_warnings(some, preview_resume(self._connections, some), state))
 
     def _marks(self) -> RetryMarks:
         is_atomic = not self._connections.broker().needs_state
@@ -231,27 +285,6 @@ class RetryLetters(LetterAction):
         task = app._celeriac.load_tasks().get(letter.message.task)
         return task is not None and task._celeriac.policy.debounce is not None
 
-    def _called_by(self, letters: Sequence[DeadLetter]) -> list[DeadLetter]:
-        """Return the letters that have failed the calls of these durable tasks, the innermost first."""
-        found: dict[str, DeadLetter] = {}
-        while letters:
-            journals = journals_of(self._connections.app, _ids_of(letters), unreadable=set())  # a retry needs no key
-            steps = (step for each in journals for step in each.journal.open_steps.values())
-            calls = [task_ids for step in steps if step.sent for task_ids in step.sent.task_ids]
-            wanted = [task_id for ids in calls for task_id in ids if task_id not in found]
-            kept = find_letters(self._connections, wanted) if wanted else ()
-            by_id = {letter.message.id: letter for letter in kept if not letter.parked}
-            failed = ([by_id[task_id] for task_id in ids if task_id in by_id] for ids in calls)
-            letters = [letter for some in failed if some and self._can_resume(some) for letter in some]
-            found |= {letter.message.id: letter for letter in letters}
-        return [*reversed(found.values())]
-
-    def _can_resume(self, letters: Sequence[DeadLetter]) -> bool:
-        """Return whether a workflow goes on if these of its tasks are retried."""
-        chords: _Chords = {}
-        warnings = set(_warnings(letters, preview_resume(self._connections, letters), chords))
-        return not (chords or warnings - {_ERRBACKS_RAN} or self._refused(letters))
-
     def _refused(self, letters: Sequence[DeadLetter]) -> dict[str, str]:
         """Return the tasks that a worker would discard or that must not run again, each with the reason."""
         # A parked task has no outcome yet, and gets one from the worker that discards it.
@@ -259,7 +292,7 @@ class RetryLetters(LetterAction):
         store = self._connections.broker().failures
         now = time.time()
         expired = [each for each in ended if (head_of(each.message).expires_at or math.inf) <= now]
-        revoked = () if store is None else sorted(store.cancelled(_ids_of(ended)))
+        revoked = () if store is None else sorted(store.cancelled([each.message for each in ended]))
         refused = dict.fromkeys(_ids_of(expired), _EXPIRED) | dict.fromkeys(revoked, _REVOKED)
         refused |= dict.fromkeys(superseded_among(self._connections.app, _ids_of(ended)), _SUPERSEDED)
         for stored in journals_of(self._connections.app, [*refused], unreadable=set()):
@@ -267,21 +300,42 @@ class RetryLetters(LetterAction):
                 refused.pop(stored.task_id, None)
         return refused
 
-    def _retry(self, letters: Sequence[DeadLetter], until_at: float, warnings: Counter[str], chords: _Chords) -> int:
+    def _retry(
+        self, letters: Sequence[DeadLetter], called: CalledTasks, unselected: set[LetterKey], state: _StepState
+    ) -> int:
+        """Retry a batch of letters, and return how many of them were selected."""
+        admin = self._connections.admin()
         await_results(self._connections, letters)
         with _exclusively(self._connections) as renew:
             # Another operator may have retried some of them since they were read, and they may have ended again.
             letters = find_letters(self._connections, _ids_of(letters))[::-1]  # the oldest first
-            newer = {letter.message.id for letter in letters if letter.buried_at > until_at}
-            letters = [letter for letter in letters if letter.message.id not in newer]
-            self._before_requeue(letters)
+            left_ids = {letter.message.id for letter in letters if letter.buried_at > state.until_at}
+            if self._query is not None:
+                objections = called.take_over([each for each in letters if each.message.id not in left_ids], renew)
+                state.warnings.update(map(self._describe_objection, objections.values()))
+                left_ids.update(task_id for task_id, _ in objections)
+            letters = [letter for letter in letters if letter.message.id not in left_ids]
+
+            # The broker requeues all letters of an id.
+            earlier_attempts = called.earlier_attempts(letters)
+            for letter in earlier_attempts:
+                admin.drop([letter.message.id], until_at=letter.buried_at)
+                renew()
+            letters = _without(letters, map(key_of, earlier_attempts))
+
             # Requeuing comes last: what is interrupted before it is still kept, and the next attempt repeats it.
-            warnings.update(_warnings(letters, prepare_resume(self._connections, letters, renew), chords))
+            self._before_requeue(letters)
+            state.warnings.update(_warnings(letters, prepare_resume(self._connections, letters, renew), state))
             self._mark_as_started(letters)
             self._grant_retries(letters)
             renew()
             with self._marks().sending(letters):
-                return self._connections.admin().revive(_ids_of(letters), until_at=until_at)
+                count = admin.revive(_ids_of(letters), until_at=state.until_at)
+
+        added = unselected.intersection(map(key_of, letters))
+        state.warnings.update(_SAME_JOB for _ in added)
+        state.retried_ids.update(_ids_of(letters))
+        return max(0, count - len(added))
 
     def _before_requeue(self, letters: Sequence[DeadLetter]) -> None:
         """Change the tasks that are about to be requeued, while no other process can retry them."""
@@ -323,13 +377,16 @@ def _microsecond(letter: DeadLetter) -> int:
     return round(letter.buried_at * 1e6)
 
 
-def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption], chords: _Chords) -> Iterator[str]:
-    """Yield each warning once for each task that it applies to, and count the tasks in `chords`."""
+def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption], state: _StepState) -> Iterator[str]:
+    """Yield each warning once for each task that it applies to, and count the tasks in `state.chords`."""
+    chords = state.chords
     for letter, each in zip(letters, resumptions, strict=True):
         if each.has_run_errbacks or (letter.error is not None and letter.error.errbacks_ran):
             yield _ERRBACKS_RAN
         if each.obstacle is not None:
             yield each.obstacle
+        if each.task_id in state.member_ids:
+            continue
         for group_id, (own, total) in each.chords.items():
             key = digest_of(group_id)
             missing, tasks = chords.pop(key, (total, 0))
@@ -339,6 +396,11 @@ def _warnings(letters: Sequence[DeadLetter], resumptions: Sequence[Resumption], 
 
 def _ids_of(letters: Sequence[DeadLetter]) -> list[str]:
     return list(dict.fromkeys(letter.message.id for letter in letters))
+
+
+def _without(letters: Sequence[DeadLetter], keys: Iterable[LetterKey]) -> list[DeadLetter]:
+    left_out = set(keys)
+    return [letter for letter in letters if key_of(letter) not in left_out]
 
 
 def _state_store(connections: Connections) -> AtomicKvStore | None:

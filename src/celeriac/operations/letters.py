@@ -24,6 +24,9 @@ from celeriac.operations.messages import LISTED_MAX, TaskMessage, describe_messa
 _UNINDEXED = "dead-"
 """The beginning of the id of a group that no store has."""
 
+LetterKey = tuple[str, float]
+"""The task id and the time of burial. Several letters may have the same id."""
+
 
 class DeadTask(Struct, frozen=True):
     """A failure, a dead letter, or a parked message."""
@@ -117,6 +120,22 @@ class LetterQuery:
         self.unreadable += is_match is None
         return is_match is True
 
+    def selected_among(self, letters: Sequence[DeadLetter]) -> list[DeadLetter]:
+        """Return the selected ones among letters of any group."""
+        matching = [letter for letter in letters if self.matches(letter)]
+        group = self.wanted.group
+        if group is None or not matching:
+            return matching
+
+        store = self._connections.broker().failures
+        if store is None or group.startswith(_UNINDEXED):
+            return [letter for letter in matching if not letter.failed and _group_id(letter) == group]
+
+        # A letter does not name its group.
+        times = [letter.buried_at for letter in matching]
+        in_group = set(map(key_of, _read_between(store, group, min(times), max(times), PAGE_MAX)))
+        return [letter for letter in matching if key_of(letter) in in_group]
+
     def _has_kind(self, task: str, error: ErrorSummary) -> bool:
         return self.wanted.task in {None, task} and self.wanted.error in {None, error.exception}
 
@@ -141,12 +160,7 @@ class LetterQuery:
 
     def read(self, store: FailureStore, group: str | None, page_size: int = PAGE_MAX) -> Iterator[DeadLetter]:
         """Yield the letters of a group, or of all, within the filter's times, newest first. They may not match."""
-        cursor = None
-        while True:
-            page = store.page(group, limit=page_size, since_at=self.since_at, until_at=self.until_at, cursor=cursor)
-            yield from page.letters
-            if (cursor := page.cursor) is None:
-                return
+        return _read_between(store, group, self.since_at, self.until_at, page_size)
 
     def ungrouped(self) -> list[DeadLetter]:
         """Return the matching letters that are in no index: parked, or buried by a broker without one. Newest first."""
@@ -158,6 +172,22 @@ class LetterQuery:
             letters = [letter for letter in letters if _group_id(letter) == group]
         has_groups = self._connections.broker().failures is not None
         return [letter for letter in letters if not (has_groups and letter.error) and self.matches(letter)]
+
+
+def _read_between(
+    store: FailureStore, group: str | None, since_at: float, until_at: float, page_size: int
+) -> Iterator[DeadLetter]:
+    cursor = None
+    while True:
+        page = store.page(group, limit=page_size, since_at=since_at, until_at=until_at, cursor=cursor)
+        yield from page.letters
+        if (cursor := page.cursor) is None:
+            return
+
+
+def key_of(letter: DeadLetter) -> LetterKey:
+    """Return what tells a letter from all others."""
+    return letter.message.id, letter.buried_at
 
 
 def _group_id(letter: DeadLetter) -> str:

@@ -7,6 +7,7 @@ module follows the same paths and takes that back. Every change can be repeated,
 from __future__ import annotations
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -71,11 +72,21 @@ class Resumption(Struct, frozen=True):
     """Whether error callbacks of the task, or of the body of a chord that waits for it, have already run."""
     chords: Mapping[str, tuple[int, int]] = {}
     """For each chord that has counted this failure: how many of its failures are due to this task, and their total."""
+    withdrawn: Sequence[tuple[str, str, int]] = ()
+    """The failures that the retry takes back, also in outer chords: the chord, the task, and the chord's total."""
 
 
 def preview_resume(connections: Connections, letters: Sequence[DeadLetter]) -> list[Resumption]:
     """Return what `prepare_resume` would return for a batch of failures and dead letters. Changes nothing."""
     return _Batch(connections, letters, None).resumptions()
+
+
+def workflow_goes_on(resumptions: Sequence[Resumption]) -> bool:
+    """Return whether a workflow can reach its end if these of its tasks are retried, and no others."""
+    withdrawn = {failure for each in resumptions for failure in each.withdrawn}
+    counts = Counter(group_id for group_id, _, _ in withdrawn)
+    reopens_chords = all(counts[group_id] >= total for group_id, _, total in withdrawn)
+    return reopens_chords and all(each.obstacle in (None, _REPLIES) for each in resumptions)
 
 
 def prepare_resume(
@@ -235,6 +246,7 @@ class _Batch:
             obstacle = _REPLIES
         has_errbacks = own.has_errbacks
         counts: dict[str, tuple[int, int]] = {}
+        withdrawn: list[tuple[str, str, int]] = []
         waiting = [own]
         seen: set[str] = set()
         while waiting:
@@ -244,13 +256,16 @@ class _Batch:
                 ids = {each.task_id for each in positions}
                 if chord.failures is None or not ids.isdisjoint(chord.failures.final_ids):
                     obstacle = obstacle or self._why_not_reopened(chord, steps)
-                elif group_id not in seen:
+                    continue
+
+                withdrawn += [(group_id, each, chord.failures.total) for each in ids & chord.failures.failed_ids]
+                if group_id not in seen:
                     seen.add(group_id)
                     if steps is own:
                         counts[group_id] = len(ids & chord.failures.failed_ids), chord.failures.total
                     has_errbacks |= chord.body.has_errbacks
                     waiting.append(chord.body)
-        return Resumption(task_id, obstacle, has_errbacks, counts)
+        return Resumption(task_id, obstacle, has_errbacks, counts, withdrawn)
 
     def _why_not_reopened(self, chord: _Chord, member: _Steps) -> str:
         if chord.failures is not None:

@@ -15,6 +15,7 @@ from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, find_stored
 from celeriac._features.durable.rules import Journal, OpenStep, RecordedStep
 from celeriac.operations.bulk import BulkReport
+from celeriac.operations.called_tasks import CalledTasks, RetryPlan
 from celeriac.operations.connections import Connections
 from celeriac.operations.letter_actions import RetryLetters
 from celeriac.operations.letters import find_letters
@@ -47,12 +48,14 @@ class RetryFromStep(RetryLetters):
             return report
         return replace(report, warnings={**dict.fromkeys(_warnings(plan), 1), **report.warnings})
 
-    def _called_by(self, letters: Sequence[DeadLetter]) -> list[DeadLetter]:
-        """Return none: the failed call is forgotten, and sends its tasks anew."""
-        return []
+    def _plan_retry(self, called: CalledTasks, letters: Sequence[DeadLetter]) -> RetryPlan:
+        """Leave out the tasks that it has called: the failed call is forgotten, and sends its tasks anew."""
+        called.leave_out_members(self._task_id)
+        return super()._plan_retry(called, letters)
 
     def _before_requeue(self, letters: Sequence[DeadLetter]) -> None:
         """Forget the steps. Other retries are locked out, but a sender may resume the task at any time."""
+        letters = [letter for letter in letters if letter.message.id == self._task_id]
         if not letters:
             return
         plan = self._plan(letters)

@@ -295,7 +295,10 @@ def test_the_undo_after_an_invalid_row_waits_for_the_other_chunks(importer):
     assert "IntegrityError" in importer.site.cli("failures").stdout
 
     importer.execute("ALTER TABLE contact DROP CONSTRAINT contact_email_check")
-    assert importer.program.app.operations.failures.retrying(FailureFilter()).run().count == 2
+    failures = importer.program.app.operations.failures
+    assert failures.retry(FailureFilter()).count == 1
+    (chunk,) = failures.list(FailureFilter(task=importer.program.import_chunk.name)).tasks
+    assert failures.retry(chunk.message.id).count == 1
     eventually(lambda: "NoResultFound" in importer.site.worker.output(), WAIT_S)
     assert outcome(importer, importer.program.app.AsyncResult(result.id)) == ("FAILURE", 0)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64decode, b64encode
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from datetime import datetime, timedelta, timezone
 
 import msgspec
@@ -359,6 +359,33 @@ def test_a_program_without_a_key_can_retry_and_revoke_a_durable_task_but_not_app
                 act("order")
             bank.sandbox.advance(WAIT_S)
         assert (done, bank.app.AsyncResult("order").state) == (["failed", "undone"], "REVOKED")
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+@pytest.mark.parametrize("kind", ["signed", "encrypted"])
+def test_retrying_all_failures_repeats_no_spent_attempt_with_or_without_keys(open_bank, kind, has_keys):
+    attempts = []
+    with open_bank(kind, []) as bank:
+
+        @bank.app.task(shared=False)
+        def charge():
+            attempts.append("charge")
+            if len(attempts) <= 2:
+                raise KeyError
+
+        @bank.app.task(durable=True, shared=False, autoretry_for=(KeyError,), max_retries=1, default_retry_delay=1)
+        def order():
+            durable.call("charge", charge.s())
+
+        order.apply_async(task_id="order")
+        bank.sandbox.advance(WAIT_S)
+        with nullcontext() if has_keys else without_keys(bank.app):
+            report = bank.app.operations.failures.retry(FailureFilter())
+        bank.sandbox.advance(WAIT_S)
+
+        assert report.count == (2 if has_keys else 1)
+        assert any("with the app's keys" in text for text in report.warnings) != has_keys
+        assert (len(attempts), bank.app.AsyncResult("order").state) == (3, "SUCCESS")
 
 
 @pytest.mark.parametrize("family", ["durable:", "page:", "durable-call:"])

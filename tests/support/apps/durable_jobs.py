@@ -45,6 +45,20 @@ def gate(file):
         time.sleep(0.01)
 
 
+@app.task(keep_failures=True)
+def charge_at(attempt, file):
+    note(file, "attempt")
+    if Path(file).read_text().count("attempt") < attempt:
+        raise ConnectionError
+    note(file, "charged")
+
+
+@app.task(durable=True, autoretry_for=(ConnectionError,), max_retries=1, default_retry_delay=0)
+def pays_at(attempt, file):
+    durable.call("charge", charge_at.s(attempt, file))
+    durable.step("ship", note, file, "shipped")
+
+
 @app.task
 def write(value, file):
     return note(file, value)

@@ -121,10 +121,15 @@ class BrokerFailureTests(BrokerTestBase):
 
     def test_a_cancelled_dead_letter_is_reported_before_it_is_revived(self) -> None:
         store = self.fail("ab")
-        self.admin.cancel(["a"])
-        assert [[*store.cancelled(ids)] for ids in (["a", "b"], [])] == [["a"], []]
-        self.admin.revive(["a", "b"])
-        assert {one.message.id for one in self.take_all(2) if one.cancelled} == {"a"}
+        self.fail("c", headers=b'{"cancel_scope": "- workflow"}')
+        self.fail("d", headers=b'{"cancel_scope": "99999999999999 workflow"}')  # a much later call with that id
+        self.admin.cancel(["a", "workflow"])
+
+        assert store.cancelled([one.message for one in store.find([*"abcd"])]) == {"a", "c"}
+        assert not store.cancelled([])
+
+        self.admin.revive([*"abcd"])
+        assert {one.message.id for one in self.take_all(4) if one.cancelled} == {"a", "c"}
 
     def test_a_task_that_has_failed_again_is_outside_an_earlier_selection(self) -> None:
         store = self.fail("abc")

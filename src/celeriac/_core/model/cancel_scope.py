@@ -129,6 +129,19 @@ def revocable_ids(*messages: Message) -> Sequence[str]:
     return [*[message.id for message in messages], *{owner for scope in scopes for owner in scope.owners}]
 
 
+def revoked_among(messages: Sequence[Message], revoked_at: Mapping[str, float]) -> frozenset[str]:
+    """Return the task ids of the messages that `with_revocations` would cancel."""
+    return frozenset(message.id for message in messages if _revocations_of(message.id, scope_of(message), revoked_at))
+
+
+def _revocations_of(own_id: str, scope: CancelScope, revoked_at: Mapping[str, float]) -> dict[str, float]:
+    return {
+        task_id: revoked_at[task_id]
+        for task_id in (own_id, *scope.owners)
+        if task_id in revoked_at and scope.is_covered_by(revoked_at[task_id])
+    }
+
+
 def with_revocations(delivery: Delivery, revoked_at: Mapping[str, float]) -> Delivery:
     """Return a delivery as cancelled if one of some revocations applies to it, and otherwise unchanged.
 
@@ -138,11 +151,7 @@ def with_revocations(delivery: Delivery, revoked_at: Mapping[str, float]) -> Del
             have no effect.
     """
     scope = scope_of(delivery.message)
-    times = {
-        task_id: revoked_at[task_id]
-        for task_id in (delivery.message.id, *scope.owners)
-        if task_id in revoked_at and scope.is_covered_by(revoked_at[task_id])
-    }
+    times = _revocations_of(delivery.message.id, scope, revoked_at)
     if not times:
         return delivery
     return replace(

@@ -153,8 +153,8 @@ Operating and testing:
 - `operations/durable.py` lists the unfinished tasks, for `cli/commands/durable.py` and `console/endpoints/durable.py`.
 - `operations/tasks.py` reads a journal, sends an event and revokes a task. `cli/commands/notify.py`,
   `cli/output/task.py`, `console/endpoints/tasks.py` and `console/static/journal.js` offer that to operators.
-- `operations/retry_from_step.py` retries a failed task from one of its steps. `operations/letter_actions.py` also
-  retries the failed tasks that it has called, and `operations/resume.py` forgets their errors.
+- `operations/retry_from_step.py` retries a failed task from one of its steps. `operations/called_tasks.py` decides
+  which called tasks and callers a retry covers, and `operations/resume.py` forgets their errors.
 - `operations/ending.py` and `operations/durable_messages.py` end a task, or fail its call, when a message is deleted.
 - `operations/queues.py`, `operations/waiting.py` and `_core/monitoring/counts.py` leave obsolete timers out of listings
   and counts. `operations/limits.py` lists the limits of steps.

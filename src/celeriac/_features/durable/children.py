@@ -105,7 +105,7 @@ class WorkflowCall(WaitCall):
             await self._revoke([self.run.fields.id, *filter(is_derived, _task_ids_of(sent_call, pending_members))])
             self._keep_open(stopping_since=self.run.now(), is_reopened=False, retry_at=None)
         elif progress.is_reopened and errors:
-            await self._send(errors)
+            await self._repeat(progress, sent_call, pending_members, errors)
         elif pending_members or progress.retry_at is not None:
             await self._keep_waiting(progress, sent_call, pending_members, errors)
         else:
@@ -179,6 +179,15 @@ class WorkflowCall(WaitCall):
             if self.run.run.ended_by is not None:  # a time limit or a termination, which a replay would not meet
                 raise
             await self._retry_or_record(error)  # the body may catch it, and a replay must then raise it too
+
+    async def _repeat(
+        self, progress: OpenStep, sent_call: SentCall, pending_members: Sequence[int], errors: Mapping[int, Exception]
+    ) -> None:
+        """Send the members whose errors have ended an earlier run, unless their outcomes would come too late."""
+        if rules.is_due(progress.until_at, self.run.now()) and not self.run.is_eager:
+            await self._keep_waiting(progress, sent_call, pending_members, errors)
+        else:
+            await self._send(errors)
 
     def _implicit_deadline(self) -> float | None:
         """Return the time after which the earliest results of a group or chord may expire, or None."""

@@ -117,6 +117,8 @@ class OpenStep(Struct, frozen=True, omit_defaults=True):
     kind: StepKind
     started_at: float
     until_at: float | None = None
+    timeout_s: float | None = None
+    """The timeout of a call, if that is a duration. It starts again when a task that has failed there is resumed."""
     cursor: Payload | None = None
     item_count: int = 0
     """How often the cursor of a loop has moved."""
@@ -367,6 +369,8 @@ def claimed(journal: Journal, message: Claimant, token: str, now: float) -> Jour
         journal = replace(journal, displaced=None if message.copy else journal.ended_by)
     if not is_new and journal.is_running and not journal.revocation:
         journal = replace(journal, may_be_in_step=True)
+    if journal.end:
+        journal = _with_new_deadlines(journal, now)
     is_call = is_new or not message.copy
     return replace(
         journal,
@@ -382,6 +386,16 @@ def claimed(journal: Journal, message: Claimant, token: str, now: float) -> Jour
         wait=None,
         end=journal.end if journal.result else "",
     )
+
+
+def _with_new_deadlines(journal: Journal, now: float) -> Journal:
+    """Restart the timeouts of the calls that have failed a task. They have usually run out before it is repaired."""
+    renewed = {
+        key: replace(begun, until_at=now + begun.timeout_s)
+        for key, begun in journal.open_steps.items()
+        if begun.is_reopened and begun.timeout_s is not None
+    }
+    return replace(journal, open_steps=journal.open_steps | renewed)
 
 
 def revoked(journal: Journal, revocation: Revocation) -> Journal | None:
@@ -480,6 +494,21 @@ def called_task_ids(journal: Journal) -> list[str]:
     """Return the tasks of the calls that have not ended."""
     running = (begun for begun in journal.open_steps.values() if begun.raised is None and not begun.is_reopened)
     return [task_id for begun in running if begun.sent for member in begun.sent.task_ids for task_id in member]
+
+
+def open_calls(journal: Journal, now: float) -> dict[str, SentCall]:
+    """Return, by key, the calls whose members' outcomes the task would still use, if need be after its own retry."""
+    if journal.end in (SUCCESS, REVOKED, IGNORED):  # the last if it has replaced itself
+        return {}
+    if journal.end:
+        journal = _with_new_deadlines(journal, now)
+
+    calls = {}
+    for key, begun in journal.open_steps.items():
+        is_decided = begun.raised is not None or begun.stopping_since is not None or is_due(begun.until_at, now)
+        if begun.sent is not None and not is_decided:
+            calls[key] = begun.sent
+    return calls
 
 
 def with_call_ended(journal: Journal, key: str, call_id: str) -> Journal | None:

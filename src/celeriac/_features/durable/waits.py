@@ -38,6 +38,9 @@ class WaitCall(DurableCall):
         # A replay ignores `until`, because a duration such as `due - now` may have become negative.
         has_begun = run.writer.step(key) or run.writer.open_step(key)
         self._until_at = None if has_begun else self._deadline_of(until)
+        self._timeout_s: float | None = None
+        if self.kind == "call" and self._until_at is not None and not isinstance(until, datetime):
+            self._timeout_s = self._until_at - self._started_at
 
     def _deadline_of(self, until: When | None) -> float | None:
         if isinstance(until, datetime):
@@ -51,7 +54,9 @@ class WaitCall(DurableCall):
         return None if wait_s is None else self._started_at + wait_s
 
     def _progress(self) -> OpenStep:
-        return self._writer.open_step(self.key) or OpenStep(self.kind, self._started_at, self._until_at)
+        return self._writer.open_step(self.key) or OpenStep(
+            self.kind, self._started_at, self._until_at, self._timeout_s
+        )
 
     async def _cancel(self) -> None:
         if self.run.branches.is_handling_error():

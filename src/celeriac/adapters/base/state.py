@@ -295,9 +295,10 @@ class BrokerState(OptionalState):
             values = kv.get_many([prefix + name for name in names])
         return {name: value for name, value in zip(names, values, strict=True) if value is not None}
 
-    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
-        """Return the cancelled ids among `ids`. Raises StoreUnavailable."""
-        return frozenset(self._read("cancelled", ids))
+    def cancelled(self, ids: Sequence[str]) -> dict[str, float]:
+        """Return the cancelled ids among `ids`, each with the POSIX time of its revocation. Raises StoreUnavailable."""
+        values = self._read("cancelled", ids)
+        return {task_id: _Cancellation.decode(value).revoked_at for task_id, value in values.items()}
 
     def paused(self, queues: Sequence[str]) -> frozenset[str]:
         """Return the paused queues among `queues`. Raises StoreUnavailable."""

@@ -21,6 +21,7 @@ from typing import NamedTuple, Protocol
 import msgspec
 from msgspec.structs import replace
 
+from celeriac._core.model.cancel_scope import revocable_ids, revoked_among
 from celeriac._core.model.errors import BrokerMisconfigured, BrokerRejected, BrokerUnavailable
 from celeriac._core.model.failures import ARCHIVED_TYPE, PAGE_MAX, FailureGroup, FailureLimits, FailureTotals
 from celeriac._core.model.message import Ack, Bury, CountLimits, DeadLetter, Message, Receipt, Settlement, Verdict
@@ -220,9 +221,9 @@ class StateFailures(BaseFailureStore):
             found = [each for tag in tags for each in archive.failures.find([tag + task_id for task_id in ids])]
         return sorted(map(_unpack, found), key=lambda each: -each.buried_at)
 
-    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
-        """Return those of these task ids that are cancelled."""
-        return self._broker.state.cancelled(ids)
+    def cancelled(self, messages: Sequence[Message]) -> frozenset[str]:
+        """Return the task ids of those of these letters' messages that a revocation applies to."""
+        return revoked_among(messages, self._broker.state.cancelled(revocable_ids(*messages)))
 
     def totals(self) -> FailureTotals:
         """Return the number of this broker's failures. The other totals, like the limits, are those of the whole store."""

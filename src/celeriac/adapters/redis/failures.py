@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from celeriac._core.model.cancel_scope import revocable_ids, revoked_among
 from celeriac._core.model.failures import FailureGroup, FailureLimits, FailureTotals
-from celeriac._core.model.message import DeadLetter
+from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.model.ports import FailureStore
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base import failures as base
@@ -23,6 +24,7 @@ class RedisFailures(base.BaseFailureStore, FailureStore):
         self._shared = shared
         self._own = keys.own_prefix
         self._cancelled = keys.cancelled
+        self._cancelled_at = keys.cancelled_at
 
     def find(self, ids: Sequence[str]) -> Sequence[DeadLetter]:
         """Return the letters with these task ids, newest first."""
@@ -33,10 +35,17 @@ class RedisFailures(base.BaseFailureStore, FailureStore):
         letters = filter(None, read_letters(self._shared, self._own, numbered))
         return sorted(letters, key=lambda letter: -letter.buried_at)
 
-    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
-        """Return those of these letters' task ids that are cancelled."""
-        scores = self._shared.call("ZMSCORE", self._cancelled, *ids) if ids else ()
-        return frozenset(task_id for task_id, score in zip(ids, scores, strict=True) if score is not None)
+    def cancelled(self, messages: Sequence[Message]) -> frozenset[str]:
+        """Return the task ids of those of these letters' messages that a revocation applies to."""
+        ids = revocable_ids(*messages)
+        if not ids:
+            return frozenset()
+
+        commands = [("ZMSCORE", self._cancelled, *ids), ("HMGET", self._cancelled_at, *ids)]
+        scores, times = check_replies(self._shared.run(commands))
+        rows = zip(ids, scores, times, strict=True)
+        revoked_at = {task_id: float(at or "inf") for task_id, score, at in rows if score is not None}
+        return revoked_among(messages, revoked_at)
 
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""

@@ -12,8 +12,9 @@ from typing import Any
 
 import sqlalchemy as sa
 
+from celeriac._core.model.cancel_scope import revocable_ids, revoked_among
 from celeriac._core.model.failures import GROUPS_MAX, FailureGroup, FailureLimits, FailureTotals
-from celeriac._core.model.message import Bury, DeadLetter
+from celeriac._core.model.message import Bury, DeadLetter, Message
 from celeriac._core.runtime.batches import batched
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sql.by_key import delete_matching, delete_rows, lock_matching
@@ -183,11 +184,13 @@ class SqlFailures(base.BaseFailureStore):
             found += map(letter_of, self._db.read(_rows, LETTERS.where(is_named(some))))
         return sorted(found, key=lambda each: -each.buried_at)
 
-    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
-        """Return those of these letters' task ids that are cancelled."""
-        task_id = cancellation.c.task_id
-        queries = (sa.select(task_id).where(task_id.in_(some)) for some in batched(ids, BATCH_ROWS))
-        return frozenset(row.task_id for query in queries for row in self._db.read(_rows, query))
+    def cancelled(self, messages: Sequence[Message]) -> frozenset[str]:
+        """Return the task ids of those of these letters' messages that a revocation applies to."""
+        times = sa.select(cancellation.c.task_id, cancellation.c.revoked_at)
+        batches = batched(revocable_ids(*messages), BATCH_ROWS)
+        queries = (times.where(cancellation.c.task_id.in_(some)) for some in batches)
+        revoked_at = {row.task_id: row.revoked_at for query in queries for row in self._db.read(_rows, query)}
+        return revoked_among(messages, revoked_at)
 
     def totals(self) -> FailureTotals:
         """Return the number and size of the failures, and how many were dropped."""

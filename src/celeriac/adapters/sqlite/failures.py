@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from celeriac._core.model.cancel_scope import revocable_ids, revoked_among
 from celeriac._core.model.failures import FailureGroup, FailureLimits, FailureTotals
-from celeriac._core.model.message import DeadLetter
+from celeriac._core.model.message import DeadLetter, Message
 from celeriac._core.model.ports import FailureStore
 from celeriac.adapters.base import failures as base
 from celeriac.adapters.sqlite.admin import read_letters
@@ -25,6 +26,10 @@ _TOTALS = """
 select ifnull(sum(count), 0), ifnull(sum(size), 0), ifnull((select value from meta where name='failures_dropped'), 0)
 from failed_queue
 """
+_REVOKED_AT = """
+select c.revoked_at from cancellation c cross join dead d
+where c.id=? and d.task_id=? and (c.last_key>=d.key or c.until_at*1e6>d.key)
+"""
 
 
 class SqliteFailures(base.BaseFailureStore, FailureStore):
@@ -40,11 +45,10 @@ class SqliteFailures(base.BaseFailureStore, FailureStore):
         )
         return sorted(found, key=lambda letter: -letter.buried_at)
 
-    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
-        """Return those of these letters' task ids that are cancelled."""
-        query = "select 1 from cancellation c join dead d on d.task_id=c.id where c.id=? and (last_key>=key or until_at*1e6>key)"
+    def cancelled(self, messages: Sequence[Message]) -> frozenset[str]:
+        """Return the task ids of those of these letters' messages that a revocation applies to."""
         return self._handle.connection().read(
-            lambda conn: frozenset(task_id for task_id in ids if conn.execute(query, (task_id,)).fetchall())
+            lambda conn: frozenset(message.id for message in messages if _is_cancelled(conn, message))
         )
 
     def totals(self) -> FailureTotals:
@@ -94,3 +98,10 @@ def _trim(conn: ClockedConnection, limits: FailureLimits) -> tuple[int, int]:
         (dropped,),
     )
     return expired, dropped
+
+
+def _is_cancelled(conn: ClockedConnection, message: Message) -> bool:
+    revoked_at = {
+        task_id: at for task_id in revocable_ids(message) for (at,) in conn.execute(_REVOKED_AT, (task_id, message.id))
+    }
+    return bool(revoked_among([message], revoked_at))

@@ -22,6 +22,8 @@ Examples:
   celeriac -A proj retry ID --from charge    a durable task, from this step on
 
 A task keeps its id, and its workflow resumes. After an interruption, run the same command again for the rest.
+
+A filter or --all skips a called task that its durable task has since repeated, replaced or undone. An id retries it.
 """
 
 

@@ -26,6 +26,8 @@ async function steps({ path, body }, cursor, isDryRun, onStep) {
 export const unreadableNotice = (tasks) =>
   tasks > 0 && h("div.notice.warn", `${count(tasks, "task")} may match, but could not be searched: their arguments are too long, hidden or encrypted, or have no names. Behind a decorator, pass arguments by keyword.`);
 
+const warningLine = ([text, tasks]) => h("p.warning", h("b", `${count(tasks, "task")}: `), text);
+
 const skippedLines = ({ skipped }) =>
   Object.entries(skipped).slice(0, SKIPPED_SHOWN_MAX).map(([id, why]) => h("p", h("span.mono", id), `: ${sentence(why)}`));
 
@@ -64,7 +66,7 @@ async function run(options) {
   try {
     const preview = await steps(options, null, true, (total) => show("Counting…", h("p", `${count(total.count, noun)} so far`), "Back"));
     if (!dialog.open) return;
-    const warnings = Object.entries(preview.warnings).map(([text, tasks]) => h("p.warning", h("b", `${count(tasks, "task")}: `), text));
+    const warnings = Object.entries(preview.warnings).map(warningLine);
     if (!preview.count) {
       show(`There is nothing to ${verb.toLowerCase()}`, [warnings, skippedLines(preview)], "Close");
       return await closed;
@@ -84,7 +86,8 @@ async function run(options) {
     };
     onStep({ count: 0 });
     const total = await steps(options, preview.start, false, onStep);
-    toast(total.cursor ? `Stopped after ${number(changed)} of ${what}.` : [`${done} ${count(changed, noun)}.`, skippedLines(total)]);
+    const lateWarnings = Object.entries(total.warnings).filter(([text, tasks]) => tasks > (preview.warnings[text] ?? 0));
+    toast(total.cursor ? `Stopped after ${number(changed)} of ${what}.` : [`${done} ${count(changed, noun)}.`, lateWarnings.map(warningLine), skippedLines(total)]);
     options.onDone?.();
   } catch (error) {
     toast([sentence(error.message), changed > 0 && ` ${done} at least ${count(changed, noun)}. Repeat the action for the rest.`], "bad");

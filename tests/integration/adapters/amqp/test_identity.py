@@ -209,7 +209,7 @@ def test_processes_that_start_together_agree(fleet: Fleet) -> None:
     processes = [fleet.process(fleet.node(name)) for name in "aabbccdd"]
     with ThreadPoolExecutor(len(processes)) as threads:
         ids = list(threads.map(revoke, processes))
-    assert all(process.state.cancelled(ids) == set(ids) for process in processes)
+    assert all(process.state.cancelled(ids).keys() == set(ids) for process in processes)
 
 
 @pytest.mark.parametrize("name", ["a", "b"])

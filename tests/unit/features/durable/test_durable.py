@@ -559,16 +559,14 @@ def test_a_call_delivers_every_outcome_of_its_workflow(app, did, workflow, expec
     assert len(did) <= 1
 
 
-@pytest.mark.parametrize("child_first", [False, True])
-def test_the_retry_of_a_failed_call_repeats_it_unless_the_child_was_retried(app, sandbox, did, child_first):
+@pytest.mark.parametrize("retries_child", [False, True])
+def test_a_failed_call_goes_on_after_the_retry_of_either_task(app, sandbox, did, retries_child):
     child = app.task(name="child")(lambda: did("child", 5 if did else KeyError()))
     task = app.task(durable=True, name="task")(lambda: durable.call("child", child.s()))
     result = task.delay()
     sandbox.drain()
     assert isinstance(result.result, KeyError)
-    if child_first:
-        retry(app, sandbox, sandbox.sent_of(child)[0])
-    retry(app, sandbox, result)
+    retry(app, sandbox, sandbox.sent_of(child)[0] if retries_child else result)
     assert (result.get(), len(did)) == (5, 2)
 
 
@@ -592,7 +590,7 @@ def test_a_retry_resumes_the_failed_tasks_of_a_call_and_repeats_no_other(app, di
             assert result.state == "FAILURE"
             selections = {"outermost": [result.id], "all": [FailureFilter()], "inside out": ids}[way]
             reports = [app.operations.failures.retry(each) for each in selections]
-            assert sum(report.count for report in reports) == (1 if way == "outermost" else 4)
+            assert sum(report.count for report in reports) == (4 if way == "all" else 1)
             assert not any("error callbacks" in warning for report in reports for warning in report.warnings)
             sandbox.drain()
             broken.clear()

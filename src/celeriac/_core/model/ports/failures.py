@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from celeriac._core.model.failures import FailureGroup, FailureLimits, FailurePage, FailureTotals
-from celeriac._core.model.message import DeadLetter, Settlement
+from celeriac._core.model.message import DeadLetter, Message, Settlement
 
 
 class FailureStore(ABC):
@@ -69,8 +69,11 @@ class FailureStore(ABC):
         """
 
     @abstractmethod
-    def cancelled(self, ids: Sequence[str]) -> frozenset[str]:
-        """Return those of these letters' task ids that would be delivered as cancelled if they were revived."""
+    def cancelled(self, messages: Sequence[Message]) -> frozenset[str]:
+        """Return the task ids of those of these letters' messages that would be delivered as cancelled if revived.
+
+        That includes a message whose workflow, or another call in whose name it runs, is revoked.
+        """
 
     @abstractmethod
     def totals(self) -> FailureTotals:

@@ -121,14 +121,20 @@ def delete_outcomes(app: AppLike, sent_call: SentCall) -> None:
             _store_of(app).delete_many(batch)
 
 
-def resume_member(app: AppLike, caller: Caller) -> None:
-    """Forget the error of a member whose failed tasks are about to be retried. Raises BackendUnavailable."""
+def resume_member(app: AppLike, caller: Caller) -> bytes | None:
+    """Delete and return the error of a member whose failed tasks are about to be retried. Raises BackendUnavailable."""
     store = _store_of(app)
     key = _key(caller.call_id, caller.member)
     (data,) = store.get_many([key])
     old_outcome = _readable_outcome(app, key, data)
     if old_outcome is not None and old_outcome.is_error and old_outcome.attempt == caller.attempt:
-        store.compare_and_set(key, data, None, None)
+        return data if store.compare_and_set(key, data, None, None) else None
+    return None
+
+
+def restore_error(app: AppLike, caller: Caller, data: bytes) -> None:
+    """Undo `resume_member`, because the member is not retried after all. Raises BackendUnavailable."""
+    _store_of(app).add_if_absent(_key(caller.call_id, caller.member), data, _OUTCOME_S)
 
 
 def recover_call(stored: StoredJournal, key: str) -> None:
