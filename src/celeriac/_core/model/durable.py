@@ -70,7 +70,8 @@ class Recipient(Struct, frozen=True, array_like=True):
 class Cancelled(BaseException):
     """A durable call raises this once after the task was revoked. It is no `Exception`.
 
-    The durable calls after it run as usual, as clean-up. The task ends REVOKED, also if it returns.
+    The durable calls after it run as usual, as clean-up. The task ends REVOKED, also if it returns. A task that is
+    revoked before its first run never starts, and so does not clean up.
     """
 
 

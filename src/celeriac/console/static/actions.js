@@ -38,7 +38,7 @@ export const deleteQueuedButton = (page, body, which) =>
 export const revokeButton = (page, body, which) =>
   button(page, `Cancel${which}`, {
     path: "tasks/revoke", body, verb: "Cancel", done: "Cancelled",
-    consequence: "They are revoked. A task that has not started will not run, and a durable task runs its clean-up. Any other run is not interrupted.",
+    consequence: "They are revoked. A task that has not started will not run, and a durable task that has begun runs its clean-up. Any other run is not interrupted.",
   });
 
 export const terminateButton = (page, body, which) =>

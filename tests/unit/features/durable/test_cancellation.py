@@ -80,8 +80,20 @@ def test_a_termination_stops_a_clean_up(app, sandbox, did):
     assert (result.state, did) == ("REVOKED", ["charge"])
 
 
-def test_a_task_that_is_revoked_before_its_start_does_not_run(app, sandbox, did):
-    result = app.task(durable=True, name="task")(lambda: did("body")).delay()
+@pytest.mark.parametrize("countdown", [None, 60])
+@pytest.mark.parametrize("has_event", [False, True])
+def test_a_task_that_is_revoked_before_its_start_neither_runs_nor_cleans_up(app, sandbox, did, countdown, has_event):
+    @app.task(durable=True)
+    def task():
+        try:
+            did("body")
+            durable.wait_for("go")
+        except durable.Cancelled:
+            durable.step("undo", did, "undo")
+
+    result = task.apply_async(countdown=countdown)
+    if has_event:  # the task then has a journal already
+        result.notify("go")
     result.revoke()
     sandbox.drain()
     assert (result.state, did) == ("REVOKED", [])
