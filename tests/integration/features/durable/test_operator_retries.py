@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celeriac.cli import main
+from celeriac.operations import FailureFilter
 from support.waiting import WAIT_S, eventually
 from support.workers import lines
 
@@ -24,7 +25,7 @@ def test_a_filter_resumes_the_failed_order_and_charges_no_card_twice(cluster, tm
     paid = jobs.pays_at.delay(2, "paid")
     failed = jobs.pays_at.delay(3, "failed")
     paid.get(WAIT_S)
-    eventually(lambda: len(failures.list().tasks) == 4, WAIT_S)
+    eventually(lambda: len(failures.list(FailureFilter(error="ConnectionError")).tasks) == 4, WAIT_S)
 
     assert main(["retry", "--task", jobs.charge_at.name, "--yes"], app=jobs.app) == 0
     output = capsys.readouterr()

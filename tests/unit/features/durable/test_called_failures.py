@@ -303,7 +303,7 @@ def test_a_job_that_fails_after_the_preview_is_left_for_the_next_action(shop, sa
     shop.start(lambda: durable.call("pay", group(shop.charge(), shop.note("other").set(countdown=60))))
     action = shop.failures.retrying(CHARGES)
     preview = action.preview()
-    sandbox.drain()
+    sandbox.advance(HOUR_S)
 
     assert (preview.count, warned(action.run(preview), "repeat the action")) == (1, 1)
     assert (shop.retry(CHARGES).count, did) == (1, ["other", "charge", "ship"])
@@ -323,7 +323,7 @@ def test_a_filter_does_not_retry_a_task_that_its_running_job_is_about_to_send_ag
 
     with ThreadPoolExecutor(1) as operator:
         shop.start(pay)
-        sandbox.drain()
+        sandbox.advance(2 * HOUR_S)
     sandbox.drain()
 
     assert (reports[0].result().count, did) == (0, ["charge", "ship"])
