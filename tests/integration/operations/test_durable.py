@@ -518,6 +518,30 @@ def add_order(app, ran):
     return order
 
 
+def test_the_command_reports_a_called_task_whose_caller_goes_on_before_the_confirmation(
+    app, drain, monkeypatch, capsys
+):
+    declined = app.task(name="declined", shared=False)(lambda: 1 / 0)
+    review = app.task(name="review", durable=True, shared=False)(lambda: durable.wait_for("verdict"))
+
+    @app.task(name="checkout", durable=True, shared=False)
+    def checkout():
+        durable.call("both", group(declined.s(), review.s().set(task_id="review")), propagate=False)
+
+    def hesitate(*_):
+        app.AsyncResult("review").notify("verdict")
+        drain()
+
+    checkout.delay()
+    drain()
+    monkeypatch.setattr("celeriac.cli.bulk.confirm", hesitate)
+
+    assert main(["retry", "--task", "declined"], app=app) == 0
+    output = capsys.readouterr()
+    assert "Retried 0 tasks." in output.out
+    assert "no longer waits for it" in output.err
+
+
 @pytest.mark.never_rerun
 @pytest.mark.parametrize("way", ["python", "command", "console"])
 def test_a_retry_from_a_step_repeats_it_and_the_later_ones_with_the_same_keys(app, drain, capsys, way):

@@ -323,7 +323,7 @@ def test_a_filter_does_not_retry_a_task_that_its_running_job_is_about_to_send_ag
 
     with ThreadPoolExecutor(1) as operator:
         shop.start(pay)
-        sandbox.advance(2 * HOUR_S)
+        sandbox.advance(HOUR_S)  # no further, or the retry's lock would expire
     sandbox.drain()
 
     assert (reports[0].result().count, did) == (0, ["charge", "ship"])
