@@ -31,7 +31,7 @@ NOT_FOREIGN = {
     "beat/": "_connection _do_sync",
     "canvas/": "_added",
     "cli/": "_is_forbidden _restore",
-    "_features/": "_lost _not_compared",
+    "_features/": "_is_store_down _lost _not_compared",
     "contrib/tryton.py": "_request",
     "_core/model/": "_celeriac_convert_hints _idle_request _source",
     "_core/pools/": "isolate make_guard",

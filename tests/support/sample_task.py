@@ -51,7 +51,7 @@ class SampleTask:
     def after_return(self, status, retval, task_id, args, kwargs, einfo):
         self.calls.append(("after_return", status, einfo))
 
-    def run_guards(self, delivery):
+    def run_guards(self, delivery, final_state):
         return ()
 
     def has_blocking_guards(self):

@@ -170,10 +170,12 @@ def _notify(
     has_failed: bool = False,
     event: str | None = None,
     offer: str | None = None,
+    ended_at: float | None = None,
 ) -> None:
     """Pass an event, or the outcome of `durable.call`, to a durable task. With `offer`, send that task's call.
 
-    A Celery worker reports a failure by the id of its task.
+    An outcome comes this way only if its worker could not store it. A Celery worker reports a failure by the id of its
+    task, and gives no `ended_at`.
     """
     from celeriac._features.durable.journals.call_outcomes import deliver_outcome  # imported lazily: rarely needed
     from celeriac._features.durable.journals.events import deliver_event
@@ -192,7 +194,7 @@ def _notify(
         value = caught_error_record(error, JSON.dumps)
     is_encrypted = hides_all(self.request)  # otherwise the caller may continue on a worker that has no keys yet
     caller = Caller(*self.request.get(CALLER_HEADER))
-    deliver_outcome(self.app, caller, value, is_error=has_failed, is_encrypted=is_encrypted)
+    deliver_outcome(self.app, caller, value, is_error=has_failed, is_encrypted=is_encrypted, ended_at=ended_at)
 
 
 def _chain(self: Task[Any, Any], *_args: Any, **_kwargs: Any) -> Any:

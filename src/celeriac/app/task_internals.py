@@ -95,6 +95,9 @@ from celeriac.result import AsyncResult as Result
 from celeriac.result.backend import is_task_backend
 
 if TYPE_CHECKING:
+    from celeriac._core.engine.effects import FinalState
+    from celeriac._core.execution.workflow import Workflow
+    from celeriac._core.model.run import JobResult
     from celeriac.app.base import Celeriac
     from celeriac.app.task import TaskBase
     from celeriac.worker.child.guards import DeliveredCall, GuardSource, RunGuard
@@ -743,10 +746,15 @@ class TaskInternals:
         internals = getattr(function, "_celeriac", None)  # also finds the task behind the proxy of `shared_task`
         return internals.task if isinstance(internals, TaskInternals) and internals.is_bound else None
 
-    def run_guards(self, delivery: DeliveredCall) -> Sequence[RunGuard]:
+    def run_guards(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunGuard]:
         """Return the guards of a delivery, in the order in which they decide. Each feature loads at its first use."""
         policy = delivery.builder.policy
         guards: list[RunGuard] = []
+        may_have_run = delivery.history > 0 or final_state is not None
+        if may_have_run and delivery.builder.fields.is_linked:
+            from celeriac._features.durable.member_ends import MemberGuard
+
+            guards.append(MemberGuard(delivery, self.task))
         if policy.compares_calls:
             from celeriac._features.equal_calls.guard import EqualCallGuard
 
@@ -765,6 +773,12 @@ class TaskInternals:
 
             guards.append(OutputGuard(delivery))
         return guards
+
+    def end_members(self, workflow: Workflow, result: JobResult) -> JobResult:
+        """See `GuardSource.end_members`."""
+        from celeriac._features.durable.member_ends import end_members  # imported lazily: rarely needed
+
+        return end_members(self.task, workflow, result)
 
     def has_blocking_guards(self) -> bool:
         """See `GuardSource.has_blocking_guards`."""

@@ -76,7 +76,7 @@ def test_internal_tasks_are_in_no_list_or_graph(shop):
             result.get(WAIT_S, propagate=False)
     assert listed(shop) == {}
     assert {run.name for run in shop.history.search(limit=100).runs} == {"add", "fail", "calls", "replaces"}
-    assert shop.history.search(name="celery.notify").runs
+    assert shop.history.search(name="celery.accumulate").runs
     assert [step.name for step in shop.operations.workflows.graph(failed.id).failed] == ["fail", "fail", "calls"]
     for name, result in results.items():
         graph = shop.operations.workflows.graph(result.id)

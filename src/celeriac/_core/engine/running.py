@@ -168,7 +168,7 @@ def _was_cancelled_in_run(job: InFlightJob, event: JobFinished) -> bool:
 
 
 def _has_found_commit(job: InFlightJob, event: JobFinished) -> bool:
-    """Return whether the failure path of an atomic task has found that the task had committed."""
+    """Return whether a failure path has found a stored success: that of an atomic task, or of a member of a call."""
     return job.is_failure_path and event.state == SUCCESS
 
 
@@ -190,7 +190,7 @@ def _settle_finished(state: EngineState, job: InFlightJob, event: JobFinished, n
         _queue_for_turn(state, job, event.follow_ups[0].properties, now, out)
     else:
         verdict = event.verdict
-        has_committed = job.task.is_atomic and _has_found_commit(job, event)
+        has_committed = _has_found_commit(job, event)
         if not has_committed and (job.verdict is not None or type(verdict) is Bury):
             verdict = final_verdict(job, verdict)
         item = SettleItem(job.receipt, verdict, event.records, event.follow_ups, head=job.head)

@@ -2,6 +2,9 @@
 
 `celeriac._core.rules.workflow.advance` decides which steps follow an outcome; this module turns them into messages and
 records. Both are part of the run's single settlement, so a crash neither loses nor repeats a step.
+
+The last step of a member of `durable.call` only names the caller. It is not sent, but noted as a `MemberEnd`, which the
+worker stores once the run is over.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from celeriac._core.model.chords import UNLOCK_TASK, ChordHeader, CompletedHeade
 from celeriac._core.model.context import Context, Run, enter_run, leave_run
 from celeriac._core.model.derived_ids import DerivedIds
 from celeriac._core.model.dumped import PassedResult
-from celeriac._core.model.durable import NOTIFY_TASK, caller_of
+from celeriac._core.model.durable import NOTIFY_TASK, MemberEnd, caller_of
 from celeriac._core.model.errors import (
     BackendError,
     BackendUnavailable,
@@ -93,6 +96,8 @@ class Workflow(Struct, eq=False):
     """The encoded messages of the successors."""
     records: tuple[Record, ...] = ()
     """The records of the tasks that will not run because this one did not succeed."""
+    member_ends: tuple[MemberEnd, ...] = ()
+    """The outcomes for the durable tasks whose members end with this run."""
     position: ChordPosition | None = None
     """The task's position in a chord header, if any."""
     children: list[Any] = []
@@ -150,6 +155,7 @@ class Workflow(Struct, eq=False):
         """Discard everything that was encoded for a success."""
         self.messages = ()
         self.records = ()
+        self.member_ends = ()
         self.headers.clear()
         if self.children:
             kept = self.run.context.children
@@ -177,7 +183,7 @@ class Workflow(Struct, eq=False):
             self.records = tuple(self._ended(remaining, state, error, outcome.traceback))
         token = enter_run(run)
         try:
-            self.messages = tuple(self._errors_for_callers(remaining, error))
+            self._fail_members(remaining, error)
             if state == states.FAILURE and self.fields.task == UNLOCK_TASK and self.fields.chain:
                 self.messages += tuple(self._body_errbacks(self.fields.chain, error, outcome.traceback))
             elif state == states.FAILURE:
@@ -328,14 +334,14 @@ class Workflow(Struct, eq=False):
         reported = f"{type(error).__name__}: {error}\n"
         remaining = [*map(plain, position.following)]
         yield from self._ended(remaining, states.FAILURE, error, reported)
-        yield from self._errors_for_callers(remaining, error)
+        self._fail_members(remaining, error)
         yield from self._body_errbacks(position.following, error, reported)
 
     def body_revoked(self, position: ChordPosition, error: BaseException) -> Iterator[Record | Message]:
         """Yield the records of a revoked chord body and its successors. That is no failure, so no error callback runs."""
         remaining = [*map(plain, position.following)]
         yield from self._ended(remaining, states.REVOKED, error, traceback=None)
-        yield from self._errors_for_callers(remaining, error)
+        self._fail_members(remaining, error)
 
     def _body_errbacks(
         self, following: FollowingSteps, error: BaseException, traceback: str | None
@@ -378,6 +384,12 @@ class Workflow(Struct, eq=False):
 
     def _encoded(self, send: SendCall, args: Sequence[Any], cancel_scope: str | None) -> Sequence[Message]:
         leaf = send.leaf
+        is_last_step = leaf.task == NOTIFY_TASK and not (leaf.links or send.rest)
+        if is_last_step and (caller := caller_of(leaf.options)):
+            end = MemberEnd(caller, args[0], is_error=False, at=self.env.clock.wall(), options=options_of(send))
+            self.member_ends += (end,)
+            return ()
+
         try:
             return self.run.task._celeriac.follow_ups(leaf.task, args, leaf.kwargs, options_of(send, cancel_scope))
         except Exception as exc:
@@ -406,18 +418,15 @@ class Workflow(Struct, eq=False):
                     )
                     yield failure_record(head, error, traceback, now, state, results.body_bytes_max)
 
-    def _errors_for_callers(self, signatures: Sequence[Any], error: BaseException) -> Iterator[Message]:
-        """Yield the messages that pass an error to the durable tasks that wait for these steps, which will not run."""
+    def _fail_members(self, signatures: Sequence[Any], error: BaseException) -> None:
+        """Note an error for the durable tasks that wait for these steps, which will not run."""
         for _, options in (found for signature in signatures for found in iter_task_ids(signature)):
-            if caller_of(options):
+            if caller := caller_of(options):
                 kept = {
                     name: options[name] for name in ("task_id", "queue", "serializer", "headers") if name in options
                 }
-                try:
-                    args = (caught_error_record(error, JSON.dumps), True)
-                    yield from self.run.task._celeriac.follow_ups(NOTIFY_TASK, args, {}, kept)
-                except Exception as exc:  # noqa: BLE001 - logged; the task has already failed
-                    log_tasks.errback_failed(self.fields, NOTIFY_TASK, exc)
+                record = caught_error_record(error, JSON.dumps)
+                self.member_ends += (MemberEnd(caller, record, is_error=True, at=self.env.clock.wall(), options=kept),)
 
     def _failed(
         self,

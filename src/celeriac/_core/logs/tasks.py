@@ -49,6 +49,7 @@ LOG_CHANGED_ARGUMENTS = (
 LOG_HOOK = "Task %(name)s[%(id)s]: its hook %(hook)s raised %(exc)s; the state of the task stands"
 LOG_ERRBACK = "Task %(name)s[%(id)s] failed, and its error callback %(errback)s as well: %(exc)s"
 LOG_OUTCOME_FAILED = "Task %(name)s[%(id)s] ran, but processing its outcome raised %(exc)s; it is not run again"
+LOG_OUTCOME_FOUND = "Task %(name)s[%(id)s] has already passed its outcome to its caller, so it does not run again"
 LOG_COMMIT_FOUND = "Task %(name)s[%(id)s] has committed before; continuing with its recorded result"
 LOG_AFTER_COMMIT = "Task %(name)s[%(id)s] has committed and succeeds, although %(exc)s was raised afterwards"
 LOG_UNCOUNTED = "Task %(name)s[%(id)s] finished, but its chord could not be updated: %(exc)s"
@@ -237,6 +238,11 @@ def call_unfit(fields: RequestFields, problem: str) -> None:
 def commit_found(task_id: str, task: str) -> None:
     """Log that the body of an atomic task is skipped."""
     _write(logging.INFO, "task.commit_found", LOG_COMMIT_FOUND, {"id": task_id, "name": task})
+
+
+def member_end_found(fields: RequestFields) -> None:
+    """Log that a task which a durable task has called is not run again."""
+    _write(logging.INFO, "task.outcome_found", LOG_OUTCOME_FOUND, _data(fields))
 
 
 def error_after_commit(fields: RequestFields, error: BaseException) -> None:

@@ -24,9 +24,12 @@ SENT_PROPERTY = "celeriac_sent"
 random id. Only a sender that knows that the task is durable adds it."""
 
 NOTIFY_TASK = "celery.notify"
-"""The built-in task that passes the outcome of `durable.call`, or an event from a transaction, to a durable task."""
+"""The built-in task that passes an event from a transaction to a durable task, or the outcome of a member of its
+`durable.call` whose worker could not store it."""
 CALLER_HEADER = "celeriac_caller"
 """The header of that task for the outcome of a call. It has the fields of a `Caller`."""
+STORE_HEADER = "celeriac_store"
+"""The header beside it, by which a member's worker tells whether it has the caller's state store and formats."""
 
 TIMER_S_MAX = 12 * 3600.0
 """The longest delay of a timer. Each delivery renews what the waiting task has stored, and recovers a lost wakeup."""
@@ -57,6 +60,18 @@ def caller_of(options: Mapping[str, Any]) -> Caller | None:
         case [str(task_id), str(task), str(key), str(call_id), int(member), int(size), int(attempt)]:
             return Caller(task_id, task, key, call_id, member, size, attempt)
     return None
+
+
+class MemberEnd(Struct, frozen=True):
+    """The outcome of a member of a call, which its worker has yet to pass to the caller."""
+
+    caller: Caller
+    value: Any
+    """The result, which may be a `PassedResult`, or an error record."""
+    is_error: bool
+    at: float
+    options: Mapping[str, Any]
+    """The call options for `NOTIFY_TASK`, in case the outcome has to be sent."""
 
 
 class Recipient(Struct, frozen=True, array_like=True):

@@ -1,8 +1,10 @@
 """Building the messages with which `durable.call` sends a task or a workflow.
 
 A called task does not know that a durable task waits for it. Each member of a call is therefore extended by a last step
-and an error callback, both of the built-in task ``celery.notify``, which pass the outcome to the caller. This module
-also gives the returned values the types that the called tasks have annotated.
+and an error callback, both of the built-in task ``celery.notify``, which name the caller. They are sent only by a worker
+that cannot store the outcome itself (`member_ends.py`).
+
+This module also gives the returned values the types that the called tasks have annotated.
 """
 
 from __future__ import annotations
@@ -33,13 +35,14 @@ from celeriac._core.model.canvas import (
 )
 from celeriac._core.model.chords import ChordHeader, StartedChord
 from celeriac._core.model.derived_ids import DerivedIds
-from celeriac._core.model.durable import CALLER_HEADER, NOTIFY_TASK, Caller
+from celeriac._core.model.durable import CALLER_HEADER, NOTIFY_TASK, STORE_HEADER, Caller
 from celeriac._core.model.message import Message
 from celeriac._core.rules.workflow.build import concatenate, ends_in_group, flat_members
 from celeriac._core.rules.workflow.start import freeze, options_of, starts
 from celeriac._core.wire.codec.codec import Codec
 from celeriac._core.wire.codec.forms import Transmit
 from celeriac._core.wire.serialization.serializers import by_content_type
+from celeriac._features.durable.journals.call_outcomes import store_digest
 from celeriac._features.durable.step_values import codecs_of
 from celeriac.canvas.sending import check_node_options, split_start_actions
 
@@ -135,6 +138,7 @@ def _options_like(task: TaskLike, fields: RequestFields) -> dict[str, Any]:
 def _with_notification(node: Node, task: TaskLike, fields: RequestFields, caller: Caller) -> Node:
     options = _options_like(task, fields)
     options["headers"][CALLER_HEADER] = [*caller]
+    options["headers"][STORE_HEADER] = store_digest(task.app)
     if is_empty(node):
         return Leaf(NOTIFY_TASK, args=([],), options=options)
     on_success = Leaf(NOTIFY_TASK, options=options)

@@ -195,6 +195,8 @@ class WorkflowCall(WaitCall):
         if sent_count != len(self._members):
             text = f"it had {sent_count} members and now has {len(self._members)}; retry the task --from this call"
             self._writer.fail(DecodeError, self.key, text)
+        if not self.run.is_eager:  # the messages name the state store by this, which a process reads only once
+            await self._driver.do_io(partial(self._writer.use_store, self._app._celeriac.state_store.id_seed))
         children = workflows.Children()
         task_ids = [*sent_call.task_ids]
         attempts = dict(sent_call.attempts)

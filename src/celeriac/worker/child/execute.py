@@ -11,6 +11,7 @@ requeued or made a dead letter. A job goes through these stages:
    workflow that follows the task, and reports the start.
 3. `_carry_out` sends the signals, and calls the body and its hooks through `celeriac._core.execution.body`.
 4. The builder encodes the outcome (`celeriac.worker.child.outcome`), and the guards are told of it.
+5. If the task ends a member of a `durable.call`, `_end_members` stores the outcome for the calling task.
 
 `perform` goes through these stages on the calling thread, and `perform_async` on an event loop. There are three
 variations:
@@ -75,7 +76,7 @@ from celeriac._core.execution.coroutines import run_in_thread
 from celeriac._core.execution.failures import exception_of, failure_record, summarize_error
 from celeriac._core.execution.hooks import RunHooks
 from celeriac._core.execution.signals import RunSignals, has_run_receivers
-from celeriac._core.execution.workflow import fallback_workflow, read_workflow
+from celeriac._core.execution.workflow import Workflow, fallback_workflow, read_workflow
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.logs.redirect import UNFINISHED_LINES, flush_unfinished_lines
 from celeriac._core.model import states
@@ -219,8 +220,19 @@ def _carry_out(
             release(outcome.raised)
     run.is_over = True
     if run.thread_calls and run.interrupted_by:
-        return _after_thread_calls(slot.env, run, result)
-    return result
+        result = _after_thread_calls(slot.env, run, result)
+    return result if builder.workflow is None else _end_members(builder.workflow, result)
+
+
+def _end_members(workflow: Workflow | None, result: JobResult) -> JobResult:
+    """Pass the outcome to a durable task that waits for it. Call it last, because that task may go on at once."""
+    if workflow is None or not workflow.member_ends:
+        return result
+
+    runs_again = bool(workflow.run.retry_calls) or isinstance(result.verdict, Release)
+    if runs_again:
+        return result
+    return cast("GuardSource", workflow.run.task._celeriac).end_members(workflow, result)
 
 
 def _signal_if_terminated(builder: OutcomeBuilder) -> None:
@@ -267,13 +279,19 @@ async def perform_async(
     # Use the blob store and the state store on a thread, so that other tasks on the loop are not blocked.
     task = tasks.get(message.task)
     has_blocking_guards = task is not None and cast("GuardSource", task._celeriac).has_blocking_guards()
-    if message.content_type == BLOB or has_blocking_guards:
+    if message.content_type == BLOB or has_blocking_guards or (history and _is_linked(message, slot.env)):
         admitted = await run_in_thread(begin, message)
     else:
         admitted = begin(message)
     if isinstance(admitted, JobResult):
         return admitted
     return await _carry_out_async(tasks, message, slot, admitted.builder, admitted.guards)
+
+
+def _is_linked(message: Message, env: ProcessEnv) -> bool:
+    with suppress(DecodeError):  # `_begin` reports it
+        return decode_head(message, env.accept).linked
+    return False
 
 
 async def _carry_out_async(
@@ -332,7 +350,9 @@ async def _carry_out_async(
             release(outcome.raised)
     builder.run.is_over = True
     if builder.run.thread_calls and builder.run.interrupted_by:
-        return await run_in_thread(partial(_after_thread_calls, slot.env, builder.run), result)
+        result = await run_in_thread(partial(_after_thread_calls, slot.env, builder.run), result)
+    if builder.workflow is not None and builder.workflow.member_ends:
+        return await run_in_thread(partial(_end_members, builder.workflow), result)
     return result
 
 
@@ -586,7 +606,8 @@ def _begin(
     task = tasks.get(fields.task)
     if task is not None:
         builder = _new_builder(task, fields, slot, history)
-        return _prepare_run(DeliveredCall(tasks, message, slot, builder, history), final_state)
+        prepared = _prepare_run(DeliveredCall(tasks, message, slot, builder, history), final_state)
+        return _end_members(builder.workflow, prepared) if isinstance(prepared, JobResult) else prepared
     if final_state is None:
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     if hides_all(fields):
@@ -645,7 +666,7 @@ def _attempt_number(policy: TaskPolicy, history: int) -> int:
 def _prepare_run(delivery: DeliveredCall, final_state: FinalState | None) -> _AdmittedRun | JobResult:
     """Ask the guards, give a run its signals and workflow, and report its start. Return the job result if it has no body."""
     builder = delivery.builder
-    guards = cast("GuardSource", builder.run.task._celeriac).run_guards(delivery)
+    guards = cast("GuardSource", builder.run.task._celeriac).run_guards(delivery, final_state)
     for guard in guards:
         decision = guard.admit(final_state)
         if isinstance(decision, JobResult):
@@ -728,6 +749,7 @@ def _fail_after_body(
     tasks: Mapping[str, Runnable], message: Message, slot: ExecutionSlot, builder: OutcomeBuilder, error: BaseException
 ) -> JobResult:
     """Fail a task whose body has ended but whose outcome could not be processed. The body is not run again."""
+    builder.workflow = None  # the failure path ends the workflow instead
     if isinstance(error, INTERRUPT_ERRORS):  # a second time limit, raised while the first was being handled
         builder.run.in_body = False
         if slot.guard is not None:
@@ -851,13 +873,14 @@ def _fail_unknown(
         log_tasks.chord_update_failed(fields, error)
         if isinstance(error, BackendUnavailable):
             return JobResult(states.REJECTED, Release(UNAVAILABLE_DELAY_S))
-    return JobResult(
+    result = JobResult(
         final.state,
         ACK,
         runtime_s=0.0,
         records=(*records, *workflow.records),
         follow_ups=workflow.messages,
     )
+    return _end_members(workflow, result)
 
 
 def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.coroutines import run_in_thread
-from celeriac._core.execution.workflow import fallback_workflow, read_workflow
+from celeriac._core.execution.workflow import Workflow, fallback_workflow, read_workflow
 from celeriac._core.model import states
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.message import Message, Release
@@ -108,8 +108,12 @@ class RunGuard(Protocol):
 class GuardSource(Protocol):
     """The members of `task._celeriac` through which a child gets the guards, since it cannot import the features."""
 
-    def run_guards(self, delivery: DeliveredCall) -> Sequence[RunGuard]:
+    def run_guards(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunGuard]:
         """Return the guards of a delivery, in the order in which they decide."""
+        ...
+
+    def end_members(self, workflow: Workflow, result: JobResult) -> JobResult:
+        """Pass the outcomes in `Workflow.member_ends` to their callers, and return what is left to commit."""
         ...
 
     def has_blocking_guards(self) -> bool:

@@ -23,6 +23,7 @@ from celeriac._core.execution.failures import exception_of
 from celeriac._core.logs.errors import log_server_error
 from celeriac._core.model.call import RequestFields
 from celeriac._core.model.derived_ids import is_derived
+from celeriac._core.model.durable import COPY_BYTES
 from celeriac._core.model.errors import CeleriacError, ImproperlyConfigured
 from celeriac._core.model.inspection import decode_log
 from celeriac._core.model.message import Bury, Delivery, Head, Message, Release
@@ -322,7 +323,7 @@ def _steps(
     steps = [
         WorkflowStep(each.id, each.task, (run.id,) if each.task in callbacks else after)
         for each in sent[:_STEPS_MAX]
-        if each.id != run.id
+        if each.id != run.id and COPY_BYTES not in each.properties  # the wakeup of a caller is no later task
     ]
     return tuple(dict.fromkeys([*steps, *planned[:_STEPS_MAX]]))
 

@@ -554,8 +554,7 @@ def test_a_call_delivers_every_outcome_of_its_workflow(app, did, workflow, expec
 
     with Sandbox(app) as sandbox:
         assert task.delay().get(timeout=60) == getattr(expected, "__name__", expected)
-        sent = workflow(ok, bad)
-        assert len(sandbox.sent_of("celery.notify")) == (len(sent.tasks) if type(sent) is group else 1)
+        sandbox.assert_not_sent("celery.notify")
     assert len(did) <= 1
 
 

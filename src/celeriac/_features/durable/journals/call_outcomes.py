@@ -4,6 +4,10 @@ A call of a group has one member for each task or workflow in it, and thousands 
 each wrote its outcome to the caller's journal, they would all conflict. Each member therefore has a key of its own in
 the state store. Only a member that finds all outcomes stored updates the journal and wakes the calling task, which then
 reads them.
+
+The same key has the *settlements* of the messages that have ended the member, which keep those messages from running
+again (`celeriac._features.durable.member_ends`). They outlast the outcome, because such a message may return from a lost
+worker after the caller has gone on.
 """
 
 from __future__ import annotations
@@ -21,20 +25,26 @@ from msgspec import Struct
 from celeriac._client.protocols import AppLike
 from celeriac._core.model.durable import Caller
 from celeriac._core.model.errors import BackendError, DecodeError, EncodeError, JournalLost, TaskRevokedError
+from celeriac._core.model.message import Message, Record, Verdict
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.states import REVOKED
 from celeriac._core.runtime.batches import batched
+from celeriac._core.wire import sealing
 from celeriac._core.wire.sealing import seal, unseal
 from celeriac._features.durable import rules
 from celeriac._features.durable.journals.store import StoredJournal, find_stored, wake_if_due
 from celeriac._features.durable.rules import Payload, SentCall
-from celeriac._settings.serializers import sealing_of
+from celeriac._settings.serializers import sealing_of, value_serializer
 
 GROUP_WAIT_S_MAX = 3 * rules.JOURNAL_S
 """The longest wait for a group. Its first outcome must not expire before its last one arrives."""
 _OUTCOME_S = GROUP_WAIT_S_MAX + rules.JOURNAL_S
+_SETTLEMENT_S = 86400.0
+"""How long settlements are kept once their call is recorded."""
+_SETTLEMENTS_MAX = 10
+"""A member keeps the settlements of this many attempts."""
 _KEYS_PER_READ = 500
-_SAMPLE_FIRST = 8
+_SAMPLE_FIRST = 10
 _PURPOSE = "outcome of a called task"
 
 
@@ -48,7 +58,46 @@ class MemberOutcome(Struct, frozen=True, gc=False, array_like=True):
     """Whether `payload` is an error record. An error applies only to its own attempt; a value applies to all."""
 
 
-def deliver_outcome(app: AppLike, caller: Caller, value: Any, *, is_error: bool, is_encrypted: bool) -> None:
+class StoredSettlement(Struct, frozen=True, array_like=True):
+    """What a node has to commit for the message that has ended one attempt of a member."""
+
+    attempt: int
+    message_digest: bytes
+    state: str
+    verdict: Verdict
+    records: tuple[Record, ...]
+    follow_ups: tuple[Message, ...]
+
+
+class _Member(Struct, frozen=True, array_like=True):
+    """The value of a member's key."""
+
+    outcome: MemberOutcome | None = None
+    settlements: tuple[StoredSettlement, ...] = ()
+
+
+def store_digest(app: AppLike) -> str:
+    """Return a text that is equal for two apps if each can read the outcomes that the other stores.
+
+    A URL would not do: one store may have several, and ``localhost`` names many stores.
+
+    Raises:
+        ImproperlyConfigured: There is no state store.
+        BackendUnavailable: It cannot be reached. Only the first call in a process makes a request.
+    """
+    own_sealing = sealing_of(app.conf)
+    parts = (
+        app._celeriac.state_store.id_seed(),
+        value_serializer(app.conf).content_type,
+        own_sealing.signs,
+        own_sealing.keys.ring if own_sealing.encrypts else "",
+    )
+    return hashlib.blake2b(ascii(parts).encode(), digest_size=8).hexdigest()
+
+
+def deliver_outcome(
+    app: AppLike, caller: Caller, value: Any, *, is_error: bool, is_encrypted: bool, ended_at: float | None = None
+) -> None:
     """Store the value or the error record of a member, and wake the calling task after the last one. Idempotent.
 
     Raises:
@@ -61,26 +110,75 @@ def deliver_outcome(app: AppLike, caller: Caller, value: Any, *, is_error: bool,
     except EncodeError as error:  # the caller must not wait for ever
         payload = codec.encode_error(error)
         is_error = True
-    outcome = MemberOutcome(app._celeriac.times.wall(), caller.attempt, payload, is_error)
+
+    outcome = MemberOutcome(ended_at or app._celeriac.times.wall(), caller.attempt, payload, is_error)
     _put(app, _key(caller.call_id, caller.member), outcome, is_encrypted=is_encrypted)
-    if caller.size == 1 or _are_all_present(_store_of(app), caller):
-        stored = find_stored(app, caller.task_id, caller.task)
-        stored.change(partial(rules.with_call_ended, key=caller.key, call_id=caller.call_id))
+
+    if (stored := signal_if_complete(app, caller)) is not None:
         wake_if_due(stored)
 
 
-def _put(app: AppLike, key: str, outcome: MemberOutcome, *, is_encrypted: bool = False) -> None:
-    """Store an outcome, unless the member has a value or an error of this or a later attempt."""
+def store_outcome(
+    app: AppLike, caller: Caller, outcome: MemberOutcome, settlement: StoredSettlement, *, is_encrypted: bool
+) -> None:
+    """Store the outcome of a member and the settlement of its last message in one write. Raises BackendError."""
+    _put(app, _key(caller.call_id, caller.member), outcome, settlement, is_encrypted=is_encrypted)
+
+
+def find_settlement(app: AppLike, caller: Caller, message_digest: bytes) -> StoredSettlement | None:
+    """Return the settlement of a message, if that has ended this attempt of the member. Raises BackendError."""
+    key = _key(caller.call_id, caller.member)
+    (data,) = _store_of(app).get_many([key])
+    for settlement in _readable_member(app, key, data).settlements:
+        if settlement.attempt == caller.attempt and settlement.message_digest == message_digest:
+            return settlement
+    return None
+
+
+def signal_if_complete(app: AppLike, caller: Caller) -> StoredJournal | None:
+    """If every member has ended, note that in the caller's journal and return the journal. Raises BackendError."""
+    if caller.size > 1 and not _are_all_present(_store_of(app), caller):
+        return None
+
+    stored = find_stored(app, caller.task_id, caller.task)
+    stored.change(partial(rules.with_call_ended, key=caller.key, call_id=caller.call_id))
+    return stored
+
+
+def _put(
+    app: AppLike,
+    key: str,
+    outcome: MemberOutcome,
+    settlement: StoredSettlement | None = None,
+    *,
+    is_encrypted: bool = False,
+) -> None:
+    """Add an outcome and its settlement to what the member's key has."""
     store = _store_of(app)
-    data = seal(sealing_of(app.conf, is_encrypted), (_PURPOSE, key), msgspec.msgpack.encode(outcome))
     old_data = None
-    while not store.compare_and_set(key, old_data, data, _OUTCOME_S):
-        (old_data,) = store.get_many([key])
-        old_outcome = _readable_outcome(app, key, old_data)
-        if old_outcome is not None and (
-            not old_outcome.is_error or (outcome.is_error and old_outcome.attempt >= outcome.attempt)
-        ):
+    old_member = _Member()
+    while (member := _with_outcome(old_member, outcome, settlement)) != old_member:
+        data = _encode(app, key, member, is_encrypted=is_encrypted or sealing.is_encrypted(old_data or b""))
+        if store.compare_and_set(key, old_data, data, _OUTCOME_S):
             return
+        (old_data,) = store.get_many([key])
+        old_member = _readable_member(app, key, old_data)
+
+
+def _with_outcome(member: _Member, outcome: MemberOutcome, settlement: StoredSettlement | None) -> _Member:
+    """A value is never replaced, and an error only by a value or by the error of a later attempt."""
+    old = member.outcome
+    keeps_old = old is not None and (not old.is_error or (outcome.is_error and old.attempt >= outcome.attempt))
+
+    settlements = member.settlements
+    if settlement is not None:
+        others = [
+            other
+            for other in settlements
+            if (other.attempt, other.message_digest) != (settlement.attempt, settlement.message_digest)
+        ]
+        settlements = (*others, settlement)[-_SETTLEMENTS_MAX:]
+    return _Member(old if keeps_old else outcome, settlements)
 
 
 def _are_all_present(store: AtomicKvStore, caller: Caller) -> bool:
@@ -106,7 +204,7 @@ def read_outcomes(app: AppLike, sent_call: SentCall) -> list[MemberOutcome | Non
     store = _store_of(app)
     outcomes: list[MemberOutcome | None] = []
     for batch in batched(_keys(sent_call), _KEYS_PER_READ):
-        outcomes += map(partial(_decode, app), batch, store.get_many(batch))
+        outcomes += (member.outcome for member in map(partial(_decode, app), batch, store.get_many(batch)))
     for member, attempt in sent_call.attempts.items():
         outcome = outcomes[member]
         if outcome is not None and outcome.is_error and outcome.attempt < attempt:
@@ -115,10 +213,19 @@ def read_outcomes(app: AppLike, sent_call: SentCall) -> list[MemberOutcome | Non
 
 
 def delete_outcomes(app: AppLike, sent_call: SentCall) -> None:
-    """Delete the outcomes and the offer of a call that is recorded. Never raises a store's error."""
+    """Delete the outcomes and the offer of a recorded call, and let its settlements expire. Raises no store's error."""
     with suppress(BackendError):  # they expire
-        for batch in batched([offer_key(offer_id_of(sent_call)), *_keys(sent_call)], _KEYS_PER_READ):
-            _store_of(app).delete_many(batch)
+        store = _store_of(app)
+        if not sent_call.is_group:  # a group is never offered
+            store.delete_many([offer_key(offer_id_of(sent_call))])
+
+        for batch in batched(_keys(sent_call), _KEYS_PER_READ):
+            entries: list[tuple[str, bytes]] = []
+            for key, data in zip(batch, store.get_many(batch), strict=True):
+                if data is not None:
+                    member = _Member(settlements=_readable_member(app, key, data).settlements)
+                    entries.append((key, _encode(app, key, member, is_encrypted=sealing.is_encrypted(data))))
+            store.set_many(entries, _SETTLEMENT_S)
 
 
 def resume_member(app: AppLike, caller: Caller) -> None:
@@ -126,8 +233,12 @@ def resume_member(app: AppLike, caller: Caller) -> None:
     store = _store_of(app)
     key = _key(caller.call_id, caller.member)
     (data,) = store.get_many([key])
-    old_outcome = _readable_outcome(app, key, data)
-    if old_outcome is not None and old_outcome.is_error and old_outcome.attempt == caller.attempt:
+    member = _readable_member(app, key, data)
+    if member.outcome is None:  # the call is recorded, but the retry must not pass for a message that has ended
+        is_obsolete = bool(member.settlements)
+    else:
+        is_obsolete = member.outcome.is_error and member.outcome.attempt == caller.attempt
+    if is_obsolete:
         store.compare_and_set(key, data, None, None)
 
 
@@ -186,16 +297,20 @@ def _keys(sent_call: SentCall) -> list[str]:
     return [_key(sent_call.id, member) for member in range(len(sent_call.task_ids))]
 
 
-def _readable_outcome(app: AppLike, key: str, data: bytes | None) -> MemberOutcome | None:
+def _encode(app: AppLike, key: str, member: _Member, *, is_encrypted: bool) -> bytes:
+    return seal(sealing_of(app.conf, is_encrypted), (_PURPOSE, key), msgspec.msgpack.encode(member))
+
+
+def _readable_member(app: AppLike, key: str, data: bytes | None) -> _Member:
     with suppress(JournalLost):
         return _decode(app, key, data)
-    return None
+    return _Member()
 
 
-def _decode(app: AppLike, key: str, data: bytes | None) -> MemberOutcome | None:
+def _decode(app: AppLike, key: str, data: bytes | None) -> _Member:
     if data is None:
-        return None
+        return _Member()
     try:
-        return msgspec.msgpack.decode(unseal(sealing_of(app.conf), (_PURPOSE, key), data), type=MemberOutcome)
+        return msgspec.msgpack.decode(unseal(sealing_of(app.conf), (_PURPOSE, key), data), type=_Member)
     except (DecodeError, msgspec.MsgspecError) as error:
         raise JournalLost(f"the {_PURPOSE} in the state store cannot be read: {error}") from None

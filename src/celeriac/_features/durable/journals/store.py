@@ -480,11 +480,16 @@ def wake_if_due(stored: StoredJournal) -> None:
 
     Call it even if an earlier attempt ended the wait, because that attempt may have failed before publishing.
     """
-    app = stored.app
+    if (wait := due_wait(stored)) is not None:
+        wake(stored.app, wait)
+
+
+def due_wait(stored: StoredJournal) -> rules.Wait | None:
+    """Return the wait of a suspended task if it is over."""
     journal = stored.journal
-    if journal.wait is None or journal.end or rules.delay_s(journal, journal.wait, app._celeriac.times.wall()):
-        return
-    wake(app, journal.wait)
+    if journal.wait is None or journal.end or rules.delay_s(journal, journal.wait, stored.app._celeriac.times.wall()):
+        return None
+    return journal.wait
 
 
 def wake(app: AppLike, wait: rules.Wait) -> None:

@@ -1,0 +1,181 @@
+"""The worker that ends a member of a call stores its outcome, so neither a busy queue nor a kill changes it."""
+
+import pytest
+
+from celeriac import chord, durable, group
+from celeriac.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celeriac.result import Progress
+
+pytestmark = pytest.mark.slow
+
+OPTIONS = {
+    "plain": {},
+    "ignored": {"ignore_result": True},
+    "tracked": {"track_started": True},
+    "durable": {"durable": True},
+    "unique": {"unique_for": 600},
+    "debounced": {"debounce": 1},
+    "atomic": {"atomic": True},
+}
+KINDS = [*OPTIONS, "coroutine", "batch", "replaced", "chain", "chord", "final group"]
+value_or_error = pytest.mark.parametrize("amount", [1, 0], ids=["value", "error"])
+
+
+def make_member(app, did, kind, amount):
+    """Return a workflow that starts after five seconds and ends with `charge`, which fails for the amount 0."""
+
+    def charge(amount):
+        did("charge")
+        return 1 // amount
+
+    async def charge_later(amount):
+        return charge(amount)
+
+    if kind == "batch":
+        task = app.batch_task(name="charge", size=2, wait=1)(lambda amounts: [*map(charge, amounts)])
+    else:
+        body = charge_later if kind == "coroutine" else charge
+        task = app.task(name="charge", shared=False, **OPTIONS.get(kind, {}))(body)
+
+    last = task.si(amount).set(countdown=5)
+    first = app.task(name="first", shared=False)(lambda: 1).si()
+    replaces = app.task(name="replaces", bind=True, shared=False)(lambda self: self.replace(last))
+    shapes = {
+        "replaced": replaces.s,
+        "chain": lambda: first | last,
+        "chord": lambda: chord([first], last),
+        "final group": lambda: first | group(first, last),
+    }
+    return shapes[kind]() if kind in shapes else last
+
+
+def expected(kind, amount):
+    if kind == "final group":
+        return [1, 1] if amount else ChordError.__name__
+    return 1 if amount else ZeroDivisionError.__name__
+
+
+def start_order(app, workflow, timeout=None, **options):
+    @app.task(name="order", durable=True, queue="orders", shared=False, **options)
+    def order():
+        try:
+            return durable.call("charge", workflow, timeout=timeout)
+        except Exception as error:
+            return type(error).__name__
+
+    return order.delay()
+
+
+def read_late(app, sandbox, result):
+    """Return the result of an order whose queue stands still for ten minutes."""
+    sandbox.drain()
+    app.operations.queues.pause("orders")
+    sandbox.advance(600)
+    assert not result.ready()
+    app.operations.queues.resume("orders")
+    return result.get(timeout=10)
+
+
+@value_or_error
+@pytest.mark.parametrize("kind", KINDS)
+def test_an_outcome_before_the_deadline_beats_the_timeout(app, sandbox, did, kind, amount):
+    result = start_order(app, make_member(app, did, kind, amount), timeout=60)
+    assert read_late(app, sandbox, result) == expected(kind, amount)
+
+
+def test_an_outcome_after_the_deadline_does_not(app, sandbox, did):
+    result = start_order(app, make_member(app, did, "plain", 1), timeout=4)
+    assert read_late(app, sandbox, result) == "WaitTimeout"
+
+
+def test_a_member_that_shares_the_run_of_an_equal_call_ends_in_time(app, sandbox, did):
+    member = make_member(app, did, "unique", 1)
+    result = start_order(app, group(member, member), timeout=60)
+    assert (read_late(app, sandbox, result), did) == ([1, 1], ["charge"])
+
+
+@pytest.mark.parametrize(
+    ("end", "error"),
+    [
+        ("limit", TimeLimitExceeded),
+        ("crash", WorkerLostError),
+        ("expiry", TaskRevokedError),
+        ("revocation", TaskRevokedError),
+    ],
+)
+def test_an_end_that_the_node_decides_beats_the_timeout(app, sandbox, end, error):
+    body = sandbox.kill if end == "crash" else lambda: sandbox.advance(3)
+    task = app.task(name="charge", time_limit=1, shared=False)(lambda: body() and None)
+    member = task.s().set(task_id="member", countdown=5, expires=1 if end == "expiry" else None)
+    result = start_order(app, member, timeout=300)
+    sandbox.drain()
+    app.operations.queues.pause("orders")
+    if end == "revocation":
+        app.revoke("member")
+    assert read_late(app, sandbox, result) == error.__name__
+
+
+@pytest.mark.parametrize(("is_sent_again", "outcome"), [(True, 1), (False, "WaitTimeout")])
+def test_a_call_with_retries_ends_in_time_if_its_last_attempt_does(app, sandbox, did, is_sent_again, outcome):
+    task = app.task(name="charge", shared=False)(lambda: did("charge", 1 if did else OSError()))
+    result = start_order(app, task.s().set(countdown=5), timeout=60, autoretry_for=[OSError], default_retry_delay=1)
+    if is_sent_again:
+        sandbox.advance(8)
+    assert read_late(app, sandbox, result) == outcome
+    assert len(did) == 1 + is_sent_again
+
+
+def test_the_progress_does_not_wait_for_the_queue_of_the_caller(app, sandbox, did):
+    member = make_member(app, did, "plain", 1)
+    result = start_order(app, group(member, member.clone().set(countdown=100)))
+    sandbox.drain()
+    app.operations.queues.pause("orders")
+    sandbox.advance(10)
+    assert result.progress() == Progress(1, 2)
+
+
+@value_or_error
+@pytest.mark.parametrize("point", ["after_body", "before_commit"])
+@pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "debounced"])
+def test_a_kill_after_the_outcome_neither_strands_the_caller_nor_repeats_the_member(
+    app, sandbox, did, kind, point, amount
+):
+    result = start_order(app, make_member(app, did, kind, amount))
+    sandbox.crash_at(point, "charge")
+    assert result.get(timeout=600) == expected(kind, amount)
+    sandbox.advance(600)
+    assert did == ["charge"]
+    assert bool(app.operations.failures.retry(sandbox.sent_of("charge")[0].id).count) == (amount == 0)
+
+
+def test_a_member_that_has_succeeded_does_not_fail_at_the_crash_limit(app, sandbox, did):
+    result = start_order(app, make_member(app, did, "plain", 1))
+    sandbox.crash_at("after_body", "charge", times=100)
+    assert (result.get(timeout=600), did, list(sandbox.dead())) == (1, ["charge"], [])
+
+
+def test_a_lost_commit_of_an_at_most_once_member_does_not_strand_the_caller(app, sandbox, did):
+    task = app.task(name="charge", acks_late=False, shared=False)(lambda: did("charge", 1))
+    sandbox.crash_at("after_body", task)
+    result = start_order(app, task.s().set(task_id="member"))
+    assert (result.get(timeout=600), did, app.AsyncResult("member").state) == (1, ["charge"], "SUCCESS")
+
+
+def test_a_kill_before_the_outcome_repeats_the_member(app, sandbox, did):
+    result = start_order(app, make_member(app, did, "plain", 1))
+    sandbox.crash_at("before_body", "charge")
+    assert (result.get(timeout=600), did) == (1, ["charge"])
+
+
+def test_a_member_that_an_operator_retries_runs_again_even_after_a_kill(app, sandbox, did):
+    member = make_member(app, did, "plain", 0).set(task_id="member")
+    app.task(name="order", durable=True)(lambda: str(durable.call("charge", member, propagate=False))).delay().get()
+    app.operations.failures.retry("member")
+    sandbox.crash_at("before_body", "charge")
+    sandbox.advance(600)
+    assert did == ["charge", "charge"]
+
+
+def test_the_caller_gets_the_error_for_a_value_that_cannot_be_encoded(app, sandbox):
+    task = app.task(name="charge", ignore_result=True, shared=False)(lambda: sandbox)
+    assert start_order(app, task.s()).get(timeout=60) == "EncodeError"
