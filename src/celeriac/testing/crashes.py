@@ -118,6 +118,11 @@ class CrashInjector:
         self._killed = True
         raise begin_kill()
 
+    @property
+    def has_killed(self) -> bool:
+        """Whether the running body was killed, and has caught the exception."""
+        return self._killed
+
     def pop_killed(self) -> bool:
         """Return whether a body was killed since the last call, even if it caught the exception."""
         killed = self._killed

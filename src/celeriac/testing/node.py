@@ -8,10 +8,12 @@ caller's thread, and its death is an exception.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from contextvars import Context
+from functools import cache
 from math import inf
 from typing import Any, NamedTuple, cast
 
@@ -365,6 +367,17 @@ class SandboxNode:
         messages = [frame.message for frame in frames if frame.final_state is None]
         if any(self._crashes.should_crash("before_body", message) for message in messages):
             return None
+
+        @cache  # the member of a call asks before it stores its outcome, and a run counts only once
+        def dies_after_body() -> bool:
+            return any(self._crashes.should_crash("after_body", message) for message in messages)
+
+        def is_killed() -> bool:
+            with asking:  # the items of a batch ask on several threads
+                return self._crashes.has_killed or dies_after_body()
+
+        asking = threading.Lock()
+        child.slot.env.dies_after_body = is_killed
         child.context.run(borrowed_loop.set, borrowed_loop.get())
         try:
             with self._crashes.inside(messages[0] if messages else None):
@@ -374,7 +387,7 @@ class SandboxNode:
             return None
         if self._crashes.pop_killed():  # the task has caught the exception
             return None
-        if any(self._crashes.should_crash("after_body", message) for message in messages):
+        if dies_after_body():
             return None
         return results
 

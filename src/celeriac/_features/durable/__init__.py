@@ -34,7 +34,7 @@ All keys are in the state store. The feature has no SQL table of its own.
 | ``durable:ID`` | The `Journal` of the first task with this id. | 30 days from its last write. |
 | ``durable-of:TASK:ID`` | The `Journal` of a task of another name with the same id. | The same. |
 | ``page:NAME:JOURNAL_KEY`` | Older entries of that journal, by key. | 90 days, renewed by a write after 30. |
-| ``durable-call:CALL:MEMBER`` | The `MemberOutcome` of one member of a call. | 120 days. |
+| ``durable-call:CALL:MEMBER`` | The `MemberOutcome` of one member of a call, and its settlements. | 120 days. |
 | ``durable-offer:DIGEST`` | The `CallOffer` of a call that stays in its run. | 30 days. |
 | ``j``, start time, digest | The id and name of a task, as a sorted key. | From its first suspension to its end. |
 | ``k``, digest, the key above | The same, under each call in whose name it runs. | The same. |
@@ -42,9 +42,9 @@ All keys are in the state store. The feature has no SQL table of its own.
 A journal is changed only with `compare_and_set`. Its entries move to a page when they exceed 4 KB, or when there are
 about eight, and the page is written before the journal that names it. After a success, the journal and its pages are
 kept as long as the result, or for 30 days if results never expire. If the task was ever suspended, the journal lasts at
-least 30 days, because a timer that is still in its queue must find it. The keys of a call are deleted as soon as its
-value, its timeout or its cancellation is recorded. A step with rate limits also writes to the keys of
-`_core/limits/table.py`.
+least 30 days, because a timer that is still in its queue must find it. The outcomes of a call are deleted as soon as
+its value, its timeout or its cancellation is recorded, and its settlements a day later. A step with rate limits also
+writes to the keys of `_core/limits/table.py`.
 
 Messages carry these marks:
 
@@ -53,7 +53,8 @@ Messages carry these marks:
 | ``celeriac_sent`` | Property | The time of sending and a random id, which tell a second call from a redelivery. |
 | ``celeriac_durable`` | Header | The *ticket* of a continuation, which names the wait that it may end. |
 | ``celeriac_copy`` | Property | The *copy id*, which tells apart the timer and the wakeups of one wait. |
-| ``celeriac_caller`` | Header | The `Caller` to which the built-in task ``celery.notify`` passes an outcome. |
+| ``celeriac_caller`` | Header | On the last step of a member, the `Caller` that gets its outcome. |
+| ``celeriac_store`` | Header | Beside it, a digest of the caller's state store and formats. |
 
 Modules
 -------
@@ -88,7 +89,8 @@ The durable calls:
 - `steps.py` implements steps and loops.
 - `waits.py` implements the waits for a time and for an event.
 - `children.py` implements `durable.call`, which sends its members, waits for them and retries them.
-- `child_workflows.py` builds the messages of each member, with a last step that reports the outcome.
+- `child_workflows.py` builds the messages of each member, with a last step that names the caller.
+- `member_ends.py` is the part of a member's worker. It stores the outcome, and keeps the member from running again.
 - `stopping.py` finds out whether the members of a cancelled call have stopped.
 - `branches.py` assigns keys to the calls of concurrent threads and asyncio tasks, and replays their order.
 - `drivers.py` lets functions and coroutines share one implementation of each call.
@@ -128,8 +130,9 @@ Running:
 
 - `app/task_internals.py` creates the guard. It also gives a journal in memory to a plain call and, for
   `canvas/eager.py`, to an eager run.
-- `app/builtins.py` has ``celery.notify``, which delivers the outcome of a member or an event that was sent in a
-  transaction, and accepts offers. `_core/execution/workflow.py` sends it with the error if a member fails.
+- `_core/execution/workflow.py` notes that a run ends a member, and `worker/child/execute.py` has the outcome stored.
+- `app/builtins.py` has ``celery.notify``, which delivers an outcome that the member's worker could not store or an
+  event that was sent in a transaction, and accepts offers.
 - `_core/execution/body.py` calls the body through `Run.durable`, and turns a suspension into an outcome.
   `_core/execution/subtasks.py` lets running steps end before it cancels asyncio tasks, and
   `_core/execution/step_limits.py` applies the time limit of a step.

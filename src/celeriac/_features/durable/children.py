@@ -96,6 +96,7 @@ class WorkflowCall(WaitCall):
             member: self._error_in(outcome) for member, outcome in enumerate(outcomes) if outcome and outcome.is_error
         }
         pending_members = [member for member, outcome in enumerate(outcomes) if outcome is None]
+        old_errors = self._note_errors(progress, outcomes, errors)
         if progress.stopping_since is not None:
             await self._cancel_once_stopped(sent_call, pending_members, progress.stopping_since)
         elif not pending_members and not errors:  # even after a revocation, so that the body knows what it has to undo
@@ -104,8 +105,8 @@ class WorkflowCall(WaitCall):
             # An id that the user has chosen may be another call's too. The task's own id reaches only its members.
             await self._revoke([self.run.fields.id, *filter(is_derived, _task_ids_of(sent_call, pending_members))])
             self._keep_open(stopping_since=self.run.now(), is_reopened=False, retry_at=None)
-        elif progress.is_reopened and errors:
-            await self._send(errors)
+        elif progress.is_reopened and old_errors:
+            await self._send(old_errors)
         elif pending_members or progress.retry_at is not None:
             await self._keep_waiting(progress, sent_call, pending_members, errors)
         else:
@@ -318,6 +319,22 @@ class WorkflowCall(WaitCall):
         if until_at is None or not rules.is_due(until_at, self.run.now()):
             return outcomes
         return [outcome if outcome is not None and outcome.at <= until_at else None for outcome in outcomes]
+
+    def _note_errors(
+        self, progress: OpenStep, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]
+    ) -> Mapping[int, Exception]:
+        """Note that these errors have been read, and return those that had been read before.
+
+        An operator retries a failed task together with its members. One of them may fail again before the task runs,
+        and has then had its retry.
+        """
+        ids = {member: outcome.id for member, outcome in enumerate(outcomes) if outcome and outcome.is_error}
+        old_ids = set(progress.read_errors)
+        old_errors = {member: error for member, error in errors.items() if ids[member] in old_ids}
+
+        if len(old_errors) < len(errors):
+            self._keep_open(read_errors=tuple(ids.values()), is_reopened=progress.is_reopened and bool(old_errors))
+        return old_errors
 
     def _check_unread_values(self) -> None:
         sent_call = self._progress().sent

@@ -34,6 +34,7 @@ from celeriac._core.model.dumped import PassedResult
 from celeriac._core.model.durable import COPY_PROPERTY, NOTIFY_TASK, STORE_HEADER, Caller, MemberEnd
 from celeriac._core.model.errors import BackendUnavailable, CeleriacError
 from celeriac._core.model.hidden import hides_all
+from celeriac._core.model.internal_tasks import ServedTask, served_in
 from celeriac._core.model.message import Message, Record, Release
 from celeriac._core.model.run import JobResult, Outcome, OutcomeSummary
 from celeriac._core.monitoring.history.steps import successors_of
@@ -139,12 +140,17 @@ def _wake_if_complete(task: TaskLike, caller: Caller) -> Sequence[Message]:
 
 def _notification(task: TaskLike, end: MemberEnd) -> Sequence[Message]:
     """Encode the message that takes an outcome to the caller's workers. Raises the errors of `apply_async`."""
+    # A broker may deliver the caller's timer before the backlog, so this message has to pass the backlog too.
+    headers = end.options["headers"]
+    served = replace(served_in(headers) or ServedTask(end.caller.task), priority="high")
+    options = {**end.options, "headers": {**headers, **served.as_headers()}}
+
     kwargs = {"ended_at": end.at}
     try:
-        messages = task._celeriac.follow_ups(NOTIFY_TASK, (end.value, end.is_error), kwargs, {**end.options})
+        messages = task._celeriac.follow_ups(NOTIFY_TASK, (end.value, end.is_error), kwargs, {**options})
     except Exception as error:  # noqa: BLE001 - the caller gets this error, instead of waiting for ever
         args = (caught_error_record(error, JSON.dumps), True)
-        messages = task._celeriac.follow_ups(NOTIFY_TASK, args, kwargs, {**end.options})
+        messages = task._celeriac.follow_ups(NOTIFY_TASK, args, kwargs, {**options})
 
     with suppress(CeleriacError):  # a large value then stays in the message
         return task._celeriac.large_bodies().offload_messages(messages)

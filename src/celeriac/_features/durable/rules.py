@@ -121,6 +121,8 @@ class OpenStep(Struct, frozen=True, omit_defaults=True):
     item_count: int = 0
     """How often the cursor of a loop has moved."""
     sent: SentCall | None = None
+    read_errors: tuple[bytes, ...] = ()
+    """The ids of the members' errors that a call has read. The retry of its task sends only those members again."""
     retries: int = 0
     retry_at: float | None = None
     """When its next attempt is due."""

@@ -78,6 +78,8 @@ class ProcessEnv:
         self.propagates: tuple[type[BaseException], ...] = ()
         """`Run.propagates` of every run."""
         self.on_record: OnRecord | None = None
+        self.dies_after_body: Callable[[], bool] | None = None
+        """In a sandbox, returns whether the process is to be killed before it reports the outcome of its job."""
         self.preload: Callable[[], None] | None = None
         """Calls the preloads of the process's pool, if it has any."""
         self.has_blocked_thread = False

@@ -221,16 +221,17 @@ def _carry_out(
     run.is_over = True
     if run.thread_calls and run.interrupted_by:
         result = _after_thread_calls(slot.env, run, result)
-    return result if builder.workflow is None else _end_members(builder.workflow, result)
+    return result if builder.workflow is None else _end_members(builder.env, builder.workflow, result)
 
 
-def _end_members(workflow: Workflow | None, result: JobResult) -> JobResult:
+def _end_members(env: ProcessEnv, workflow: Workflow | None, result: JobResult) -> JobResult:
     """Pass the outcome to a durable task that waits for it. Call it last, because that task may go on at once."""
     if workflow is None or not workflow.member_ends:
         return result
 
     runs_again = bool(workflow.run.retry_calls) or isinstance(result.verdict, Release)
-    if runs_again:
+    is_killed = env.dies_after_body is not None and env.dies_after_body()
+    if runs_again or is_killed:
         return result
     return cast("GuardSource", workflow.run.task._celeriac).end_members(workflow, result)
 
@@ -352,7 +353,7 @@ async def _carry_out_async(
     if builder.run.thread_calls and builder.run.interrupted_by:
         result = await run_in_thread(partial(_after_thread_calls, slot.env, builder.run), result)
     if builder.workflow is not None and builder.workflow.member_ends:
-        return await run_in_thread(partial(_end_members, builder.workflow), result)
+        return await run_in_thread(partial(_end_members, builder.env, builder.workflow), result)
     return result
 
 
@@ -607,7 +608,7 @@ def _begin(
     if task is not None:
         builder = _new_builder(task, fields, slot, history)
         prepared = _prepare_run(DeliveredCall(tasks, message, slot, builder, history), final_state)
-        return _end_members(builder.workflow, prepared) if isinstance(prepared, JobResult) else prepared
+        return _end_members(builder.env, builder.workflow, prepared) if isinstance(prepared, JobResult) else prepared
     if final_state is None:
         return JobResult(states.REJECTED, Bury(f"task {fields.task!r} is not registered here", parked=True))
     if hides_all(fields):
@@ -880,7 +881,7 @@ def _fail_unknown(
         records=(*records, *workflow.records),
         follow_ups=workflow.messages,
     )
-    return _end_members(workflow, result)
+    return _end_members(env, workflow, result)
 
 
 def _refuse(builder: OutcomeBuilder, error: Exception) -> JobResult:

@@ -13,6 +13,7 @@ worker after the caller has gone on.
 from __future__ import annotations
 
 import hashlib
+import os
 import random
 from collections.abc import Sequence
 from contextlib import suppress
@@ -56,6 +57,8 @@ class MemberOutcome(Struct, frozen=True, gc=False, array_like=True):
     payload: Payload
     is_error: bool
     """Whether `payload` is an error record. An error applies only to its own attempt; a value applies to all."""
+    id: bytes = msgspec.field(default_factory=partial(os.urandom, 4))
+    """Tells an error from the next one of the same attempt, which follows if an operator retries the member."""
 
 
 class StoredSettlement(Struct, frozen=True, array_like=True):
