@@ -530,10 +530,10 @@ def test_the_command_reports_a_called_task_whose_caller_goes_on_before_the_confi
 
     def hesitate(*_):
         app.AsyncResult("review").notify("verdict")
-        drain()
+        drain(app)
 
     checkout.delay()
-    drain()
+    drain(app)
     monkeypatch.setattr("celeriac.cli.bulk.confirm", hesitate)
 
     assert main(["retry", "--task", "declined"], app=app) == 0
