@@ -106,6 +106,7 @@ class WorkflowCall(WaitCall):
             member: self._error_in(outcome) for member, outcome in enumerate(outcomes) if outcome and outcome.is_error
         }
         pending_members = [member for member, outcome in enumerate(outcomes) if outcome is None]
+        old_errors = self._note_errors(progress, outcomes, errors)
         # A deletion reports its error at once, although other tasks of that member may be running.
         revoked_members = [member for member, error in errors.items() if isinstance(error, TaskRevokedError)]
 
@@ -120,8 +121,8 @@ class WorkflowCall(WaitCall):
             # An id that the user has chosen may be another call's too. The task's own id reaches only its members.
             await self._revoke([self.run.fields.id, *filter(is_derived, _task_ids_of(sent_call, pending_members))])
             self._keep_open(stopping_since=self.run.now(), is_reopened=False, retry_at=None)
-        elif progress.is_reopened and errors:
-            await self._send(errors)
+        elif progress.is_reopened and old_errors:
+            await self._repeat(progress, sent_call, pending_members, old_errors)
         elif pending_members or progress.retry_at is not None:
             await self._keep_waiting(progress, sent_call, pending_members, errors)
         elif await self._have_stopped(sent_call, revoked_members):
@@ -198,6 +199,15 @@ class WorkflowCall(WaitCall):
                 raise
             await self._retry_or_record(error)  # the body may catch it, and a replay must then raise it too
 
+    async def _repeat(
+        self, progress: OpenStep, sent_call: SentCall, pending_members: Sequence[int], errors: Mapping[int, Exception]
+    ) -> None:
+        """Send the members whose errors have ended an earlier run, unless their outcomes would come too late."""
+        if rules.is_due(progress.until_at, self.run.now()) and not self.run.is_eager:
+            await self._keep_waiting(progress, sent_call, pending_members, errors)
+        else:
+            await self._send(errors)
+
     def _implicit_deadline(self) -> float | None:
         """Return the time after which the earliest results of a group or chord may expire, or None."""
         if any(map(workflows.needs_chord, self._members)):
@@ -213,6 +223,8 @@ class WorkflowCall(WaitCall):
         if sent_count != len(self._members):
             text = f"it had {sent_count} members and now has {len(self._members)}; retry the task --from this call"
             self._writer.fail(DecodeError, self.key, text)
+        if not self.run.is_eager:  # the messages name the state store by this, which a process reads only once
+            await self._driver.do_io(partial(self._writer.use_store, self._app._celeriac.state_store.id_seed))
         children = workflows.Children()
         task_ids = [*sent_call.task_ids]
         attempts = dict(sent_call.attempts)
@@ -338,6 +350,22 @@ class WorkflowCall(WaitCall):
         if until_at is None or not rules.is_due(until_at, self.run.now()):
             return outcomes
         return [outcome if outcome is not None and outcome.at <= until_at else None for outcome in outcomes]
+
+    def _note_errors(
+        self, progress: OpenStep, outcomes: Sequence[MemberOutcome | None], errors: Mapping[int, Exception]
+    ) -> Mapping[int, Exception]:
+        """Note that these errors have been read, and return those that had been read before.
+
+        An operator retries a failed task together with its members. One of them may fail again before the task runs,
+        and has then had its retry.
+        """
+        ids = {member: outcome.id for member, outcome in enumerate(outcomes) if outcome and outcome.is_error}
+        old_ids = set(progress.read_errors)
+        old_errors = {member: error for member, error in errors.items() if ids[member] in old_ids}
+
+        if len(old_errors) < len(errors):
+            self._keep_open(read_errors=tuple(ids.values()), is_reopened=progress.is_reopened and bool(old_errors))
+        return old_errors
 
     def _check_unread_values(self) -> None:
         sent_call = self._progress().sent
