@@ -81,8 +81,10 @@ from celeriac._core.model.message import Message, Record
 from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore
+from celeriac._core.model.replacements import holds_back_others, is_watched
 from celeriac._core.model.states import FAILURE, PENDING, RETRY, STARTED, SUCCESS
 from celeriac._core.model.streams import STREAMS_PROPERTY
+from celeriac._core.model.ticks import ContinuedRun
 from celeriac._core.model.tolerance import refuse_or_warn
 from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
@@ -95,6 +97,9 @@ from celeriac.result import AsyncResult as Result
 from celeriac.result.backend import is_task_backend
 
 if TYPE_CHECKING:
+    from celeriac._core.engine.effects import FinalState
+    from celeriac._core.execution.workflow import Workflow
+    from celeriac._core.model.run import JobResult
     from celeriac.app.base import Celeriac
     from celeriac.app.task import TaskBase
     from celeriac.worker.child.guards import DeliveredCall, GuardSource, RunGuard
@@ -743,10 +748,20 @@ class TaskInternals:
         internals = getattr(function, "_celeriac", None)  # also finds the task behind the proxy of `shared_task`
         return internals.task if isinstance(internals, TaskInternals) and internals.is_bound else None
 
-    def run_guards(self, delivery: DeliveredCall) -> Sequence[RunGuard]:
+    def run_guards(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunGuard]:
         """Return the guards of a delivery, in the order in which they decide. Each feature loads at its first use."""
         policy = delivery.builder.policy
         guards: list[RunGuard] = []
+        # First, because equal calls take a replacement without a record for lost.
+        if is_watched(delivery.message) or holds_back_others(policy, delivery.builder.fields):
+            from celeriac._features.equal_calls.replacement_guard import ReplacementGuard
+
+            guards.append(ReplacementGuard(delivery, self.task.app))
+        may_have_run = delivery.history > 0 or final_state is not None
+        if may_have_run and delivery.builder.fields.is_linked:
+            from celeriac._features.durable.member_ends import MemberGuard
+
+            guards.append(MemberGuard(delivery, self.task))
         if policy.compares_calls:
             from celeriac._features.equal_calls.guard import EqualCallGuard
 
@@ -765,6 +780,12 @@ class TaskInternals:
 
             guards.append(OutputGuard(delivery))
         return guards
+
+    def end_members(self, workflow: Workflow, result: JobResult) -> JobResult:
+        """See `GuardSource.end_members`."""
+        from celeriac._features.durable.member_ends import end_members  # imported lazily: rarely needed
+
+        return end_members(self.task, workflow, result)
 
     def has_blocking_guards(self) -> bool:
         """See `GuardSource.has_blocking_guards`."""
@@ -798,6 +819,11 @@ class TaskInternals:
     def register_chords(self, headers: Sequence[ChordHeader]) -> None:
         """Record the header size of each chord, before its tasks are sent."""
         self.task.app._celeriac.result_consumer.chord_store().register_chords(headers)
+
+    def is_unfinished(self, run: ContinuedRun) -> bool:
+        """See `RunnableInternals.is_unfinished`."""
+        app = self.task.app
+        return app._celeriac.result_features.is_unfinished(app, run)
 
     def record_replacement(self, task_id: str, header: ChordHeader) -> None:
         """See `RunnableInternals.record_replacement`."""

@@ -19,8 +19,8 @@ The other messages are examined one by one, and these do not run:
 
 If a task ends here and its hooks or other tasks depend on that, the engine queues its *failure path*: a job in which a
 child records the state without running the body (`celeriac._core.engine.settle`). A job with a rate limit or a
-concurrency limit goes to `celeriac._core.engine.admission` instead of the backlog. A node that is stopping returns all
-messages to the broker.
+concurrency limit goes to `celeriac._core.engine.admission` instead of the backlog, unless its durable task has kept its
+places (`celeriac._core.engine.kept_places`). A node that is stopping returns all messages to the broker.
 
 This module also tracks which share of the recent jobs must wait for an idle slot, as at-most-once jobs do.
 `celeriac._core.engine.demand` requests fewer messages if that share is large.
@@ -36,7 +36,8 @@ from celeriac._core.engine.admission import admit, note_claim
 from celeriac._core.engine.blocked_queues import note_streak
 from celeriac._core.engine.deferral import learn_lanes
 from celeriac._core.engine.effects import FinalState, LogMessage, SettleItem
-from celeriac._core.engine.events import Arrival, Delivered, Now
+from celeriac._core.engine.events import Arrival, Delivered, Now, PlacesFound
+from celeriac._core.engine.kept_places import UNANSWERED, look_for_places, may_have_places, note_holder
 from celeriac._core.engine.plain import DeliveryBatch, split_claim
 from celeriac._core.engine.pool_use import note_use
 from celeriac._core.engine.settle import ACK, BACK, move_to_lane, revocation_of, schedule_failure_path, settle_arrival
@@ -56,6 +57,7 @@ from celeriac._core.model.attempts import is_from_lost_worker
 from celeriac._core.model.internal_tasks import INTERNAL_TASKS, served_by
 from celeriac._core.model.message import Bury, Delivery, Head
 from celeriac._core.model.policy import LaneRule, TaskPolicy
+from celeriac._core.model.replacements import is_watched
 from celeriac._core.model.states import FAILURE
 
 _ONCE_MEMORY = 16.0
@@ -89,7 +91,9 @@ def on_delivered(state: EngineState, event: Delivered, now: Now, out: StepOutput
         job = _accept(state, part, release_at, now, out)
         if job is None or (part.delivery.message.properties and not should_try(state, job, now, out)):
             continue
-        if _is_limited(job):
+        if _is_resuming(state, job):
+            look_for_places(state, job, now, out)
+        elif _is_limited(job):
             limited.append(job)
         elif part.delivery.crashes:
             _queue_crashed(state, job, now)
@@ -111,8 +115,31 @@ def _is_limited(job: InFlightJob) -> bool:
     return limits is not None and (limits.is_paused or not job.is_only_compared)
 
 
+def _is_resuming(state: EngineState, job: InFlightJob) -> bool:
+    return may_have_places(job) and not job.is_only_compared and job.task.name not in state.limits.paused
+
+
+def on_places_found(state: EngineState, event: PlacesFound, now: Now, out: StepOutput) -> None:
+    """Queue a durable job for a slot if its task has kept its places, and otherwise for its limits."""
+    job = next((job for job in state.resuming if job.seq == event.seq), None)
+    if job is None or state.stopping:  # a renewal is answered too
+        return
+
+    state.resuming.remove(job)
+    if event.buckets is None:
+        out.items.append(SettleItem(job.receipt, UNANSWERED))
+    elif not event.buckets and _is_limited(job):
+        admit(state, [job], now, out)
+    else:
+        if event.buckets:
+            note_holder(state, job, event.buckets, now)
+        is_suspect = state.is_suspect(job, state.pool_of(job.task))
+        job.release_at = now.monotonic + ALONE_WAIT_S if is_suspect else _release_time(state, now)
+        state.backlog_of(job).appendleft(job)  # other calls wait for its places
+
+
 def _pools_with_work(state: EngineState, limited: list[InFlightJob]) -> list[PoolState]:
-    of_limited = {state.pool_of(job.task) for job in limited}
+    of_limited = {state.pool_of(job.task) for job in (*limited, *state.resuming)}
     return [pool for pool in state.pools.values() if pool.backlog or pool.suspects or pool in of_limited]
 
 
@@ -250,7 +277,8 @@ def _end(
     out: StepOutput,
 ) -> None:
     """Give a message a final state without running it."""
-    if head.linked or (task is not None and (task.ends_in_child or state.policy.records_describe_call)):
+    affects_others = head.linked or is_watched(arrival.delivery.message)
+    if affects_others or (task is not None and (task.ends_in_child or state.policy.records_describe_call)):
         job = InFlightJob(state.take_seq(), arrival, head, task or TaskPolicy(head.task))
         schedule_failure_path(state, out, now, job, ACK, final, again=True)
     else:

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from celeriac._core.engine.effects import FinalState
 from celeriac._core.execution.coroutines import run_in_thread
-from celeriac._core.execution.workflow import fallback_workflow, read_workflow
+from celeriac._core.execution.workflow import Workflow, fallback_workflow, read_workflow
 from celeriac._core.model import states
 from celeriac._core.model.errors import DecodeError
 from celeriac._core.model.message import Message, Release
@@ -67,7 +67,7 @@ class RunGuard(Protocol):
 
     - The body runs: `admit`, `start`, `record_outcome`, `stop`.
     - A final state is recorded instead, as after a crash or a revocation: `admit`, `record_final_state`.
-    - The job ends before either, as when its message has to wait: only `admit`.
+    - The job ends before either, as when its message has to wait: `admit`, `record_answer`.
 
     A subclass has to implement `admit`. By default, nothing happens at the other points.
     """
@@ -104,12 +104,20 @@ class RunGuard(Protocol):
         """Note that the call has ended in a final state without running its body."""
         return
 
+    def record_answer(self, result: JobResult) -> None:
+        """Note that `admit` of one of the guards has ended the job with this result."""
+        return
+
 
 class GuardSource(Protocol):
     """The members of `task._celeriac` through which a child gets the guards, since it cannot import the features."""
 
-    def run_guards(self, delivery: DeliveredCall) -> Sequence[RunGuard]:
+    def run_guards(self, delivery: DeliveredCall, final_state: FinalState | None) -> Sequence[RunGuard]:
         """Return the guards of a delivery, in the order in which they decide."""
+        ...
+
+    def end_members(self, workflow: Workflow, result: JobResult) -> JobResult:
+        """Pass the outcomes in `Workflow.member_ends` to their callers, and return what is left to commit."""
         ...
 
     def has_blocking_guards(self) -> bool:
