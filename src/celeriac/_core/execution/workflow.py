@@ -4,7 +4,8 @@
 records. Both are part of the run's single settlement, so a crash neither loses nor repeats a step.
 
 The last step of a member of `durable.call` only names the caller. It is not sent, but noted as a `MemberEnd`, which the
-worker stores once the run is over.
+worker stores once the run is over. If the member has replaced itself with a group, the task that would collect the group's
+results is not sent either, because it could wait in its queue beyond the call's deadline.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from celeriac._core.execution.chords import (
     skipped_positions,
 )
 from celeriac._core.execution.coroutines import CoroutineRunner
-from celeriac._core.execution.failures import failure_record
+from celeriac._core.execution.failures import failure_record, require_fit
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
 from celeriac._core.model.call import RequestFields
@@ -57,6 +58,7 @@ from celeriac._core.model.errors import (
     TimeLimitExceeded,
 )
 from celeriac._core.model.handling import call_while_handling
+from celeriac._core.model.internal_tasks import ACCUMULATE_TASK
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.result_handle import tuple_if_handle
 from celeriac._core.model.run import ChordCounter, Outcome, Runnable
@@ -66,7 +68,7 @@ from celeriac._core.rules.workflow.advance import Links, after_success, errback_
 from celeriac._core.rules.workflow.chords import first_tasks
 from celeriac._core.rules.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
 from celeriac._core.wire.exceptions import caught_error_record, format_exception
-from celeriac._core.wire.records import RecordHead
+from celeriac._core.wire.records import RecordHead, encode_success
 from celeriac._core.wire.serialization.serializers import JSON
 from celeriac._core.wire.signatures import iter_task_ids, node_of, plain
 
@@ -95,7 +97,7 @@ class Workflow(Struct, eq=False):
     messages: tuple[Message, ...] = ()
     """The encoded messages of the successors."""
     records: tuple[Record, ...] = ()
-    """The records of the tasks that will not run because this one did not succeed."""
+    """The records of the tasks that will not run, usually because this one did not succeed."""
     member_ends: tuple[MemberEnd, ...] = ()
     """The outcomes for the durable tasks whose members end with this run."""
     position: ChordPosition | None = None
@@ -390,11 +392,33 @@ class Workflow(Struct, eq=False):
             self.member_ends += (end,)
             return ()
 
+        if leaf.task == ACCUMULATE_TASK and (last_step := _last_step_after_collector(send)):
+            with suppress(EncodeError):  # the collector is sent, and fails with this error
+                self.records += (self._collected(leaf, args[0]),)
+                return self._encoded(SendCall(last_step), args, cancel_scope)
+
         try:
             return self.run.task._celeriac.follow_ups(leaf.task, args, leaf.kwargs, options_of(send, cancel_scope))
         except Exception as exc:
             cls = EncodeError if isinstance(exc, EncodeError) else CeleriacError
             raise cls(f"the next task {leaf.task} cannot be sent: {format_exception(exc)}") from exc
+
+    def _collected(self, collector: Leaf, value: Any) -> Record:
+        """Return the record that the collector of a group would store. Raises EncodeError."""
+        env = self.env
+        head = RecordHead(
+            collector.options["task_id"],
+            parent_id=self.fields.id,
+            expires_s=env.results.expires_s,
+            reply_to=collector.options.get("reply_to") or "",
+            serializer=env.serializer,
+            compression=env.results.compression,
+        )
+
+        data = value.dump(value.value, env.serializer) if type(value) is PassedResult else value
+        record = encode_success(head, data, env.clock.wall())
+        require_fit(len(record.payload), env.results.body_bytes_max, "the result")
+        return record
 
     def _ended(
         self, signatures: Sequence[Any], state: str, error: BaseException, traceback: str | None
@@ -484,6 +508,15 @@ class Workflow(Struct, eq=False):
             raise
         except BaseException as exc:  # noqa: BLE001 - user code; the task has failed already
             log_tasks.errback_failed(self.fields, errback.task, exc)
+
+
+def _last_step_after_collector(send: SendCall) -> Leaf | None:
+    """Return the step that names a caller, if the collector of a group would only pass its results on to that."""
+    if send.leaf.links or send.leaf.kwargs != {"index": 0} or not send.rest or follows_celery():
+        return None
+
+    step = resolve_next_step(send.rest).node
+    return step if type(step) is Leaf and step.task == NOTIFY_TASK else None
 
 
 def _call_to_end(task: Runnable, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:

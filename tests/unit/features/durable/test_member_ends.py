@@ -82,6 +82,21 @@ def test_an_outcome_before_the_deadline_beats_the_timeout(app, sandbox, did, kin
     assert read_late(app, sandbox, result) == expected(kind, amount)
 
 
+@pytest.mark.parametrize("options", [{}, {"unique_for": 3600, "unique_until": "finished"}], ids=["plain", "unique"])
+def test_a_member_that_is_replaced_by_a_group_ends_with_that_group(app, sandbox, did, options):
+    charges = group(make_member(app, did, "plain", 1) for _ in range(2))
+
+    @app.task(bind=True, queue="orders", shared=False, **options)
+    def fan_out(self):
+        return self.replace(charges)
+
+    result = start_order(app, fan_out.s().set(task_id="member"), timeout=60)
+
+    assert read_late(app, sandbox, result) == [1, 1]
+    assert app.AsyncResult("member").result == [1, 1]
+    assert (fan_out.delay().get(timeout=10), len(did)) == ([1, 1], 4)
+
+
 def test_an_outcome_after_the_deadline_does_not(app, sandbox, did):
     result = start_order(app, make_member(app, did, "plain", 1), timeout=4)
     assert read_late(app, sandbox, result) == "WaitTimeout"
