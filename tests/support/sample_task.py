@@ -54,6 +54,9 @@ class SampleTask:
     def run_guards(self, delivery, final_state):
         return ()
 
+    def find_revoked(self, task_ids):
+        return set()
+
     def has_blocking_guards(self):
         return False
 

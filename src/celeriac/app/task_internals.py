@@ -28,6 +28,7 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -67,7 +68,7 @@ from celeriac._core.model.context import (
     leave_run,
 )
 from celeriac._core.model.durable import COPY_PROPERTY, DurableControl
-from celeriac._core.model.errors import Retry
+from celeriac._core.model.errors import CeleriacError, Retry
 from celeriac._core.model.exception_groups import soft_limit_in
 from celeriac._core.model.ids import new_id
 from celeriac._core.model.introspection import (
@@ -82,7 +83,7 @@ from celeriac._core.model.options import OPTIONS, TASK_OPTIONS
 from celeriac._core.model.policy import Batching, TaskLimits, TaskPolicy
 from celeriac._core.model.ports import AtomicKvStore
 from celeriac._core.model.replacements import holds_back_others, is_watched
-from celeriac._core.model.states import FAILURE, PENDING, RETRY, STARTED, SUCCESS
+from celeriac._core.model.states import FAILURE, PENDING, RETRY, REVOKED, STARTED, SUCCESS
 from celeriac._core.model.streams import STREAMS_PROPERTY
 from celeriac._core.model.ticks import ContinuedRun
 from celeriac._core.model.tolerance import refuse_or_warn
@@ -90,6 +91,7 @@ from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
 from celeriac._core.rules.unfit import as_unfit
 from celeriac._core.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
+from celeriac._features.equal_calls.unique import can_read_results
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.unused_options import warn_of_unused_backoff
 from celeriac.canvas.shared_chords import share_chords, shared_form
@@ -738,6 +740,15 @@ class TaskInternals:
         results = internals.result_consumer
         record = results.read(task_id) if results.keeps_results() else None
         return (PENDING, None) if record is None else (record.state, internals.decode_result(record).result)
+
+    def find_revoked(self, task_ids: Sequence[str]) -> set[str]:
+        """See `RunnableInternals.find_revoked`."""
+        app = self.task.app
+        with suppress(CeleriacError):  # a failed task must not run again for this
+            if can_read_results(app):
+                records = zip(task_ids, app._celeriac.result_consumer.read_many(task_ids), strict=True)
+                return {task_id for task_id, record in records if record is not None and record.state == REVOKED}
+        return set()
 
     def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""

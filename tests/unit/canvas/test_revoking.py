@@ -264,3 +264,16 @@ def test_a_revoked_workflow_is_not_final_while_its_durable_step_cleans_up(shop):
 
     shop.sandbox.advance(2)
     assert (sent.state, shop.did) == ("REVOKED", ["sleeper undone"])
+
+
+@pytest.mark.parametrize("is_chord", [False, True])
+def test_a_revoked_later_step_stays_revoked_if_an_earlier_one_fails(shop, is_chord):
+    fails = shop.revokes.si("unrelated", fails=True)
+    first = group(fails, shop.note.si("member")) if is_chord else fails
+    sent = (first | shop.note.si("middle") | shop.note.si("last")).delay()
+
+    sent.parent.revoke()
+    assert sent.parent.state == "REVOKED"
+    shop.sandbox.drain()
+
+    assert (sent.parent.state, sent.state) == ("REVOKED", "FAILURE")

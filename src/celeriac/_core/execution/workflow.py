@@ -54,9 +54,11 @@ from celeriac._core.model.errors import (
     MaxRetriesExceededError,
     SoftTimeLimitExceeded,
     TaskError,
+    TaskRevokedError,
     TimeLimitExceeded,
 )
 from celeriac._core.model.handling import call_while_handling
+from celeriac._core.model.ids import is_derived
 from celeriac._core.model.message import Message, Record
 from celeriac._core.model.result_handle import tuple_if_handle
 from celeriac._core.model.run import ChordCounter, Outcome, Runnable
@@ -402,21 +404,38 @@ class Workflow(Struct, eq=False):
         """Yield a record for each task that will not run."""
         results = self.env.results
         now = self.env.clock.wall()
-        seen = {self.fields.id}
+        steps: dict[str, Mapping[str, Any]] = {}
         for signature in signatures:
             for task_id, options in iter_task_ids(signature):
-                if task_id not in seen:
-                    seen.add(task_id)
-                    group = options.get("group_id")
-                    reply_to = options.get("reply_to")
-                    head = RecordHead(
-                        task_id,
-                        group if isinstance(group, str) else None,
-                        expires_s=results.expires_s,
-                        reply_to=reply_to if isinstance(reply_to, str) else "",
-                        serializer=self.env.serializer,
-                    )
-                    yield failure_record(head, error, traceback, now, state, results.body_bytes_max)
+                steps.setdefault(task_id, options)
+        steps.pop(self.fields.id, None)
+        revoked_ids = self._shown_as_revoked(steps) if state == states.FAILURE else set()
+
+        for task_id, options in steps.items():
+            group = options.get("group_id")
+            reply_to = options.get("reply_to")
+            head = RecordHead(
+                task_id,
+                group if isinstance(group, str) else None,
+                expires_s=results.expires_s,
+                reply_to=reply_to if isinstance(reply_to, str) else "",
+                serializer=self.env.serializer,
+            )
+            if task_id in revoked_ids:
+                revocation = TaskRevokedError("revoked")
+                yield failure_record(head, revocation, None, now, states.REVOKED, results.body_bytes_max)
+            else:
+                yield failure_record(head, error, traceback, now, state, results.body_bytes_max)
+
+    def _shown_as_revoked(self, steps: Mapping[str, Mapping[str, Any]]) -> set[str]:
+        """Return the later steps that were revoked by their own ids. A failure must not change that final state."""
+        context = self.run.context
+        if follows_celery() or context.is_eager or context.get("_is_store_down"):
+            return set()
+
+        # An id that the user has chosen may have the state of an earlier call.
+        task_ids = [task_id for task_id, options in steps.items() if is_derived(task_id) and not caller_of(options)]
+        return self.run.task._celeriac.find_revoked(task_ids) if task_ids else set()
 
     def _fail_members(self, signatures: Sequence[Any], error: BaseException) -> None:
         """Note an error for the durable tasks that wait for these steps, which will not run."""

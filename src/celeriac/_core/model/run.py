@@ -321,6 +321,10 @@ class RunnableInternals(ChordCounter, Protocol):
         """Return the stored state of a call, and its value or exception. Raises BackendError."""
         ...
 
+    def find_revoked(self, task_ids: Sequence[str]) -> set[str]:
+        """Return those of some ids whose stored state is REVOKED, or none if the result store cannot tell."""
+        ...
+
     def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""
         ...

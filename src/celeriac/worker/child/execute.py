@@ -222,7 +222,7 @@ def _carry_out(
     run.is_over = True
     if run.thread_calls and run.interrupted_by:
         result = _after_thread_calls(slot.env, run, result)
-    return result if builder.workflow is None else _end_members(builder.env, builder.workflow, result)
+    return _end_members(builder.env, builder.workflow, result)
 
 
 def _end_members(env: ProcessEnv, workflow: Workflow | None, result: JobResult) -> JobResult:
