@@ -364,7 +364,7 @@ def test_a_call_fails_when_its_task_is_deleted(app, drain, way, called):
         "chord": chord([there, here], here),
         "group": group(there, here),
         "durable": app.signature("fulfil", queue="other"),
-        "report": there,
+        "report": there.clone(ignore_result=True),
     }
 
     @app.task(name="caller", durable=True, shared=False)
@@ -373,9 +373,12 @@ def test_a_call_fails_when_its_task_is_deleted(app, drain, way, called):
         return repr(outcome[0] if called == "group" else outcome)
 
     result = start(app, drain, caller)
-    if called in {"durable", "report"}:
+    if called == "durable":
         drain(app, "other")
     if called == "report":
+        app.conf.result_serializer = "pickle"  # a worker with another format sends the outcome as a message
+        drain(app, "other")
+        app.conf.result_serializer = "json"
         app.operations.queues.moving("celery", WaitingFilter(state="ready"), to="other").run()
     assert remove_all(app, way, "other") == 1
     drain(app)

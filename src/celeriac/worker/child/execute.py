@@ -215,13 +215,17 @@ def _carry_out(
         if UNFINISHED_LINES:
             flush_unfinished_lines()
     if builder.signals is not None:
-        builder.send_postrun(outcome)
-        if outcome.raised is not None:
-            release(outcome.raised)
+        _send_last_signals(builder, outcome)
     run.is_over = True
     if run.thread_calls and run.interrupted_by:
         result = _after_thread_calls(slot.env, run, result)
     return result if builder.workflow is None else _end_members(builder.env, builder.workflow, result)
+
+
+def _send_last_signals(builder: OutcomeBuilder, outcome: Outcome) -> None:
+    builder.send_postrun(outcome)
+    if outcome.raised is not None:
+        release(outcome.raised)
 
 
 def _end_members(env: ProcessEnv, workflow: Workflow | None, result: JobResult) -> JobResult:

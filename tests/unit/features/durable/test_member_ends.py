@@ -1,10 +1,12 @@
 """The worker that ends a member of a call stores its outcome, so neither a busy queue nor a kill changes it."""
 
 import pytest
+from cryptography.fernet import Fernet
 
 from celeriac import chord, durable, group
 from celeriac.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celeriac.result import Progress
+from celeriac.testing import Sandbox
 
 pytestmark = pytest.mark.slow
 
@@ -80,9 +82,20 @@ def read_late(app, sandbox, result):
 def test_an_outcome_before_the_deadline_beats_the_timeout(app, sandbox, did, kind, amount):
     result = start_order(app, make_member(app, did, kind, amount), timeout=60)
     assert read_late(app, sandbox, result) == expected(kind, amount)
+    sandbox.assert_not_sent("celery.notify")
 
 
-def test_an_outcome_after_the_deadline_does_not(app, sandbox, did):
+@value_or_error
+@pytest.mark.parametrize("setting", ["task_serializer", "result_serializer"])
+def test_an_encrypted_outcome_beats_the_timeout(app, did, setting, amount):
+    app.conf.update({setting: "encrypted", "encryption_keys": [Fernet.generate_key().decode()]})
+    with Sandbox(app) as sandbox:
+        result = start_order(app, make_member(app, did, "plain", amount), timeout=60)
+        assert read_late(app, sandbox, result) == expected("plain", amount)
+        sandbox.assert_not_sent("celery.notify")
+
+
+def test_an_outcome_after_the_deadline_is_a_timeout(app, sandbox, did):
     result = start_order(app, make_member(app, did, "plain", 1), timeout=4)
     assert read_late(app, sandbox, result) == "WaitTimeout"
 
