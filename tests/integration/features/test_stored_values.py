@@ -322,6 +322,13 @@ def without_keys(app):
     app.conf.update(own)
 
 
+@pytest.mark.parametrize("kind", ["signed", "encrypted"])
+def test_the_worker_of_a_called_task_seals_its_outcome_without_a_message(open_bank, kind):
+    with open_bank(kind, ["ann"]) as bank:
+        bank.finish()
+        bank.sandbox.assert_not_sent("celery.notify")
+
+
 @pytest.mark.parametrize(("kind", "advice"), [("signed", "setup_security"), ("encrypted", "encryption_keys")])
 def test_a_program_without_a_key_is_told_so_and_spoils_nothing(open_bank, kind, advice):
     with open_bank(kind, ["ann"]) as bank:

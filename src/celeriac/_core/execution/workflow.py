@@ -384,7 +384,7 @@ class Workflow(Struct, eq=False):
 
     def _encoded(self, send: SendCall, args: Sequence[Any], cancel_scope: str | None) -> Sequence[Message]:
         leaf = send.leaf
-        is_last_step = not (leaf.links or send.rest)
+        is_last_step = leaf.task == NOTIFY_TASK and not (leaf.links or send.rest)
         if is_last_step and (caller := caller_of(leaf.options)):
             end = MemberEnd(caller, args[0], is_error=False, at=self.env.clock.wall(), options=options_of(send))
             self.member_ends += (end,)

@@ -89,6 +89,7 @@ def test_an_outcome_before_the_deadline_beats_the_timeout(app, sandbox, did, kin
 @pytest.mark.parametrize("setting", ["task_serializer", "result_serializer"])
 def test_an_encrypted_outcome_beats_the_timeout(app, did, setting, amount):
     app.conf.update({setting: "encrypted", "encryption_keys": [Fernet.generate_key().decode()]})
+    app.conf.accept_content = ["json", "encrypted"]
     with Sandbox(app) as sandbox:
         result = start_order(app, make_member(app, did, "plain", amount), timeout=60)
         assert read_late(app, sandbox, result) == expected("plain", amount)
