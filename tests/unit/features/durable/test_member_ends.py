@@ -1,10 +1,12 @@
 """The worker that ends a member of a call stores its outcome, so neither a busy queue nor a kill changes it."""
 
 import pytest
+from cryptography.fernet import Fernet
 
 from celeriac import chord, durable, group
 from celeriac.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celeriac.result import Progress
+from celeriac.testing import Sandbox
 
 pytestmark = pytest.mark.slow
 
@@ -80,6 +82,7 @@ def read_late(app, sandbox, result):
 def test_an_outcome_before_the_deadline_beats_the_timeout(app, sandbox, did, kind, amount):
     result = start_order(app, make_member(app, did, kind, amount), timeout=60)
     assert read_late(app, sandbox, result) == expected(kind, amount)
+    sandbox.assert_not_sent("celery.notify")
 
 
 @pytest.mark.parametrize("options", [{}, {"unique_for": 3600, "unique_until": "finished"}], ids=["plain", "unique"])
@@ -97,7 +100,18 @@ def test_a_member_that_is_replaced_by_a_group_ends_with_that_group(app, sandbox,
     assert (fan_out.delay().get(timeout=10), len(did)) == ([1, 1], 4)
 
 
-def test_an_outcome_after_the_deadline_does_not(app, sandbox, did):
+@value_or_error
+@pytest.mark.parametrize("setting", ["task_serializer", "result_serializer"])
+def test_an_encrypted_outcome_beats_the_timeout(app, did, setting, amount):
+    app.conf.update({setting: "encrypted", "encryption_keys": [Fernet.generate_key().decode()]})
+    app.conf.accept_content = ["json", "encrypted"]
+    with Sandbox(app) as sandbox:
+        result = start_order(app, make_member(app, did, "plain", amount), timeout=60)
+        assert read_late(app, sandbox, result) == expected("plain", amount)
+        sandbox.assert_not_sent("celery.notify")
+
+
+def test_an_outcome_after_the_deadline_is_a_timeout(app, sandbox, did):
     result = start_order(app, make_member(app, did, "plain", 1), timeout=4)
     assert read_late(app, sandbox, result) == "WaitTimeout"
 
