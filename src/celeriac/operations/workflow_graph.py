@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from celeriac._core.model.internal_tasks import ACCUMULATE_TASK, UNLISTED_TASKS
 from celeriac._core.model.message import CountLimits, DeadLetter, Head, Message
-from celeriac._core.model.states import FAILURE, PENDING, PROPAGATE_STATES, SUCCESS
+from celeriac._core.model.states import FAILURE, IGNORED, PENDING, PROPAGATE_STATES, SUCCESS
 from celeriac._core.monitoring.history import TaskRun, WorkflowStep
 from celeriac._core.monitoring.history.workflows import STEPS_MAX, is_failure
 from celeriac.operations.connections import Connections
@@ -166,7 +166,8 @@ def build_graph(
     nearest = sorted(tasks.values(), key=lambda task: (task.id != task_id, task.failure is None))
     tasks = {task.id: task for task in nearest[:_TASKS_MAX]}
     _resolve_edges(tasks)
-    _read_stored_states(connections, [task for task in tasks.values() if not task.state])
+    # A task that has replaced itself can get its result without a further run.
+    _read_stored_states(connections, [task for task in tasks.values() if task.state in {"", IGNORED}])
     folded = _fold_siblings(tasks, task_id)
     nodes = _nearest_nodes(folded, _columns(tasks), task_id)
     return WorkflowGraph(
@@ -194,7 +195,10 @@ def _remove_internal(tasks: dict[str, _Task], kept_id: str) -> None:
 
 def _read_stored_states(connections: Connections, tasks: Sequence[_Task]) -> None:
     for task, record in zip(tasks, connections.records([task.id for task in tasks]), strict=True):
-        task.state = PENDING if record is None else record.state
+        if not task.state:
+            task.state = PENDING if record is None else record.state
+        elif record is not None and record.state == SUCCESS:
+            task.state = SUCCESS
 
 
 def _nearest_nodes(tasks: Sequence[_Task], columns: Mapping[str, int], task_id: str) -> list[WorkflowNode]:

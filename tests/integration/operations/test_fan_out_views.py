@@ -85,6 +85,14 @@ def test_internal_tasks_are_in_no_list_or_graph(shop):
         assert shop.operations.tasks.describe(result.id).name == name
 
 
+def test_a_called_task_that_is_replaced_by_a_group_succeeds_in_the_graph(shop):
+    result = shop.tasks["calls"].delay(shop.tasks["replaces"].s(group(add(shop), add(shop))))
+    with working(shop):
+        assert result.get(WAIT_S) == [2, 2]
+
+    assert shop.operations.workflows.graph(result.id).states == {"SUCCESS": 4}
+
+
 def test_a_cancellation_is_no_failure_but_an_expiry_is(shop):
     steps = chain(add(shop), add(shop), add(shop)).delay()
     body = chord([add(shop), add(shop)], add(shop)).delay()
