@@ -6,7 +6,8 @@ task only while its call is *open*, which means that the caller would still use 
 
 A call also stays open if its error has failed the caller. The caller is then retried too, as is its own caller if that
 has failed in turn. The outermost of these failures is the *root* of a *job*. A job is retried as a whole, whichever of
-its failures is selected, because a caller that finds an error would send that member again from its first task.
+its failures is selected, because a caller that finds an error would send that member again from its first task. For
+the same reason, a filter leaves out a job in which a called workflow has failed and cannot resume.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from celeriac._features.durable import rules
 from celeriac._features.durable.journals.call_outcomes import read_outcomes, restore_error, resume_member
 from celeriac._features.durable.journals.store import journals_of
 from celeriac._features.durable.rules import Journal, SentCall
+from celeriac._features.output.members import has_fanned_out
 from celeriac.operations.connections import Connections
 from celeriac.operations.failed_steps import failures_since
 from celeriac.operations.letters import LetterKey, find_letters, key_of
@@ -67,8 +69,8 @@ _CALLER_ACTIVE = Objection(
     "repeat the action",
 )
 _NOT_RESUMABLE = Objection(
-    "its workflow cannot resume, so the durable task that called it sends the whole workflow again when it is retried",
-    "retry that task",
+    "a called workflow of its job cannot resume, so the durable task that called it has to send all of it again",
+    "retry that task by its id if the workflow may be repeated",
 )
 
 
@@ -126,6 +128,8 @@ class CalledTasks:
         """For each called task, the letter of the caller that has failed with it."""
         self._failed_members: dict[str, list[DeadLetter]] = {}
         """For each task id, the letters that have failed its open calls and can resume."""
+        self._repeating_ids: set[str] = set()
+        """The tasks whose retry would send a workflow again, of which some tasks may have succeeded."""
         self._roots: dict[LetterKey, DeadLetter] = {}
 
     def plan(self, letters: Sequence[DeadLetter], *, are_named: bool) -> RetryPlan:
@@ -136,7 +140,10 @@ class CalledTasks:
 
         open_roots = {key_of(root): root for key, root in roots.items() if key not in objections}
         self._read_members([*open_roots.values(), *(letters if are_named else ())])
-        resumable = {key_of(letter) for root in open_roots.values() for letter in self._job_of(root)}
+        resumable: set[LetterKey] = set()
+        for job in map(self._job_of, open_roots.values()):
+            if self._repeating_ids.isdisjoint(letter.message.id for letter in job):
+                resumable.update(map(key_of, job))
         objections = dict.fromkeys(roots.keys() - resumable, _NOT_RESUMABLE) | objections
 
         jobs = []
@@ -260,6 +267,9 @@ class CalledTasks:
             if replacements := self._find_replacements(unexplained):
                 resumable = self._resumable([*kept, *replacements])
 
+            for member in unexplained:
+                if member.attempt_key not in resumable and self._is_workflow(member):
+                    self._repeating_ids.add(member.caller_id)
             for member in members:
                 self._failed_members[member.caller_id] += resumable.get(member.attempt_key, ())
             level = [letter for task_id in task_ids for letter in self._failed_members[task_id]]
@@ -268,6 +278,9 @@ class CalledTasks:
         for journal in self._journals[task_id]:
             for sent in rules.open_calls(journal, self._app._celeriac.times.wall()).values():
                 yield from (_Member(task_id, sent, index) for index in range(len(sent.task_ids)))
+
+    def _is_workflow(self, member: _Member) -> bool:
+        return len(member.task_ids) > 1 or any(has_fanned_out(self._app, task_id) for task_id in member.task_ids)
 
     def _with_errors(self, members: Sequence[_Member]) -> list[_Member]:
         failed: set[tuple[str, int]] = set()

@@ -43,6 +43,12 @@ def forget_replacements(task_ids: Sequence[str], store: AtomicKvStore) -> None:
     store.delete_many([_key(task_id) for task_id in task_ids])
 
 
+def has_fanned_out(app: AppLike, task_id: str) -> bool:
+    """Return whether a task is known to have replaced itself with a group or a chord. Raises BackendUnavailable."""
+    (data,) = _store_of(app).get_many([_key(task_id)])
+    return data is not None
+
+
 def member_progress(app: AppLike, task_id: str) -> Progress | None:
     """Return how many members of an unfinished task have ended, or None if it has none or they cannot be counted."""
     with suppress(CeleriacError):  # the task's state is still shown if the state store is missing or down

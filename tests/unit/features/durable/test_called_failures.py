@@ -224,12 +224,24 @@ def test_a_filter_skips_a_task_whose_failed_caller_was_deleted(shop, did):
     assert (warned(shop.retry(ALL), "send that task again"), did) == (1, [])
 
 
-def test_a_workflow_that_cannot_resume_is_sent_only_by_its_job(shop, did):
-    shop.start(lambda: durable.call("pay", chord([shop.charge(), shop.charge()], shop.note("paid"))))
+@pytest.mark.parametrize("way", ["directly", "becomes", "calls"])
+def test_a_workflow_that_cannot_resume_is_sent_again_only_by_the_id_of_its_job(shop, did, way):
+    workflow = chord([shop.note("reserve"), shop.charge(), shop.charge()], shop.note("paid"))
+    result = shop.start(lambda: durable.call("pay", workflow if way == "directly" else getattr(shop, way)(workflow)))
     shop.failures.delete(shop.ids(CHARGES)[0])
 
-    assert (warned(shop.retry(CHARGES), "retry that task"), did) == (1, [])
-    assert (shop.retry(ALL).count, did) == (1, ["charge", "charge", "paid", "ship"])
+    assert (warned(shop.retry(CHARGES), "retry that task by its id"), did) == (1, ["reserve"])
+    assert (shop.retry(ALL).count, did) == (0, ["reserve"])
+
+    assert warned(shop.retry(result.id), "send all of it again") == 1
+    assert did == ["reserve", "reserve", "charge", "charge", "paid", "ship"]
+
+
+def test_a_filter_lets_a_job_send_a_single_task_whose_failure_was_deleted(shop, did):
+    shop.start(lambda: durable.call("pay", group(shop.note("reserve"), shop.charge())))
+    shop.failures.delete(CHARGES)
+
+    assert (shop.retry(ALL).count, did) == (1, ["reserve", "charge", "ship"])
 
 
 @pytest.mark.parametrize("has_stopped", [False, True])
