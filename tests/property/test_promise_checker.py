@@ -18,6 +18,7 @@ from support.shop.history import History
 
 ORDER = Job("a", "order", parts=("charge",), timeout_s=3, on_error="undo")
 FALLBACK = replace(ORDER, on_error="fallback")
+CHORD = Job("a", "import", parts=("one", "two"), shape="chord", on_error="undo")
 APPROVAL = Job("a", "approval", parts=("ship",), timeout_s=3)
 EXPORT = Job("a", "export", parts=("one", "two"))
 UNIQUE = replace(EXPORT, kind="unique_sync")
@@ -32,6 +33,9 @@ CASES = [
     (1, APPROVAL, "a wait, a approve, a timeout", "a wait, deploy, deploy, a approve, a timeout"),
     (2, ORDER, "a charge begins, a cancel, a undo, a charge ends", "a charge begins, a cancel, a charge ends, a undo"),
     (2, ORDER, "a wait, a timeout, a undo, a charge", "a wait, a charge begins, a timeout, a undo"),
+    (2, CHORD, "a one begins, kill, a cancel, a undo, a one marked", "a one, kill, a cancel, a undo, a one marked"),
+    (2, CHORD, "a one refused, kill, a undo, a two", "a one refused, kill, a one marked, a undo, a two"),
+    (2, ORDER, "a charge refused, kill, a undo, a charge marked", "a charge refused, kill, a charge marked, a undo"),
     (2, FALLBACK, "delete, a fallback, a charge", "a wait, a timeout, a fallback, a charge"),
     (2, EXPORT, "a cancel, a one begins, a REVOKED, a one ends", "a terminate, a one begins, a REVOKED, a one ends"),
     (2, UNIQUE, "a one, b one, a two", "a one, a two, b one"),

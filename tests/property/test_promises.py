@@ -11,7 +11,8 @@ from support.shop.worlds import SandboxPlayer
 
 pytestmark = pytest.mark.slow
 
-SEEDS = (*range(60),)
+SEEDS = (*range(60), 67, 111, 194, 277, 279, 2262)
+"""The single ones have shown faults that few plans meet."""
 
 
 @pytest.fixture(scope="module")

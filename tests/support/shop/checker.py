@@ -99,6 +99,20 @@ class _JobChecker:
     def _is_marked_repeat(self, work: Operation) -> bool:
         return work.is_marked and any(kill.began < work.began for kill in self._of("kill"))
 
+    def _is_revived_by_kill(self, work: Operation) -> bool:
+        """Return whether work is the repeat of a part that had ended, or follows because that has ended otherwise."""
+        for killed in filter(self._is_killed, self._work):
+            repeats = [
+                repeat
+                for repeat in self._work
+                if repeat.subject == killed.subject and repeat.is_marked and repeat.began > killed.ended
+            ]
+            has_succeeded = any(repeat.outcome == "done" and repeat.ended < work.began for repeat in repeats)
+            if (killed.outcome is not None and work in repeats) or (killed.outcome == "refused" and has_succeeded):
+                # A single task that has ended its member of a call does not repeat.
+                return self._job.shape.endswith(("chord", " group"))
+        return False
+
     # 1. What happened in time counts.
 
     def _check_timeout(self) -> Iterator[Breach]:
@@ -133,7 +147,7 @@ class _JobChecker:
         for work in self._work:
             if work.began > handler.began and self._is_retried_between(handler.began, work.began):
                 yield self._breach(5, f"is retried at {work.subject} after its {handler.subject}")
-            elif work.ended > handler.began and not self._has_plain_timeout():
+            elif work.ended > handler.began and not (self._has_plain_timeout() or self._is_revived_by_kill(work)):
                 yield self._breach(2, f"works on {work.subject} after its {handler.subject} has begun")
 
     def _check_final_state_is_last(self) -> Iterator[Breach]:
@@ -143,7 +157,9 @@ class _JobChecker:
         for seen in self._of("see"):
             for work in self._of("work"):
                 is_late = seen.subject in FINAL_STATES and work.ended > seen.began
-                if is_late and not (self._is_retried_between(seen.began, work.began) or self._is_marked_repeat(work)):
+                if not is_late or self._is_retried_between(seen.began, work.began):
+                    continue
+                if not self._is_revived_by_kill(work):
                     yield self._breach(2, f"works on {work.subject} after it was {seen.subject}")
 
     def _check_runs_are_apart(self) -> Iterator[Breach]:
@@ -158,7 +174,7 @@ class _JobChecker:
     def _is_in_progress_at(self, position: int) -> bool:
         earlier = [work for work in self._work if work.began < position]
         later = [work for work in self._work if work.ended > position]
-        if not earlier or not later or self._is_marked_repeat(later[0]):
+        if not earlier or not later or self._is_revived_by_kill(later[0]):
             return False
 
         # A run that has failed has ended, although an operator can revive it.
@@ -172,7 +188,7 @@ class _JobChecker:
             if earlier.subject not in FINAL_STATES:
                 continue
 
-            is_repeated = any(self._is_marked_repeat(work) and work.ended > earlier.began for work in self._work)
+            is_repeated = any(self._is_revived_by_kill(work) and work.ended > earlier.began for work in self._work)
             may_change = is_repeated or self._is_retried_between(earlier.began, later.began)
             if earlier.subject == "SUCCESS" or not may_change:
                 yield self._breach(3, f"was {earlier.subject}, and then {later.subject}")
@@ -283,7 +299,7 @@ class _JobChecker:
             return
 
         is_owed = self._work and self._state in {"FAILURE", "REVOKED"}
-        is_given_up = self._handlers and self._of("discard", "cancel") and self._handlers[-1].outcome == "refused"
+        is_given_up = self._handlers and self._of("discard") and self._handlers[-1].outcome == "refused"
         if is_owed and not is_given_up and "undo" not in self._history.parts_done(self._name):
             yield self._breach(10, f"is {self._state} without its undo")
         if self._state == "SUCCESS" and self._handlers:
