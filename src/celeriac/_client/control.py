@@ -14,9 +14,6 @@ from celeriac._core.model.errors import BackendError, ImproperlyConfigured
 from celeriac._core.model.ports import Broker, Bus
 from celeriac._settings.serializers import accepted_content
 
-_REPLY_WAIT_S = 2.0
-"""A worker that has not answered by then counts as lost."""
-
 
 def make_control_channel(app: AppLike, bus: Bus) -> ControlChannel:
     """Return the channel through which the app sends control commands over `bus`."""
@@ -24,7 +21,7 @@ def make_control_channel(app: AppLike, bus: Bus) -> ControlChannel:
     return ControlChannel(bus, app.clock, str(name), accepted_content(app.conf))
 
 
-def ask_for_held_ids(app: AppLike, broker: Broker, owner: str | None = None) -> set[str]:
+def ask_for_held_ids(app: AppLike, broker: Broker, timeout_s: float, owner: str | None = None) -> set[str]:
     """Return the ids for which the workers say that they hold a message. It is empty without remote control.
 
     Not every broker shows its claims, and a task that is acknowledged before it runs has none.
@@ -32,6 +29,7 @@ def ask_for_held_ids(app: AppLike, broker: Broker, owner: str | None = None) -> 
     Args:
         app: The app.
         broker: The broker of the workers.
+        timeout_s: How long to wait for a worker that does not answer.
         owner: If given, only the messages that run in the name of this call count.
 
     Raises:
@@ -42,7 +40,7 @@ def ask_for_held_ids(app: AppLike, broker: Broker, owner: str | None = None) -> 
 
     channel = replace(make_control_channel(app, broker.bus), list_listeners=partial(_registered_listeners, app))
     request = Request("working_for", {"task_id": owner})
-    found = request_replies(channel, request, _REPLY_WAIT_S)
+    found = request_replies(channel, request, timeout_s)
     return {str(task_id) for reply in found.replies if isinstance(reply.answer, list) for task_id in reply.answer}
 
 

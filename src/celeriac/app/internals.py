@@ -334,6 +334,12 @@ class AppInternals:
         option_sets = [entry.get("options") for entry in entries if isinstance(entry, Mapping)]
         return [options["task_id"] for options in option_sets if isinstance(options, Mapping) and "task_id" in options]
 
+    def finish_revoked(self, task_ids: Sequence[str]) -> Sequence[str]:
+        """See `WorkerAppInternals.finish_revoked`."""
+        from celeriac.operations.revoked_states import finish_revoked  # imported lazily: rarely needed
+
+        return finish_revoked(self.app, task_ids)
+
     def revoke_journals(
         self, task_ids: Sequence[str], running: Sequence[Message], revoked_ids: Sequence[str], *, terminate: bool
     ) -> set[str]:

@@ -30,7 +30,7 @@ from celeriac._core.monitoring.history.steps import successors_of
 from celeriac._core.runtime.backoff import Backoff
 from celeriac._core.wire.protocol2 import decode_head, decode_request
 from celeriac._features.durable import rules
-from celeriac._features.durable.journals.call_outcomes import read_outcomes, restore_error, resume_member
+from celeriac._features.durable.journals.call_outcomes import MemberOutcome, read_outcomes, restore_error, resume_member
 from celeriac._features.durable.journals.store import journals_of
 from celeriac._features.durable.rules import Journal, SentCall
 from celeriac._features.output.members import has_fanned_out
@@ -128,6 +128,8 @@ class CalledTasks:
         """For each called task, the letter of the caller that has failed with it."""
         self._failed_members: dict[str, list[DeadLetter]] = {}
         """For each task id, the letters that have failed its open calls and can resume."""
+        self._errors: dict[tuple[str, int], MemberOutcome] = {}
+        """The errors that have been read, by the id of the call and the index of the member."""
         self._repeating_ids: set[str] = set()
         """The tasks whose retry would send a workflow again, of which some tasks may have succeeded."""
         self._roots: dict[LetterKey, DeadLetter] = {}
@@ -280,15 +282,17 @@ class CalledTasks:
                 yield from (_Member(task_id, sent, index) for index in range(len(sent.task_ids)))
 
     def _is_workflow(self, member: _Member) -> bool:
-        return len(member.task_ids) > 1 or any(has_fanned_out(self._app, task_id) for task_id in member.task_ids)
+        if len(member.task_ids) > 1 or self._errors[member.sent.id, member.index].is_of_replacement:
+            return True
+        return any(has_fanned_out(self._app, task_id) for task_id in member.task_ids)  # a deletion does not tell
 
     def _with_errors(self, members: Sequence[_Member]) -> list[_Member]:
-        failed: set[tuple[str, int]] = set()
         for sent in {member.sent.id: member.sent for member in members}.values():
             with suppress(JournalLost):  # the caller reports that when it runs
-                outcomes = enumerate(read_outcomes(self._app, sent))
-                failed.update((sent.id, index) for index, outcome in outcomes if outcome and outcome.is_error)
-        return [member for member in members if (member.sent.id, member.index) in failed]
+                for index, outcome in enumerate(read_outcomes(self._app, sent)):
+                    if outcome is not None and outcome.is_error:
+                        self._errors[sent.id, index] = outcome
+        return [member for member in members if (member.sent.id, member.index) in self._errors]
 
     def _find_replacements(self, members: Sequence[_Member]) -> list[DeadLetter]:
         """Search for the failures of tasks that these members have added themselves. No journal has their ids."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -12,7 +11,7 @@ from traceback import format_exception_only
 from msgspec import Struct
 from msgspec.structs import replace
 
-from celeriac._client.control import ask_for_held_ids, make_control_channel
+from celeriac._client.control import make_control_channel
 from celeriac._client.hidden import hidden_of
 from celeriac._client.producer import MessageProducer
 from celeriac._client.protocols import AppLike
@@ -22,7 +21,6 @@ from celeriac._core.control.revocation import (
     can_revoke_waiting,
     make_due,
     make_revoked_due,
-    unclaimed_unfinished_ids,
     warn_of_unstored_revocation,
 )
 from celeriac._core.model.attempts import attempt_of, cause_of
@@ -44,15 +42,13 @@ from celeriac._core.model.message import Message, Record
 from celeriac._core.model.ports import Broker, BrokerAdmin
 from celeriac._core.model.progress import Progress
 from celeriac._core.model.states import FAILURE, PENDING, READY_STATES, REVOKED, SUCCESS, SUSPENDED
-from celeriac._core.model.tolerance import follows_celery
 from celeriac._core.monitoring.history import TaskRun
 from celeriac._core.monitoring.history.runs import CAUSE_TEXTS
 from celeriac._core.system.signals import signal_number
-from celeriac._core.wire.records import encode_failure
 from celeriac._core.wire.saferepr import saferepr
 from celeriac._core.wire.serialization.serializers import RUNS_CODE
 from celeriac._features.durable.journals.events import notify
-from celeriac._features.durable.journals.index import revoke_owned_tasks, unfinished_owners
+from celeriac._features.durable.journals.index import revoke_owned_tasks
 from celeriac._features.durable.journals.messages import is_continuation
 from celeriac._features.durable.journals.store import RevokedJournals, revoke_durable_tasks, wake
 from celeriac._features.durable.journals.views import JournalView, find_journal
@@ -61,6 +57,7 @@ from celeriac._features.equal_calls.replacements import revoke_replacements
 from celeriac._features.equal_calls.superseded import successor_of
 from celeriac.operations.connections import Connections
 from celeriac.operations.messages import TaskMessage, describe_message
+from celeriac.operations.revoked_states import write_revoked
 from celeriac.operations.running import (
     STACK_TIMEOUT_S,
     CurrentRun,
@@ -72,7 +69,6 @@ from celeriac.operations.running import (
 )
 from celeriac.operations.workers import ActiveTask
 from celeriac.operations.workflows import WorkflowOperations
-from celeriac.result.backend import make_record_head
 from celeriac.result.diagnosis import Explainer, Reason, steps_after
 
 log = logging.getLogger("celeriac.operations")
@@ -475,7 +471,7 @@ class TaskOperations:
         waiting = [task_id for task_id in ids if task_id not in journals.begun]
         forget_revoked_calls(app, ids, cleaning_up=journals.begun)
         if can_revoke_waiting(broker):
-            self._write_revoked(broker, broker.admin, waiting)
+            write_revoked(app, broker, self._connections.results(), waiting)
             make_revoked_due(broker, waiting)  # last, because a call that a node has claimed is left to that node
         revoke_replacements(app, broker, waiting)
 
@@ -486,37 +482,6 @@ class TaskOperations:
             send = send or partial(send_request, make_control_channel(self._connections.app, broker.bus))
             for start in range(0, len(ids), _IDS_PER_REQUEST):
                 send(Request("revoke", {"task_id": ids[start : start + _IDS_PER_REQUEST], **options}))
-
-    def _write_revoked(self, broker: Broker, admin: BrokerAdmin, ids: Sequence[str]) -> None:
-        results = self._connections.results()
-        if not results.keeps_results():
-            return
-        backend = results.backend()
-        if backend.facts.addressed:
-            return  # the worker that discards the task sends the reply
-        unfinished = unclaimed_unfinished_ids(admin, backend, ids, partial(self._busy_ids, broker))
-        if not unfinished:
-            return
-        error = TaskRevokedError("revoked")
-        now = time.time()
-        backend.write(
-            [
-                encode_failure(make_record_head(self._connections.app, task_id, None), error, None, now, REVOKED)
-                for task_id in unfinished
-            ]
-        )
-
-    def _busy_ids(self, broker: Broker, ids: Sequence[str]) -> set[str]:
-        """Return the calls whose work shows no claim: a durable task that cleans up, or a running at-most-once task."""
-        app = self._connections.app
-        busy_ids = set[str]()
-        with suppress(CeleriacError):  # `revoke` has already warned that the journals cannot be read
-            busy_ids |= unfinished_owners(app, ids)
-
-        # A program that is written for Celery expects REVOKED at once, even for a running task.
-        if not follows_celery() and _acknowledges_early(app):
-            busy_ids |= ask_for_held_ids(app, broker)
-        return busy_ids
 
     def _revoked_message(self, task_id: str) -> Message | None:
         """Return the message of a revoked task if no worker has discarded it yet."""
@@ -558,11 +523,6 @@ class TaskOperations:
         else:
             text = saferepr(meta.result, TEXT_CHARS_MAX, _RESULT_DEPTH_MAX)
         return ResultText(meta.status, text, meta.traceback and str(meta.traceback)[-TEXT_CHARS_MAX:])
-
-
-def _acknowledges_early(app: AppLike) -> bool:
-    """Return whether the app has a task that is acknowledged before it runs."""
-    return any(task._celeriac.policy.acks_late is False for task in list(app.tasks.values()))
 
 
 @contextmanager

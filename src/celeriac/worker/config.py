@@ -229,6 +229,10 @@ class WorkerAppInternals(Protocol):
         """Return the ``task_id`` options of the periodic tasks."""
         ...
 
+    def finish_revoked(self, task_ids: Sequence[str]) -> Sequence[str]:
+        """Store REVOKED for the revoked calls whose work has ended, and return those that are still busy."""
+        ...
+
     def revoke_journals(
         self, task_ids: Sequence[str], running: Sequence[Message], revoked_ids: Sequence[str], *, terminate: bool
     ) -> set[str]:

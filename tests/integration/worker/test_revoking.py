@@ -10,7 +10,7 @@ from celeriac._client import control
 from celeriac._core.monitoring.worker_registry import WorkerRegistry
 from celeriac.durable import WaitTimeout
 from celeriac.exceptions import TaskRevokedError
-from celeriac.operations import WaitingFilter
+from celeriac.operations import WaitingFilter, revoked_states
 from support.databases import new_url
 from support.paths import APPS
 from support.waiting import SCALE, WAIT_S, eventually
@@ -128,7 +128,8 @@ def test_a_periodic_entry_outlives_the_revocation_of_its_id_but_a_new_call_is_di
 
 
 @stores("sqlite", "redis", "postgres")
-def test_a_revoked_workflow_gets_its_final_state_when_its_running_step_has_ended(site):
+def test_a_revoked_workflow_gets_its_final_state_when_its_running_step_has_ended(site, monkeypatch):
+    monkeypatch.setattr(revoked_states, "_REPLY_WAIT_S", WAIT_S)
     site.start_worker("-c", "1")
     site.app.task(name="imported", acks_late=False, shared=False)(lambda: None)
     states = {"failing_part": "FAILURE", "part": "REVOKED", "retrying_part": "REVOKED", "once_part": "REVOKED"}
@@ -192,18 +193,32 @@ def test_after_the_deletion_of_a_member_the_undo_follows_all_other_work(site, is
 
 
 @pytest.mark.parametrize("store", ["rabbit"])
-def test_asking_the_workers_ends_with_the_last_answer_even_if_they_share_a_name(site, monkeypatch):
+def test_asking_the_workers_ends_with_the_last_answer_even_if_they_share_a_name(site):
     ids = set()
     for queue in ("a", "b"):
         site.start_worker("-c", "1", "-n", "twin@test", "-Q", queue)
         ids.add(site.send("part", queue, queue=queue).id)
     registry = WorkerRegistry(site.app._celeriac.state_store.open("a test"))
     eventually(lambda: len(did(site)) == 2 and [len(record.listeners) for record in registry.read()] == [2], WAIT_S)
-    monkeypatch.setattr(control, "_REPLY_WAIT_S", 2 * WAIT_S)
 
     with ThreadPoolExecutor() as pool:
-        answer = pool.submit(control.ask_for_held_ids, site.app, site.app._celeriac.producer.broker())
+        answer = pool.submit(control.ask_for_held_ids, site.app, site.app._celeriac.producer.broker(), 2 * WAIT_S)
         assert answer.result(WAIT_S) == ids
 
     site.release("a")
     site.release("b")
+
+
+@stores("redis")
+def test_a_revoked_fan_out_ends_with_its_running_member_although_no_worker_discards_the_others(site):
+    site.start_worker("-c", "1")
+    others = [sig(site, "note", "never", queue="unserved"), sig(site, "note", "never", countdown=3600)]
+    sent = site.send("replaces", group(sig(site, "part", "a"), *others))
+    eventually(lambda: did(site), WAIT_S)
+
+    site.app.control.revoke(sent.id, reply=True, limit=1, timeout=WAIT_S)
+    assert sent.state == "PENDING"
+
+    site.release("a")
+    eventually(sent.ready, WAIT_S)
+    assert (sent.state, did(site)) == ("REVOKED", ["a started", "a stopped"])

@@ -95,7 +95,9 @@ def _store(task: TaskLike, workflow: Workflow, end: MemberEnd, result: JobResult
     # The node may not have written STARTED yet, which must not be the last state.
     records = () if workflow.run.started is None else result.records
 
-    outcome = MemberOutcome(end.at, caller.attempt, payload, end.is_error)
+    outcome = MemberOutcome(
+        end.at, caller.attempt, payload, end.is_error, is_of_replacement=fields.replaced_task_nesting > 0
+    )
     settlement = StoredSettlement(
         attempt=caller.attempt,
         message_digest=_digest_of(fields),

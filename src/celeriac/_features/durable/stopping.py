@@ -23,6 +23,8 @@ from celeriac._core.model.ports.admin import CLAIMED_MAX
 from celeriac._features.durable.journals.index import owned_journals
 from celeriac._features.durable.journals.store import journals_of, wake_if_due
 
+_REPLY_WAIT_S = 2.0
+"""A worker that has not answered by then counts as lost."""
 _POLL_S_MIN = 1.0
 _POLL_S_MAX = 3600.0
 _POLL_SHARE = 0.1
@@ -53,7 +55,7 @@ def have_stopped(app: AppLike, caller: RequestFields, task_ids: Sequence[str], o
         return True
 
     broker = app._celeriac.producer.broker()
-    if ids & _claimed_ids(broker, owner) or ids & ask_for_held_ids(app, broker, owner):
+    if ids & _claimed_ids(broker, owner) or ids & ask_for_held_ids(app, broker, _REPLY_WAIT_S, owner):
         return False
 
     # Last, because a task that a worker held may have begun since.

@@ -48,6 +48,7 @@ from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.pauses import PauseWatch
 from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
+from celeriac.worker.node.revoked_calls import RevokedCallFinisher
 from celeriac.worker.node.run_reports import RunReporter
 from celeriac.worker.node.skew import SkewWatch
 from celeriac.worker.node.startup import (
@@ -236,7 +237,10 @@ def _assemble(
     overlaps = OverlapRenewer(context.state, app._celeriac.make_state_store)
     reporter = _make_reporter(context)
     renewer = _make_renewer(context, host, trimmer, reporter)
-    services = NodeServices(consumer, refusals, renewer, reporter, permits, kept_places, overlaps, control, pauses)
+    revoked_calls = RevokedCallFinisher(app._celeriac.finish_revoked)
+    services = NodeServices(
+        consumer, refusals, renewer, reporter, permits, kept_places, overlaps, revoked_calls, control, pauses
+    )
     node = Node(context, services, observers, host.on_pools_ready)
 
     if probes is not None:

@@ -80,6 +80,7 @@ from celeriac.worker.node.overlaps import OverlapRenewer
 from celeriac.worker.node.pauses import PauseWatch
 from celeriac.worker.node.permits import PermitService
 from celeriac.worker.node.refusals import RefusedOutcomes
+from celeriac.worker.node.revoked_calls import RevokedCallFinisher
 from celeriac.worker.node.run_reports import RunReporter
 from celeriac.worker.node.skew import on_server_clock
 from celeriac.worker.node.threads import LeaseRenewer
@@ -106,6 +107,7 @@ class NodeServices(Struct, frozen=True):
     permits: PermitService
     kept_places: KeptPlaceService
     overlaps: OverlapRenewer
+    revoked_calls: RevokedCallFinisher
     control: ControlService | None
     """None if remote control is off, or the broker cannot broadcast."""
     pauses: PauseWatch | None
@@ -201,6 +203,7 @@ class Node:
         services.renewer.join(timeout=5.0)
         if services.control is not None:
             services.control.close()
+        services.revoked_calls.close()
         services.kept_places.close()
         services.permits.close()
         self._consumer.close()
@@ -467,6 +470,8 @@ class Node:
                 self._observers.maybe_discarded(job, frame)
             if frame.header_result is not None and self._consumer.chords is not None:
                 self._consumer.chords.add(job.receipt, frame.header_result)
+            if revoked_owners := job.arrival.delivery.revoked_owners:
+                self._services.revoked_calls.add(revoked_owners)
             if self._observers.watching:
                 self._observers.finished(child, job, frame)
         return ev.JobFinished(

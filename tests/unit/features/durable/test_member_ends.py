@@ -5,6 +5,7 @@ from cryptography.fernet import Fernet
 
 from celeriac import chord, durable, group
 from celeriac.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded, WorkerLostError
+from celeriac.operations import FailureFilter
 from celeriac.result import Progress
 from celeriac.testing import Sandbox
 
@@ -198,3 +199,17 @@ def test_a_member_that_an_operator_retries_runs_again_even_after_a_kill(app, san
 def test_the_caller_gets_the_error_for_a_value_that_cannot_be_encoded(app, sandbox):
     task = app.task(name="charge", ignore_result=True, shared=False)(lambda: sandbox)
     assert start_order(app, task.s()).get(timeout=60) == "EncodeError"
+
+
+def test_a_filter_does_not_repeat_a_replacement_whose_failed_step_was_not_kept(app, sandbox, did):
+    charge = app.task(name="charge", shared=False)(lambda: did("charge"))
+    declines = app.task(name="declines", throws=(ZeroDivisionError,), shared=False)(lambda: 1 / 0)
+    steps = charge.si() | declines.si() | charge.si()
+    pays = app.task(name="pays", bind=True, shared=False)(lambda self: self.replace(steps))
+    result = app.task(name="order", durable=True, shared=False)(lambda: durable.call("pay", pays.s())).delay()
+    sandbox.drain()
+
+    report = app.operations.failures.retry(FailureFilter())
+    sandbox.drain()
+
+    assert (report.count, result.state, did) == (0, "FAILURE", ["charge"])

@@ -59,6 +59,8 @@ class MemberOutcome(Struct, frozen=True, gc=False, array_like=True):
     """Whether `payload` is an error record. An error applies only to its own attempt; a value applies to all."""
     id: bytes = msgspec.field(default_factory=partial(os.urandom, 4))
     """Tells an error from the next one of the same attempt, which follows if an operator retries the member."""
+    is_of_replacement: bool = False
+    """Whether a task of the member had replaced itself, so that it has run more tasks than its caller has sent."""
 
 
 class StoredSettlement(Struct, frozen=True, array_like=True):
