@@ -41,6 +41,7 @@ CASES = [
     (2, UNIQUE, "a one, b one, a two", "a one, a two, b one"),
     (2, UNIQUE, "a one refused, b one, a one", "a one refused, b one, retry, a one"),
     (2, PERIODIC, "a/1 one, a/2 one, a/1 two", "a/1 one, a/1 two, a/2 one"),
+    (2, PERIODIC, "a/1 one begins, kill, a/1 one marked, a/2 one, a/1 two", "a/1 one, kill, a/2 one, a/1 one marked"),
     (3, EXPORT, "a cancel, a REVOKED, a FAILURE", "a cancel, a PENDING, a FAILURE"),
     (3, EXPORT, "a one refused, retry, a FAILURE, a PENDING", "a one refused, a FAILURE, retry, a PENDING"),
     (3, ORDER, "a charge, a SUCCESS, retry, a PENDING", "a charge, a SUCCESS, retry"),

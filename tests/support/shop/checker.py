@@ -177,6 +177,10 @@ class _JobChecker:
         if not earlier or not later or self._is_revived_by_kill(later[0]):
             return False
 
+        has_lost_place = later[0].is_marked and later[0].began > position and all(map(self._is_killed, earlier))
+        if has_lost_place:
+            return False
+
         # A run that has failed has ended, although an operator can revive it.
         refusals = [work for work in earlier if work.outcome == "refused"]
         return not any(self._is_retried_between(refusal.ended, later[0].began) for refusal in refusals)
