@@ -145,7 +145,9 @@ class _WaitingAction(BulkAction):
         self._state: WaitingState | None = "delayed" if self.makes_ready else self._matches.state
 
     def start(self) -> str:
-        return encode_cursor(_Position(time.time()))
+        # In a sandbox, messages have the time of its clock, whereas ids have the real time.
+        now = max(time.time(), self._connections.app._celeriac.times.wall())
+        return encode_cursor(_Position(now))
 
     def step(self, cursor: str, *, dry_run: bool = False) -> BulkReport:
         at = decode_cursor(cursor, _Position)

@@ -11,6 +11,7 @@ import pytest
 
 from celeriac import Celeriac, chain, exceptions, group
 from celeriac.exceptions import SoftTimeLimitExceeded, TaskRevokedError, WorkerLostError
+from celeriac.operations import WaitingFilter
 from celeriac.testing import Sandbox
 
 
@@ -590,3 +591,13 @@ def test_a_coroutine_runs_again_if_its_worker_crashes_while_it_takes_time(app):
         results = [slow.delay(), other.apply_async(countdown=0.5)]
 
         assert [result.get(timeout=60) for result in results] == [2, "done"]
+
+
+def test_a_filter_deletes_a_task_that_was_sent_after_the_clock_has_advanced(app, sandbox):
+    task = app.task(name="mail", shared=False)(lambda: None)
+    sandbox.advance("1 day")
+    result = task.delay()
+
+    report = app.operations.queues.deleting("celery", WaitingFilter(task="mail")).run()
+
+    assert (report.count, result.state) == (1, "REVOKED")
