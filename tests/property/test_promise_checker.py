@@ -38,6 +38,7 @@ CASES = [
     (2, ORDER, "a charge refused, kill, a undo, a charge marked", "a charge refused, kill, a charge marked, a undo"),
     (2, FALLBACK, "delete, a fallback, a charge", "a wait, a timeout, a fallback, a charge"),
     (2, EXPORT, "a cancel, a one begins, a REVOKED, a one ends", "a terminate, a one begins, a REVOKED, a one ends"),
+    (2, EXPORT, "delete, a FAILURE, a two", "delete, a REVOKED, a two"),
     (2, UNIQUE, "a one, b one, a two", "a one, a two, b one"),
     (2, UNIQUE, "a one refused, b one, a one", "a one refused, b one, retry, a one"),
     (2, PERIODIC, "a/1 one, a/2 one, a/1 two", "a/1 one, a/1 two, a/2 one"),

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from support.shop.history import FINAL_STATES, History, Operation
 
 _UNIQUE_KINDS = ("unique_sync", "unstored_sync", "statement", "reminder")
+_DURABLE_KINDS = ("order", "import", "approval", "deposit", "statement")
 _REPORTED_MAX = 3
 
 
@@ -84,9 +85,14 @@ class _JobChecker:
 
     def _is_terminated(self) -> bool:
         """Deleting the message of a durable task terminates it. Only a filter without a task selects that of a job."""
-        is_durable = self._job.kind in {"order", "import", "approval", "deposit", "statement"}
+        is_durable = self._job.kind in _DURABLE_KINDS
         is_deleted = any(not deletion.subject for deletion in self._of("delete"))
         return bool(self._of("terminate")) or (is_durable and is_deleted)
+
+    def _is_deleted_workflow(self, seen: Operation) -> bool:
+        """Return whether a state is the one that a deletion stores at once for a workflow without a durable caller."""
+        is_deleted = any(deletion.began < seen.began for deletion in self._of("delete"))
+        return is_deleted and seen.subject == "REVOKED" and self._job.kind not in _DURABLE_KINDS
 
     def _is_killed(self, work: Operation) -> bool:
         """Return whether the process of some work was killed before its outcome was certainly stored."""
@@ -155,6 +161,9 @@ class _JobChecker:
             return
 
         for seen in self._of("see"):
+            if self._is_deleted_workflow(seen):
+                continue
+
             for work in self._of("work"):
                 is_late = seen.subject in FINAL_STATES and work.ended > seen.began
                 if not is_late or self._is_retried_between(seen.began, work.began):
