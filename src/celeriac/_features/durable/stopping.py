@@ -51,9 +51,11 @@ def have_stopped(app: AppLike, caller: RequestFields, task_ids: Sequence[str], o
     """
     # Tasks of different names may share an id, and the caller must not wait for itself.
     ids = set(task_ids) - {caller.id, *decode_scope(caller.cancel_scope).owners}
-    if not ids:
-        return True
+    return not ids or are_idle(app, ids, owner)
 
+
+def are_idle(app: AppLike, ids: set[str], owner: str | None = None) -> bool:
+    """Return whether no work is under way in the name of some revoked calls. See `have_stopped`."""
     broker = app._celeriac.producer.broker()
     if ids & _claimed_ids(broker, owner) or ids & ask_for_held_ids(app, broker, _REPLY_WAIT_S, owner):
         return False

@@ -34,6 +34,8 @@ from celeriac._core.model.ports import AtomicKvStore, Broker
 from celeriac._core.model.replacements import is_watched
 from celeriac._core.model.states import REVOKED, SUCCESS
 from celeriac._core.model.ticks import ContinuedRun, read_tick_headers
+from celeriac._core.model.tolerance import follows_celery
+from celeriac._features.durable.stopping import are_idle
 from celeriac._features.equal_calls.rules import BACKLOG_S, decode
 from celeriac._features.equal_calls.search import has_message, has_ready_messages
 from celeriac._features.equal_calls.unique import (
@@ -168,7 +170,8 @@ class WatchedReplacement:
 
         if active == ACTIVE and self._now >= record.seen_at + _SEEN_STEP_S:
             self.record_sent(record.sent_at, ())
-        if active is None and self._is_lost(record):
+        has_stopped = record.is_revoked and self._has_stopped()
+        if has_stopped or (active is None and self._is_lost(record)):
             # Not the present time, because the call that is asking was made after the loss.
             return self.record_end(record.sent_at, End((self._now - ACTIVE_S, ""), "abandoned"))
         return record
@@ -179,6 +182,19 @@ class WatchedReplacement:
         if result is None or result.state == REVOKED or _digest(result) == record.earlier_result:
             return None
         return result
+
+    def _has_stopped(self) -> bool:
+        """Return whether the work of a revoked replacement is known to have ended. Users often start again at once."""
+        broker = self._app._celeriac.producer.broker()
+        can_ask_workers = broker.bus is not None and self._app.conf["worker_enable_remote_control"]
+        if follows_celery() or not (
+            broker.facts.admin_sees_all or can_ask_workers
+        ):  # Celery revokes only the last task
+            return False
+
+        with suppress(CeleriacError):  # a later reader looks again
+            return are_idle(self._app, {self._task_id})
+        return False
 
     def _is_lost(self, record: Replacement) -> bool:
         """Return whether a replacement of which no task is running has no waiting message either."""

@@ -183,6 +183,12 @@ def test_a_revoked_replacement_counts_until_it_has_cleaned_up(world):
     assert not world.holds_after(120)
 
 
+def test_a_revoked_replacement_whose_tasks_are_only_waiting_admits_the_next_run_at_once(world):
+    world.begin(fan_out)
+    world.app.control.revoke(world.starts[0])
+    assert world.admits_run()
+
+
 LOSSES = {
     "revoked": lambda w: w.app.control.revoke(w.starts[0]),
     "purged": lambda w: w.app.operations.queues.purge("slow"),
@@ -199,7 +205,7 @@ def test_a_replacement_that_will_never_run_counts_for_at_most_90_seconds(world, 
 
 @pytest.mark.parametrize(
     ("loss", "held_s", "freed_s"),
-    [("revoked", 0, 91), ("purged", 0, 300), ("lost", DAY_S - 90, 180), (None, 6 * DAY_S, DAY_S)],
+    [("purged", 0, 300), ("lost", DAY_S - 90, 180), (None, 6 * DAY_S, DAY_S)],
 )
 def test_the_bounds_hold_in_a_broker_that_is_too_full_to_search(world, monkeypatch, loss, held_s, freed_s):
     monkeypatch.setattr(search, "SEARCHED_MAX", 0)
