@@ -110,7 +110,7 @@ def test_a_new_worker_replaces_one_lost_worker_that_differs_only_in_its_host(tmp
             WorkerRegistry(app._celeriac.state_store.open("test")).write(
                 WorkerRecord(name, (queue,), time.time() - 2 * LOST_S)
             )
-        successor = make_presence(app, lambda: WorkerRecord("web@c", ("mail",), time.time()))
+        successor = make_presence(app, lambda: WorkerRecord("web@c", ("mail",), time.time()), is_listening=True)
         successor.on_node_start()
         eventually(lambda: "web@a" not in {each.name for each in app.operations.workers.records()}, WAIT_S)
         successor.close()

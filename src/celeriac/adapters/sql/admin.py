@@ -19,7 +19,15 @@ from celeriac.adapters.sql.counts import IS_DUE, count_all, count_up_to
 from celeriac.adapters.sql.database import BATCH_ROWS, Database, put
 from celeriac.adapters.sql.deadlines import BULK, Timeout
 from celeriac.adapters.sql.dialects import NOW, POSTGRESQL
-from celeriac.adapters.sql.messages import HOLDS_LANE, READY_AGAIN, decode_message, in_state, m, notify_queues
+from celeriac.adapters.sql.messages import (
+    HOLDS_LANE,
+    IN_ANY_QUEUE,
+    READY_AGAIN,
+    decode_message,
+    in_state,
+    m,
+    notify_queues,
+)
 from celeriac.adapters.sql.results import Results
 from celeriac.adapters.sql.schema import (
     CLAIMED,
@@ -145,7 +153,7 @@ class SqlAdmin(BrokerAdmin):
 
 def _claimed_ids(conn: sa.Connection) -> set[str]:
     """Return the ids of the claimed messages, and those of the calls in whose name they run."""
-    rows = conn.execute(sa.select(m.task_id, m.runs_for).where(in_state(CLAIMED))).all()
+    rows = conn.execute(sa.select(m.task_id, m.runs_for).where(in_state(CLAIMED), IN_ANY_QUEUE)).all()
     return {row.task_id for row in rows} | decode_owners(row.runs_for for row in rows)
 
 
