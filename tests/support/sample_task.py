@@ -55,7 +55,7 @@ class SampleTask:
         return ()
 
     def find_revoked(self, task_ids):
-        return set()
+        return {}
 
     def has_blocking_guards(self):
         return False

@@ -47,7 +47,7 @@ from celeriac._client.resolved import ResolvedOptions
 from celeriac._client.retry_policy import PublishRetries
 from celeriac._client.signals import before_publish, has_publish_receivers
 from celeriac._core.model.call import Call
-from celeriac._core.model.cancel_scope import CancelScope, decode_scope
+from celeriac._core.model.cancel_scope import CancelScope, names_watched_call
 from celeriac._core.model.context import Context, finished_run_id, get_current_run, get_worker_run, peek_run
 from celeriac._core.model.dumped import PassedResult
 from celeriac._core.model.durable import SENT_PROPERTY
@@ -155,7 +155,7 @@ def _with_send_time(call: Call, now: float) -> Call:
 
 def _with_watched_mark(call: Call) -> Call:
     """Show nodes that a call is part of a watched replacement, if it is."""
-    if call.cancel_scope and decode_scope(call.cancel_scope).watched:
+    if names_watched_call(call.cancel_scope):
         return replace(call, properties={**call.properties, WATCHED_PROPERTY: True})
     return call
 

@@ -91,7 +91,7 @@ from celeriac._core.rules.prepare import ArgumentCheck
 from celeriac._core.rules.retry import backoff_s, retries_automatically
 from celeriac._core.rules.unfit import as_unfit
 from celeriac._core.wire.arguments import TaskModels, may_name_models, with_pydantic_validation
-from celeriac._features.equal_calls.unique import can_read_results
+from celeriac._features.equal_calls.unique import can_read_results, date_of
 from celeriac.app.custom_call import CustomCall, warn_of_awaited_wrapper
 from celeriac.app.unused_options import warn_of_unused_backoff
 from celeriac.canvas.shared_chords import share_chords, shared_form
@@ -741,14 +741,18 @@ class TaskInternals:
         record = results.read(task_id) if results.keeps_results() else None
         return (PENDING, None) if record is None else (record.state, internals.decode_result(record).result)
 
-    def find_revoked(self, task_ids: Sequence[str]) -> set[str]:
+    def find_revoked(self, task_ids: Sequence[str]) -> Mapping[str, float]:
         """See `RunnableInternals.find_revoked`."""
         app = self.task.app
         with suppress(CeleriacError):  # a failed task must not run again for this
             if can_read_results(app):
                 records = zip(task_ids, app._celeriac.result_consumer.read_many(task_ids), strict=True)
-                return {task_id for task_id, record in records if record is not None and record.state == REVOKED}
-        return set()
+                return {
+                    task_id: date_of(app, record) or 0.0
+                    for task_id, record in records
+                    if record is not None and record.state == REVOKED
+                }
+        return {}
 
     def open_state_store(self, needed_by: str) -> AtomicKvStore:
         """Return the app's state store. Raises ImproperlyConfigured, naming `needed_by`, if there is none."""

@@ -7,7 +7,8 @@ task only while its call is *open*, which means that the caller would still use 
 A call also stays open if its error has failed the caller. The caller is then retried too, as is its own caller if that
 has failed in turn. The outermost of these failures is the *root* of a *job*. A job is retried as a whole, whichever of
 its failures is selected, because a caller that finds an error would send that member again from its first task. For
-the same reason, a filter leaves out a job in which a called workflow has failed and cannot resume.
+the same reason, a filter leaves out a job in which a called workflow has failed after its first task and cannot
+resume.
 """
 
 from __future__ import annotations
@@ -270,7 +271,7 @@ class CalledTasks:
                 resumable = self._resumable([*kept, *replacements])
 
             for member in unexplained:
-                if member.attempt_key not in resumable and self._is_workflow(member):
+                if member.attempt_key not in resumable and self._may_have_done_work(member):
                     self._repeating_ids.add(member.caller_id)
             for member in members:
                 self._failed_members[member.caller_id] += resumable.get(member.attempt_key, ())
@@ -281,8 +282,11 @@ class CalledTasks:
             for sent in rules.open_calls(journal, self._app._celeriac.times.wall()).values():
                 yield from (_Member(task_id, sent, index) for index in range(len(sent.task_ids)))
 
-    def _is_workflow(self, member: _Member) -> bool:
-        if len(member.task_ids) > 1 or self._errors[member.sent.id, member.index].is_of_replacement:
+    def _may_have_done_work(self, member: _Member) -> bool:
+        """Return whether a task of a failed member may have succeeded, which sending the member again would repeat."""
+        error = self._errors[member.sent.id, member.index]
+        has_failed_at_first_task = len(member.task_ids) == 1 or error.failed_id == member.task_ids[0]
+        if not has_failed_at_first_task or error.is_of_replacement:
             return True
         return any(has_fanned_out(self._app, task_id) for task_id in member.task_ids)  # a deletion does not tell
 

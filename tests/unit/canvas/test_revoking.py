@@ -266,14 +266,25 @@ def test_a_revoked_workflow_is_not_final_while_its_durable_step_cleans_up(shop):
     assert (sent.state, shop.did) == ("REVOKED", ["sleeper undone"])
 
 
+@pytest.mark.parametrize("options", [{}, {"task_id": "middle"}], ids=["generated id", "chosen id"])
 @pytest.mark.parametrize("is_chord", [False, True])
-def test_a_revoked_later_step_stays_revoked_if_an_earlier_one_fails(shop, is_chord):
+def test_a_revoked_later_step_stays_revoked_if_an_earlier_one_fails(shop, is_chord, options):
     fails = shop.revokes.si("unrelated", fails=True)
     first = group(fails, shop.note.si("member")) if is_chord else fails
-    sent = (first | shop.note.si("middle") | shop.note.si("last")).delay()
+    sent = (first | shop.note.si("middle").set(**options) | shop.note.si("last")).delay()
 
     sent.parent.revoke()
     assert sent.parent.state == "REVOKED"
     shop.sandbox.drain()
 
     assert (sent.parent.state, sent.state) == ("REVOKED", "FAILURE")
+
+
+def test_a_later_step_does_not_keep_the_state_of_an_earlier_call_with_its_id(shop):
+    shop.note.apply_async(("old",), task_id="last", countdown=1).revoke()
+    shop.sandbox.advance(2 * DAY_S)
+
+    sent = (shop.revokes.si("unrelated", fails=True) | shop.note.si("new").set(task_id="last")).delay()
+    shop.sandbox.drain()
+
+    assert sent.state == "FAILURE"

@@ -10,6 +10,7 @@ results is not sent either, because it could wait in its queue beyond the call's
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -37,7 +38,7 @@ from celeriac._core.execution.failures import failure_record, require_fit
 from celeriac._core.logs import tasks as log_tasks
 from celeriac._core.model import states
 from celeriac._core.model.call import RequestFields
-from celeriac._core.model.cancel_scope import scope_of_next_step
+from celeriac._core.model.cancel_scope import decode_scope, scope_of_next_step
 from celeriac._core.model.canvas import FollowingSteps, Leaf, Node
 from celeriac._core.model.chords import UNLOCK_TASK, ChordHeader, CompletedHeader, HeaderResult
 from celeriac._core.model.context import Context, Run, enter_run, leave_run
@@ -70,7 +71,7 @@ from celeriac._core.rules.workflow.advance import Links, after_success, errback_
 from celeriac._core.rules.workflow.chords import first_tasks
 from celeriac._core.rules.workflow.start import BeginChord, Handle, SendCall, StartAction, options_of
 from celeriac._core.wire.exceptions import caught_error_record, format_exception
-from celeriac._core.wire.records import RecordHead, encode_success
+from celeriac._core.wire.records import ExtendedFields, RecordHead, encode_success
 from celeriac._core.wire.serialization.serializers import JSON
 from celeriac._core.wire.signatures import iter_task_ids, node_of, plain
 
@@ -187,7 +188,7 @@ class Workflow(Struct, eq=False):
             self.records = tuple(self._ended(remaining, state, error, outcome.traceback))
         token = enter_run(run)
         try:
-            self._fail_members(remaining, error)
+            self._fail_members(remaining, error, failed_id=self.fields.id)
             if state == states.FAILURE and self.fields.task == UNLOCK_TASK and self.fields.chain:
                 self.messages += tuple(self._body_errbacks(self.fields.chain, error, outcome.traceback))
             elif state == states.FAILURE:
@@ -408,16 +409,24 @@ class Workflow(Struct, eq=False):
     def _collected(self, collector: Leaf, value: Any) -> Record:
         """Return the record that the collector of a group would store. Raises EncodeError."""
         env = self.env
+        data = value.dump(value.value, env.serializer) if type(value) is PassedResult else value
+
+        extended = None
+        if env.results.extended:
+            context = self.run.context
+            extended = ExtendedFields(
+                collector.task, (data,), collector.kwargs, worker=context.hostname, retries=0, queue=self.fields.queue
+            )
         head = RecordHead(
             collector.options["task_id"],
             parent_id=self.fields.id,
+            extended=extended,
             expires_s=env.results.expires_s,
             reply_to=collector.options.get("reply_to") or "",
             serializer=env.serializer,
             compression=env.results.compression,
         )
 
-        data = value.dump(value.value, env.serializer) if type(value) is PassedResult else value
         record = encode_success(head, data, env.clock.wall())
         require_fit(len(record.payload), env.results.body_bytes_max, "the result")
         return record
@@ -457,11 +466,14 @@ class Workflow(Struct, eq=False):
         if follows_celery() or context.is_eager or context.get("_is_store_down"):
             return set()
 
-        # An id that the user has chosen may have the state of an earlier call.
-        task_ids = [task_id for task_id, options in steps.items() if is_derived(task_id) and not caller_of(options)]
-        return self.run.task._celeriac.find_revoked(task_ids) if task_ids else set()
+        task_ids = [task_id for task_id, options in steps.items() if not caller_of(options)]
+        revoked_at = self.run.task._celeriac.find_revoked(task_ids) if task_ids else {}
 
-    def _fail_members(self, signatures: Sequence[Any], error: BaseException) -> None:
+        # An id that the user has chosen may have the state of an earlier call.
+        sent_at = decode_scope(self.fields.cancel_scope).sent_at or math.inf
+        return {task_id for task_id, at in revoked_at.items() if is_derived(task_id) or at >= sent_at}
+
+    def _fail_members(self, signatures: Sequence[Any], error: BaseException, failed_id: str = "") -> None:
         """Note an error for the durable tasks that wait for these steps, which will not run."""
         for _, options in (found for signature in signatures for found in iter_task_ids(signature)):
             if caller := caller_of(options):
@@ -469,7 +481,10 @@ class Workflow(Struct, eq=False):
                     name: options[name] for name in ("task_id", "queue", "serializer", "headers") if name in options
                 }
                 record = caught_error_record(error, JSON.dumps)
-                self.member_ends += (MemberEnd(caller, record, is_error=True, at=self.env.clock.wall(), options=kept),)
+                now = self.env.clock.wall()
+                self.member_ends += (
+                    MemberEnd(caller, record, is_error=True, at=now, options=kept, failed_id=failed_id),
+                )
 
     def _failed(
         self,

@@ -99,6 +99,11 @@ def decode_scope(text: str | None) -> CancelScope:
     )
 
 
+def names_watched_call(text: str | None) -> bool:
+    """Return whether the text of the header has `CancelScope.watched`, without the cost of decoding it."""
+    return text is not None and _WATCHED in text  # the character is percent-encoded in ids
+
+
 def scope_of(message: Message) -> CancelScope:
     """Return the cancel scope of a message. It is empty if the headers cannot be read, which a node reports."""
     if message.headers.find(_HEADER_BYTES) < 0:

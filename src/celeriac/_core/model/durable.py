@@ -76,6 +76,8 @@ class MemberEnd(Struct, frozen=True):
     at: float
     options: Mapping[str, Any]
     """The call options for `NOTIFY_TASK`, in case the outcome has to be sent."""
+    failed_id: str = ""
+    """The task whose own error this is. It is empty for a value, and for the error of a chord."""
 
 
 class Recipient(Struct, frozen=True, array_like=True):

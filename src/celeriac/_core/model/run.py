@@ -321,8 +321,11 @@ class RunnableInternals(ChordCounter, Protocol):
         """Return the stored state of a call, and its value or exception. Raises BackendError."""
         ...
 
-    def find_revoked(self, task_ids: Sequence[str]) -> set[str]:
-        """Return those of some ids whose stored state is REVOKED, or none if the result store cannot tell."""
+    def find_revoked(self, task_ids: Sequence[str]) -> Mapping[str, float]:
+        """Return those of some ids whose stored state is REVOKED, or none if the result store cannot tell.
+
+        Each id has the POSIX time of that state, or 0 if that is unknown.
+        """
         ...
 
     def open_state_store(self, needed_by: str) -> AtomicKvStore:

@@ -96,7 +96,12 @@ def _store(task: TaskLike, workflow: Workflow, end: MemberEnd, result: JobResult
     records = () if workflow.run.started is None else result.records
 
     outcome = MemberOutcome(
-        end.at, caller.attempt, payload, end.is_error, is_of_replacement=fields.replaced_task_nesting > 0
+        end.at,
+        caller.attempt,
+        payload,
+        end.is_error,
+        is_of_replacement=fields.replaced_task_nesting > 0,
+        failed_id=end.failed_id,
     )
     settlement = StoredSettlement(
         attempt=caller.attempt,

@@ -244,6 +244,33 @@ def test_a_filter_lets_a_job_send_a_single_task_whose_failure_was_deleted(shop, 
     assert (shop.retry(ALL).count, did) == (1, ["reserve", "charge", "ship"])
 
 
+@pytest.mark.parametrize("way", ["directly", "calls"])
+def test_a_filter_lets_a_job_send_a_chain_again_that_has_failed_at_its_first_task(shop, did, way):
+    workflow = shop.charge() | shop.note("paid")
+    shop.start(lambda: durable.call("pay", workflow if way == "directly" else shop.calls(workflow)))
+    shop.failures.delete(CHARGES)
+
+    shop.retry(ALL)
+
+    assert did == ["charge", "paid", "ship"]
+
+
+WORK_BESIDE_THE_FAILURE = {
+    "second step": lambda s: s.note("reserve") | s.charge(),
+    "first member": lambda s: chord([s.charge().set(countdown=0.5), s.note("reserve")], s.note("paid")),
+    "chain in a chord": lambda s: group(s.charge().set(countdown=0.5) | s.note("b"), s.note("reserve")) | s.note("c"),
+    "replaced first step": lambda s: s.becomes(s.note("reserve") | s.charge()) | s.note("paid"),
+}
+
+
+@pytest.mark.parametrize("work", WORK_BESIDE_THE_FAILURE)
+def test_a_filter_does_not_send_a_workflow_again_in_which_a_task_has_succeeded(shop, did, work):
+    result = shop.start(lambda: durable.call("pay", WORK_BESIDE_THE_FAILURE[work](shop)))
+    shop.failures.delete(CHARGES)
+
+    assert (shop.retry(ALL).count, result.state, did) == (0, "FAILURE", ["reserve"])
+
+
 @pytest.mark.parametrize("has_stopped", [False, True])
 def test_the_member_of_a_cancelled_job_is_not_retried(shop, sandbox, did, has_stopped):
     result = shop.start(lambda: durable.call(RETRIED, shop.charge()))

@@ -101,6 +101,37 @@ def test_a_member_that_is_replaced_by_a_group_ends_with_that_group(app, sandbox,
     assert (fan_out.delay().get(timeout=10), len(did)) == ([1, 1], 4)
 
 
+def test_the_result_of_a_member_that_is_replaced_by_a_group_is_extended_like_any_other(app, did):
+    app.conf.result_extended = True
+    charges = group(make_member(app, did, "plain", 1) for _ in range(2))
+    fan_out = app.task(name="fan_out", bind=True, shared=False)(lambda self: self.replace(charges))
+
+    with Sandbox(app):
+        alone = fan_out.delay()
+        alone.get(timeout=60)
+        start_order(app, fan_out.s().set(task_id="member")).get(timeout=60)
+
+        member = app.AsyncResult("member")
+        assert (member.name, member.args, member.worker) == (alone.name, alone.args, alone.worker)
+        assert member.name
+
+
+@pytest.mark.parametrize("encrypted", ["fan_out", "secret"])
+def test_the_result_of_a_member_that_is_replaced_by_a_group_stays_encrypted(app, encrypted):
+    app.conf.update(encryption_keys=[Fernet.generate_key().decode()], accept_content=["json", "encrypted"])
+    options = {encrypted: {"serializer": "encrypted"}}
+    secret = app.task(name="secret", shared=False, **options.get("secret", {}))(lambda: "card number")
+    other = app.task(name="other", shared=False)(lambda: "public")
+
+    @app.task(name="fan_out", bind=True, shared=False, **options.get("fan_out", {}))
+    def fan_out(self):
+        return self.replace(group(secret.s(), other.s().set(countdown=5)))
+
+    with Sandbox(app):
+        assert start_order(app, fan_out.s().set(task_id="member")).get(timeout=60) == ["card number", "public"]
+        assert b"card number" not in app._celeriac.result_consumer.read("member").payload
+
+
 @value_or_error
 @pytest.mark.parametrize("setting", ["task_serializer", "result_serializer"])
 def test_an_encrypted_outcome_beats_the_timeout(app, did, setting, amount):

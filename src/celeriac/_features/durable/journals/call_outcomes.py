@@ -61,6 +61,8 @@ class MemberOutcome(Struct, frozen=True, gc=False, array_like=True):
     """Tells an error from the next one of the same attempt, which follows if an operator retries the member."""
     is_of_replacement: bool = False
     """Whether a task of the member had replaced itself, so that it has run more tasks than its caller has sent."""
+    failed_id: str = ""
+    """See `MemberEnd.failed_id`."""
 
 
 class StoredSettlement(Struct, frozen=True, array_like=True):
