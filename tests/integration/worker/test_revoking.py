@@ -18,6 +18,9 @@ from support.workers import Site
 
 pytestmark = pytest.mark.slow
 
+START_S = 4 * SCALE
+"""A timeout within which the members of a call start, even on a busy machine."""
+
 
 def stores(*in_ci):
     names = ("sqlite", "redis", "postgres", "rabbit")
@@ -155,7 +158,7 @@ def test_an_interruptible_call_stops_its_members_before_it_times_out(site, is_sh
     members = group(sig(site, "replaces", sig(site, "part", "a")), sig(site, "answers"))
 
     with pytest.raises(WaitTimeout, match="were stopped"):
-        site.send("undoes", members, 2 * SCALE, True, is_shielded).get(WAIT_S)
+        site.send("undoes", members, START_S, True, is_shielded).get(WAIT_S)
 
     assert sorted(did(site)[3:-1]) == ["a stopped", "answer stopped", "answer undone"]
     assert did(site)[-1] == "undone"
@@ -167,7 +170,7 @@ def test_a_plain_timeout_does_not_wait_for_a_member_that_hangs(site):
     site.start_worker("-c", "2")
 
     with pytest.raises(WaitTimeout, match="may still be running"):
-        site.send("undoes", sig(site, "part", "a"), SCALE).get(WAIT_S)
+        site.send("undoes", sig(site, "part", "a"), START_S).get(WAIT_S)
 
     assert did(site) == ["a started", "undone"]
     site.release("a")
